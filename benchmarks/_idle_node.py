@@ -10,8 +10,7 @@ import os
 import sys
 import time
 
-from coterie import App
-from coterie._core.node import Node, NodeConfig
+from coterie import App, Node, NodeConfig
 from coterie.events import Topic
 
 from ._harness import loop_factory

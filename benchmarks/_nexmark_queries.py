@@ -11,8 +11,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from coterie import App, Transaction
-from coterie._core.node import Node, NodeConfig
+from coterie import App, Node, NodeConfig, Transaction
 from coterie.events import Hopping, Join, Latest, SessionWindow, Sliding, Topic, Tumbling, View
 
 from ._nexmark_events import (

@@ -14,7 +14,8 @@ from typing import Any
 
 import msgspec
 
-from coterie import App, services
+from coterie import App
+from coterie.services import client, service
 
 __all__ = ["CANDIDATES", "CLIENTS", "ORDER", "RECEIPT", "SERVERS", "Call", "load_pyro", "serve_pyro"]
 
@@ -44,7 +45,7 @@ RECEIPT = Receipt("order-000001", 3980, True)
 app = App("bench")
 
 
-@services.service(app)
+@service(app)
 class Shop:
     """The service."""
 
@@ -53,14 +54,14 @@ class Shop:
         return Receipt(order.id, order.quantity * order.amount, True)
 
 
-shop = services.client(app, Shop)
+shop = client(app, Shop)
 
 
 # Coterie
 
 
 async def serve_coterie(folder: str, **settings: Any) -> str:
-    from coterie._core.node import Node, NodeConfig
+    from coterie import Node, NodeConfig
 
     await Node(app, NodeConfig(engine=f"sqlite:///{folder}/bench.db", http="off", **settings)).start()
     return f"sqlite:///{folder}/bench.db"
@@ -68,7 +69,7 @@ async def serve_coterie(folder: str, **settings: Any) -> str:
 
 @asynccontextmanager
 async def call_coterie(engine: str, **settings: Any) -> AsyncIterator[Call]:
-    from coterie._core.node import NodeConfig
+    from coterie import NodeConfig
 
     async with app.connect(config=NodeConfig(engine=engine, **settings)):
         yield shop.buy
@@ -183,9 +184,9 @@ async def serve_raw(_folder: str, *, naive: bool = False) -> str:
 
 @asynccontextmanager
 async def call_raw(port: str, *, naive: bool = False) -> AsyncIterator[Call]:
-    _, client = await asyncio.get_running_loop().create_connection(RawClient, HOST, int(port))
-    yield client.call_naively if naive else client.call
-    client.transport.close()
+    _, raw = await asyncio.get_running_loop().create_connection(RawClient, HOST, int(port))
+    yield raw.call_naively if naive else raw.call
+    raw.transport.close()
 
 
 # gRPC, without generated code: what protoc would write is built from the same descriptors.
@@ -218,11 +219,11 @@ async def serve_grpc(_folder: str) -> str:
     import grpc
 
     order_type, receipt_type = _messages()
-    service = Shop()
+    local = Shop()
 
     async def buy(request: Any, _context: Any) -> Any:
         order = Order(request.id, request.sku, request.quantity, request.amount)
-        receipt = await service.buy(order)
+        receipt = await local.buy(order)
         return receipt_type(order=receipt.order, total=receipt.total, paid=receipt.paid)
 
     method = grpc.unary_unary_rpc_method_handler(
@@ -264,10 +265,10 @@ async def call_grpc(port: str) -> AsyncIterator[Call]:
 async def serve_aiohttp(_folder: str) -> str:
     from aiohttp import web
 
-    service = Shop()
+    local = Shop()
 
     async def buy(request: web.Request) -> web.Response:
-        return web.json_response(asdict(await service.buy(Order(**await request.json()))))
+        return web.json_response(asdict(await local.buy(Order(**await request.json()))))
 
     application = web.Application()
     application.router.add_post("/Shop/buy", buy)
@@ -298,13 +299,13 @@ def serve_pyro(say: Callable[[str], None]) -> None:
     import Pyro5.api
 
     Pyro5.config.THREADPOOL_SIZE = 100
-    service = Shop()
+    local = Shop()
 
     class Exposed:
         @Pyro5.api.expose  # type: ignore[untyped-decorator]
         def buy(self, order: dict[str, Any]) -> dict[str, Any]:
             try:
-                service.buy(Order(**order)).send(None)
+                local.buy(Order(**order)).send(None)
             except StopIteration as done:
                 return asdict(done.value)
             raise AssertionError

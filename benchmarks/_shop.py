@@ -11,8 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from coterie import App, Transaction, sleep, step
-from coterie._core.node import Node, NodeConfig
+from coterie import App, Node, NodeConfig, Transaction, sleep, step
 from coterie.actors import Actor, actor
 from coterie.events import Topic
 from coterie.services import client, service

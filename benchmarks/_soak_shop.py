@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import App, CoterieError, Lease, Transaction, sleep, step
+from coterie import App, CoterieError, Lease, StrongMap, Transaction, sleep, step
 from coterie.actors import Actor, actor
 from coterie.events import Topic, Tumbling, View
 from coterie.replicated import EventualMap, PNCounter
@@ -163,7 +163,7 @@ class Desk:
         totals = {"left over": 0, "unfinished": 0} | {item.key: item.value async for item in books.scan()}
         totals["views"] = sum([item.value async for item in spent.scan()])
         totals["eventual"] = sum([item.value.value async for item in points.scan(fresh=True)])
-        for left in (carts, app.maps["Account"]):
+        for left in (carts, app.declared(StrongMap)["Account"]):
             totals["left over"] += len([item async for item in left.scan()])
         for workflow in (checkout, mail, render):
             totals["unfinished"] += len(await workflow.find("due", "running", "parked"))

@@ -21,8 +21,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from coterie import App
-from coterie._core.node import Node, NodeConfig
+from coterie import App, Node, NodeConfig
 
 from ._harness import loop_factory
 

@@ -16,8 +16,7 @@ from contextlib import AsyncExitStack
 
 import msgspec
 
-from coterie import App, Transaction
-from coterie._core.node import Node, NodeConfig
+from coterie import App, Node, NodeConfig, Transaction
 from coterie._core.ports.context import CURRENT
 from coterie.events import Topic
 

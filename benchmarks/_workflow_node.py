@@ -18,8 +18,7 @@ from contextlib import asynccontextmanager
 
 import psutil  # type: ignore[import-untyped]
 
-from coterie import App, now, sleep, step
-from coterie._core.node import Node, NodeConfig
+from coterie import App, Node, NodeConfig, now, sleep, step
 from coterie._core.ports.context import CURRENT
 
 from ._harness import Sample, loop_factory

@@ -27,9 +27,8 @@ from contextlib import ExitStack
 from functools import partial
 from tempfile import TemporaryDirectory
 
-from coterie import App
+from coterie import App, Node, NodeConfig, StrongMap
 from coterie._core.kernel import Runtime
-from coterie._core.node import Node, NodeConfig
 from coterie.actors import Actor, actor
 from coterie.actors.admin import actors
 from coterie.services import Policy, client, idempotent, service, set_defaults
@@ -103,7 +102,9 @@ async def balanced(runtime: Runtime, nodes: int) -> None:
 async def fill() -> None:
     """Save the states that `activation` loads."""
     for first in range(0, STORED, 200):
-        await asyncio.gather(*(app.maps["Count"].put(f"s{n}", n) for n in range(first, first + 200)))
+        await asyncio.gather(
+            *(app.declared(StrongMap)["Count"].put(f"s{n}", n) for n in range(first, first + 200))
+        )
 
 
 def run(quick: bool = False) -> list[Row]:

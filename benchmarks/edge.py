@@ -20,13 +20,12 @@ from functools import partial
 
 from msgspec.msgpack import encode
 
-from coterie import App
+from coterie import App, Node, NodeConfig
 from coterie._core.engines.tcp.links import TcpLinks
-from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.system import SystemEntropy
-from coterie.replicated import EventualMap, PNCounter, Record, Register
+from coterie.replicated import Edge, EdgeSettings, EventualMap, PNCounter, Record, Register, edge_of
 from coterie.replicated.crdt import EMPTY, Entries
-from coterie.replicated.edge import Edge, protocol
+from coterie.replicated.edge import protocol
 from coterie.replicated.edge.connection import connect
 from coterie.replicated.merged.patches import Patch
 from coterie.testing import Cluster
@@ -53,7 +52,10 @@ hours = EventualMap(app, "hours", Hour)
 
 class _Centre(Cluster):
     async def _start(self, config: NodeConfig) -> Node:
-        return await super()._start(replace(config, gateway={"max_edges": 20_000, "max_connections": 20_000}))
+        settings = replace(config.of(EdgeSettings), max_edges=20_000)
+        return await super()._start(
+            replace(config.with_settings(settings), gateway={"max_connections": 20_000})
+        )
 
 
 def _measure(parts: int, degrees: float, hour: Hour) -> None:
@@ -90,7 +92,7 @@ async def _backlog(edge: Edge, days: int, note: Note) -> None:
 async def _join(stack: AsyncExitStack, url: str, number: int) -> None:
     links, writer, name = TcpLinks(SystemEntropy()), _WRITER + number, f"e{number}"
     centre = await stack.enter_async_context(
-        connect(links, NodeConfig(), url, protocol.Traffic(), asyncio.Event())
+        connect(links, EdgeSettings(), url, protocol.Traffic(), asyncio.Event())
     )
     _, entries = hours.kind.update(EMPTY, partial(_measure, 1, 1.0), (writer, 1), time.time())
     hello = protocol.Hello(app.name, name, {"hours": protocol.Subscribed([f"{name}/"], {}, [writer], (0, 0))})
@@ -105,14 +107,14 @@ async def _run(days: int, crowd: int, note: Note) -> None:
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     async with AsyncExitStack() as stack, _Centre(app, nodes=2, lease_s=60, edge_maps="hours") as centre:
         sensor = await centre.add_edge("hall-7", "hours=hall-7/")
-        await sensor.edge.sleep()
+        await edge_of(sensor).sleep()
         with centre.on(sensor):
-            await _backlog(sensor.edge, days, note)
+            await _backlog(edge_of(sensor), days, note)
         await hours.update("hall-7/2025-11-01T05", partial(_measure, 1, 1.0), durable=True)
-        changed = await _sync(sensor.edge)
-        note(_RECONNECT, "nothing changed", await _sync(sensor.edge))
+        changed = await _sync(edge_of(sensor))
+        note(_RECONNECT, "nothing changed", await _sync(edge_of(sensor)))
         note(_RECONNECT, f"1 of {days * 24} keys changed", changed)
-        urls = sensor.config.edge.split(",")
+        urls = sensor.config.of(EdgeSettings).edge.split(",")
         for first in range(0, crowd, 100):
             began = time.process_time()
             await asyncio.gather(*(_join(stack, urls[n % 2], n) for n in range(first, first + 100)))
@@ -121,7 +123,7 @@ async def _run(days: int, crowd: int, note: Note) -> None:
             if 2 * crowd + 200 > files:
                 await stack.aclose()
         await hours.update("barrier", partial(_measure, 1, 1.0), durable=True)
-        note(_RECONNECT, f"{crowd:,} other edges", await _sync(sensor.edge))
+        note(_RECONNECT, f"{crowd:,} other edges", await _sync(edge_of(sensor)))
 
 
 def run(quick: bool = False) -> list[Row]:

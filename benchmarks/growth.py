@@ -24,7 +24,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from coterie._core.node import Ports
-from coterie._core.ports.store import Batch, Commit
+from coterie._core.ports.store import ChangeBatch, Commit
 from coterie.testing.simulation import Members, World
 from coterie.testing.simulation import run as simulate
 from coterie.testing.simulation.nodes import Watch, connected, run_node
@@ -73,7 +73,7 @@ class _Counted:
 
 
 class _Store(_Counted):
-    async def watch(self, prefix: str) -> AsyncIterator[Batch]:
+    async def watch(self, prefix: str) -> AsyncIterator[ChangeBatch]:
         self._counts[OPERATIONS, f"watch {_area(prefix)}"] += 1
         async with aclosing(self.__getattr__("watch")(prefix)) as batches:
             async for batch in batches:

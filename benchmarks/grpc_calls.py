@@ -3,7 +3,7 @@
     python -m benchmarks.grpc_calls [--quick] [--json]
 
 Each server runs in a process of its own, reads the same order and answers with its receipt. As in the
-benchmark of HTTP, the gateway's backend calls the service directly.
+benchmark of HTTP, the gateway is that of one node, which hosts the service.
 """
 
 from __future__ import annotations
@@ -18,13 +18,11 @@ import grpc
 import psutil  # type: ignore[import-untyped]
 from google.protobuf import message_factory
 
-from coterie._core.gateway import GatewayConfig
-from coterie._core.gateway.app import Gateway
 from coterie.services.grpc.schema import ProtoSchema
-from coterie.services.grpc.server import GrpcServer
+from coterie.services.spec import describe
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
-from .http import HOST, Backend
+from .http import HOST, Shop, start_node
 
 __all__ = ["TITLE", "run"]
 
@@ -33,7 +31,7 @@ IN_FLIGHT = 64
 
 
 def _messages() -> list[Any]:
-    pool = ProtoSchema("shop", Backend().services.values()).pool
+    pool = ProtoSchema("shop", [describe(Shop)]).pool
     found = (pool.FindMessageTypeByName(f"shop.ShopBuy{kind}") for kind in ("Request", "Response"))
     return [message_factory.GetMessageClass(each) for each in found]
 
@@ -45,10 +43,7 @@ async def _serve(name: str) -> None:
         return response(value=f"receipt-{given.order.id}")
 
     if name == "coterie":
-        backend, config = Backend(), GatewayConfig()
-        server = GrpcServer("shop", Gateway(backend, config, backend.clock), config, f"{HOST}:0")
-        await server.start()
-        address = server.address
+        address = (await start_node(grpc=f"{HOST}:0")).runtime.addresses["grpc"]
     else:
         handler = grpc.unary_unary_rpc_method_handler(buy, request.FromString, response.SerializeToString)
         bare = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("shop.Shop", {"Buy": handler})])

@@ -23,9 +23,7 @@ from itertools import count
 import asyncpg
 from lab import servers as lab
 
-from coterie import App, Transaction
-from coterie._core.kernel import NodeConfig
-from coterie._core.node import Node
+from coterie import App, Node, NodeConfig, Transaction
 from coterie._core.ports.context import CURRENT
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

@@ -4,7 +4,7 @@
 
 Each server runs in a process of its own and does the same work: it parses and checks an order, and
 answers with its receipt. The client speaks just enough HTTP/1.1 that it is not what is measured.
-The gateway's backend calls the service directly: this measures HTTP, not routing between nodes.
+The gateway is that of one node on the memory engine, which hosts the service: no call goes between nodes.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import asyncio
 import socket
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from coterie._core.ports.context import Metadata
-from coterie.services.spec import MethodSpec, ServiceSpec, describe
+from coterie import App, Node, NodeConfig
+from coterie.services import ServiceSettings, service
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 
@@ -51,57 +51,17 @@ class Shop:
         return f"receipt-{order.id}"
 
 
-class Backend:
-    """Calls the service where it stands."""
-
-    def __init__(self) -> None:
-        from coterie._core.kernel.error_registry import ErrorRegistry
-        from coterie._core.ports.system import SystemClock, SystemEntropy
-
-        self.name = "bench"
-        self.app_name = "shop"
-        self.shop = Shop()
-        self.services: Mapping[str, ServiceSpec] = {"Shop": describe(Shop)}
-        self.errors = ErrorRegistry()
-        self.clock = SystemClock()
-        self.entropy = SystemEntropy()
-
-    async def invoke(
-        self,
-        method: MethodSpec,
-        arguments: Any,
-        *,
-        timeout_s: float,
-        metadata: Metadata | None,
-        session: Any = None,
-    ) -> Any:
-        return await self.shop.buy(arguments.order)
-
-    def stream(
-        self,
-        method: MethodSpec,
-        arguments: Any,
-        *,
-        timeout_s: float,
-        metadata: Metadata | None,
-        session: Any = None,
-    ) -> AsyncIterator[Any]:
-        raise NotImplementedError
-
-    def ready(self) -> list[str]:
-        return []
-
-    def collect(self, gateway: Iterable[Any] = ()) -> Iterable[Any]:
-        return []
+async def start_node(grpc: str = "off") -> Node:
+    """Start a node that serves the shop."""
+    app = App("shop")
+    service(app)(Shop)
+    node = Node(app, NodeConfig(engine="memory:", http=f"{HOST}:0", extensions=(ServiceSettings(grpc=grpc),)))
+    await node.start()
+    return node
 
 
 async def serve_gateway() -> int:
-    from coterie._core.gateway import GatewayConfig, HttpServer
-    from coterie._core.ports.system import SystemClock
-
-    server = HttpServer(Backend(), GatewayConfig(address=f"{HOST}:0"), clock=SystemClock())
-    await server.start()
-    return int(server.address.rpartition(":")[2])
+    return int((await start_node()).http_address.rpartition(":")[2])
 
 
 async def serve_fastapi() -> int:

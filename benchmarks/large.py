@@ -17,11 +17,11 @@ from typing import Any
 
 from lab import servers as lab
 
-from coterie import App
-from coterie._core.node import NodeConfig, connect
+from coterie import App, NodeConfig
+from coterie._core.node import connect
 from coterie.engines.cassandra.config import CassandraConfig
 from coterie.engines.cassandra.session import Session, open_session
-from coterie.replicated import LargeMap, PNCounter
+from coterie.replicated import LargeMap, LargeMapSettings, PNCounter
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main
 
@@ -88,7 +88,9 @@ async def measure(each: int, additions: int) -> list[Row]:
     ) as server:
         session = await asyncio.to_thread(open_session, CassandraConfig.from_url(server.engine_url))
         by_hand, rows = ByHand(session), list[Row]()
-        async with connect(app, config=NodeConfig(engine="memory:", rows=server.engine_url)):
+        async with connect(
+            app, config=NodeConfig(engine="memory:", extensions=(LargeMapSettings(rows=server.engine_url),))
+        ):
             for part, theirs, ours in (("update", by_hand.add, add), ("get", by_hand.get, counts.get)):
                 samples = await in_turns(
                     {"cassandra-driver": partial(rate, theirs, each), "coterie": partial(rate, ours, each)}

@@ -39,9 +39,10 @@ import aiohttp
 import asyncpg
 from aiohttp import web
 from lab import servers as lab
-from lab.servers.linux import die_with_parent
 from lab.servers.process_tree import destroy
 from lab.servers.registry import find
+
+from coterie.testing.postgres.linux import die_with_parent
 
 from ._checkout import Order, on_coterie
 from ._checkout_audit import STOCK, Books, Provider, audit, make_order

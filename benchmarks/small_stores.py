@@ -22,8 +22,8 @@ import aiohttp
 from kazoo.client import KazooClient
 from lab import servers as lab
 
-from coterie import App
-from coterie._core.node import Node, NodeConfig, open_engine
+from coterie import App, Node, NodeConfig
+from coterie._core.node import open_engine
 from coterie._core.ports import Engine
 from coterie._core.ports.store import Check, Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy

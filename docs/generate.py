@@ -8,20 +8,30 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import inspect
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from importlib import import_module
 from pathlib import Path
 from typing import TypeGuard
 
-from generate_stub import STUB, stub
+import click
+from generate_stub import package_of, stubs
 
+import coterie
+from coterie import lowlevel
 from coterie._core import errors
+from coterie._core.cli.extensions import installed_extensions
+from coterie._core.cli.operators import commands
 from coterie._core.engines import all_engines, configurations
 from coterie._core.engines.tcp import TcpWire
-from coterie._core.kernel.settings.config import OPTIONS
+from coterie._core.kernel.runtime import Block
+from coterie._core.kernel.settings.config import OPTIONS, Option
+from coterie._core.node.settings import all_options
 from coterie._core.ports import LogGuarantees, StoreGuarantees, WireGuarantees
 from coterie._core.ports.system import SystemEntropy
+from coterie._core.work.workflows.block import WorkflowBlock
 
 __all__ = ["out_of_date"]
 
@@ -125,10 +135,19 @@ def guarantee_tables() -> str:
     )
 
 
+def options() -> dict[str, tuple[Option, str]]:
+    """Return every option by name, with the package of its extension. That is empty for the core's."""
+    found = {name: (option, "") for name, option in OPTIONS.items()}
+    for extension in installed_extensions():
+        for name, option in all_options([extension]).items():
+            found.setdefault(name, (option, f"`{package_of(extension.__module__)}`"))
+    return found
+
+
 def settings_table() -> str:
     """Return every setting: its key, its option, its environment variable, its values and what it means."""
     return table(
-        ["table", "key", "option", "environment variable", "default", "allowed", "meaning"],
+        ["table", "key", "option", "environment variable", "default", "allowed", "meaning", "extension"],
         (
             (
                 option.table and f"`[{option.table}]`",
@@ -138,21 +157,57 @@ def settings_table() -> str:
                 "" if option.default in {"", None} else f"`{option.default}`",
                 option.values.describe(name),
                 option.help,
+                extension,
             )
-            for name, option in OPTIONS.items()
+            for name, (option, extension) in options().items()
+        ),
+    )
+
+
+def _command_lines(found: Mapping[str, click.Command]) -> Iterator[str]:
+    for word, command in found.items():
+        yield word
+        if isinstance(command, click.Group):
+            yield from (f"{word} {rest}" for rest in _command_lines(command.commands))
+
+
+def command_table() -> str:
+    """Return the commands that each extension adds. A group stands for all commands in it."""
+    core, added = set(_command_lines(commands())), dict[str, set[str]]()
+    for extension in installed_extensions():
+        lines = set(_command_lines(commands((extension,)))) - core
+        added.setdefault(package_of(extension.__module__), set()).update(
+            line for line in lines if line.rpartition(" ")[0] not in lines
+        )
+    return table(
+        ["extension", "commands"],
+        (
+            (f"`{package}`", ", ".join(f"`coterie {line}`" for line in sorted(lines)))
+            for package, lines in sorted(added.items())
+            if lines
         ),
     )
 
 
 def client_options() -> str:
     """Return the options of the commands that run no node."""
-    return ", ".join(f"`{option.flag}`" for option in OPTIONS.values() if option.for_clients) + "\n"
+    return ", ".join(f"`{option.flag}`" for option, _ in options().values() if option.for_clients) + "\n"
 
 
 def metric_table() -> str:
-    """Return every metric that the sources create with a literal name: its kind, labels and meaning."""
-    rows = []
-    for path in Path(errors.__file__).parent.rglob("*.py"):
+    """Return the metrics of each kind of work, and all that the sources create with a literal name."""
+    blocks: list[type[Block]] = [WorkflowBlock, *installed_extensions()]
+    rows = [
+        (f"`{name}`", kind, ", ".join(f"`{each}`" for each in work.labels), meaning)
+        for block in blocks
+        for work in block.work
+        for kind, (name, meaning) in (
+            ("counter", work.count),
+            ("counter", work.errors),
+            ("histogram", work.duration),
+        )
+    ]
+    for path in Path(coterie.__file__).parent.rglob("*.py"):
         text = path.read_text()
         if not re.search(r'(gauge|counter|histogram)s?\(\s*"', text, re.IGNORECASE):
             continue
@@ -164,7 +219,7 @@ def metric_table() -> str:
                 ):
                     assigned[name] = value
                 case ast.Call(ast.Name(maker), [ast.Constant(str(name)), *arguments]):
-                    kind = maker.lower().removesuffix("s")
+                    kind = maker.lower().removesuffix("s").removeprefix("metric")
                     if kind in {"counter", "gauge", "histogram"} and arguments:
                         given = (assigned.get(ast.unparse(each), each) for each in arguments)
                         meaning = next(literals := map(ast.literal_eval, given))
@@ -173,9 +228,41 @@ def metric_table() -> str:
     return table(["metric", "kind", "labels", "meaning"], sorted(rows))
 
 
+def lowlevel_tables() -> str:
+    """Return the names of `coterie.lowlevel` in its own sections, each with the start of its docstring."""
+    source = inspect.getsource(lowlevel)
+    titles = {number: line.strip(" #") for number, line in enumerate(source.splitlines(), 1) if "# " in line}
+    sections: dict[str, list[list[str]]] = {}
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ImportFrom) and node.level:
+            title = titles[max(number for number in titles if number < node.lineno)]
+            summaries = summaries_in(f"coterie.{node.module}")
+            place = str(node.module).removeprefix("_core.")
+            rows = ([f"`{each.name}`", f"`{place}`", summaries.get(each.name, "")] for each in node.names)
+            sections.setdefault(title, []).extend(rows)
+    parts = (
+        f"## {title}\n\n{table(['name', 'module', 'summary'], rows)}" for title, rows in sections.items()
+    )
+    return "\n".join((f"There are {len(lowlevel.__all__)} names.\n", *parts))
+
+
+def summaries_in(module: str) -> dict[str, str]:
+    """Return the first line of the docstring of each class, function and variable of a module."""
+    body, found = ast.parse(inspect.getsource(import_module(module))).body, {}
+    for node, following in zip(body, [*body[1:], None], strict=True):
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            found[node.name] = ast.get_docstring(node) or ""
+        elif isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(following, ast.Expr):
+            name = ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
+            found[name] = str(getattr(following.value, "value", ""))
+    return {name: text.partition("\n")[0].replace("|", r"\|") for name, text in found.items()}
+
+
 TABLES: dict[str, Callable[[], str]] = {
+    "lowlevel": lowlevel_tables,
     "errors": error_table,
     "metrics": metric_table,
+    "commands": command_table,
     "settings": settings_table,
     "client_options": client_options,
     "guarantees": guarantee_tables,
@@ -190,8 +277,8 @@ def up_to_date(text: str) -> str:
 
 def out_of_date() -> dict[Path, str]:
     """Return the files that are not what the code says, with what they should contain."""
-    wanted = {page: up_to_date(page.read_text()) for page in sorted(FOLDER.glob("*.md"))} | {STUB: stub()}
-    return {file: text for file, text in wanted.items() if text != file.read_text()}
+    wanted = {page: up_to_date(page.read_text()) for page in sorted(FOLDER.glob("*.md"))} | stubs()
+    return {file: text for file, text in wanted.items() if not file.exists() or text != file.read_text()}
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Writes `kernel/synchronous/forms.pyi`, the types of `.sync`, from the signatures of the real classes.
+"""Writes the types of `.sync` from the signatures of the real classes: one `forms.pyi` for each package.
 
 `python docs/generate.py` calls it. The rules are those that `blocking.py` follows at run time.
 """
@@ -18,42 +18,60 @@ from importlib.util import resolve_name
 from pathlib import Path
 from typing import ParamSpec, TypeVar, TypeVarTuple
 
+import coterie
 from coterie import App
-from coterie._core.kernel.synchronous import Synchronous, forms
+from coterie._core.kernel.synchronous import Synchronous
 from coterie._core.node import Connection
 from coterie.testing import Cluster
 
-__all__ = ["STUB", "stub"]
+__all__ = ["stubs"]
 
-STUB = Path(forms.__file__).with_suffix(".pyi")
+CORE = "coterie._core"
+FORMS = {
+    CORE: f"{CORE}.kernel.synchronous.forms",
+    **{
+        f"coterie.{name}": f"coterie.{name}.forms"
+        for name in ("events", "ledger", "replicated", "services", "testing")
+    },
+}
+"""For each package that has handles, the module whose stub has their blocking forms."""
+MODULES = {package: import_module(name) for package, name in FORMS.items()}  # This defines the handles.
 
 LEFT_OUT = {
     "Batch": "submit",
     "Cluster": "__aenter__ __aexit__",
     "Handle": "staged",
     "Schedule": "label run starts_runs is_repeatable is_final prefix first_record",
-    "Ledger": "tile signer policy",
+    "BaseLedger": "tile signer policy",
+    "MergedMap": "description",
     "Query": "set",
     "Schedules": "definition_of records failing prefix_for",
     "SqlStep": "attempt settle",
     "Starter": "staged check_staged",
     "StoredSchedule": "label run prefix first_record",
+    "StrongMap": "description after_edit",
+    "Subscription": "make_internal",
     "Task": "check_awaited delay of as_step call inputs",
-    "Topic": "ruled_as make_internal is_like with_dead_letters staged stored_id outgoing key_for binding "
-    "subscribe subscribe_events subscribe_many",
+    "BaseTopic": "address event restore make_internal is_like with_dead_letters staged outgoing key_for "
+    "binding subscribe subscribe_events subscribe_many",
     "Workflow": "check_awaited staged to_start authorize_start result_of id_prefix on_schedule "
     "continue_as_new runs",
 }
 """Methods that declare something, or that only Coterie or the body of a workflow calls."""
-OF_APP = {"lock", "read_write_lock", "semaphore", "election", "session", "connect"}
+OF_APP = {"lock", "read_write_lock", "semaphore", "election", "connect"}
 """The methods of an app that declare nothing."""
+BASES = {"BaseLedger", "BaseTopic", "MergedMap", "SharedRate", "_KeyOperations"}
+"""Internal base classes. They get no form, and their methods go into the forms of their subclasses."""
 ATTRIBUTES = {
     "Batch": {"id": "str"},
     "Cluster": {"nodes": "list[Node]"},
     "Handle": {"id": "str"},
     "ReadWriteLock": {"read": "Lockable", "write": "Lockable"},
     "StoredSchedule": {"id": "str"},
-    **{name: {"name": "str"} for name in ("Schedule", "MergedMap", "StrongMap", "Topic", "Workflow")},
+    **{
+        name: {"name": "str"}
+        for name in ("CausalMap", "EventualMap", "LargeMap", "Schedule", "StrongMap", "Topic", "Workflow")
+    },
 }
 SPECIAL = {"__call__": "__call__", "__aenter__": "__enter__", "__aexit__": "__exit__"}
 PLAIN = {
@@ -88,8 +106,8 @@ def descendants(cls: type) -> Iterator[type]:
     """Yield the public subclasses that Coterie has, each before its base."""
     subclasses: list[type] = cls.__subclasses__()
     for each in sorted(subclasses, key=lambda each: each.__name__):
-        if each.__module__.startswith("coterie.") and not each.__name__.startswith("_"):
-            yield from descendants(each)
+        yield from descendants(each)
+        if each.__module__.startswith("coterie.") and each.__name__[0] != "_" and each.__name__ not in BASES:
             yield each
 
 
@@ -109,6 +127,23 @@ def origin(module: str, name: str) -> str:
         if isinstance(node, ast.ImportFrom) and name in {each.name for each in node.names}:
             return resolve_name("." * node.level + (node.module or ""), module.rpartition(".")[0])
     return module
+
+
+def package_of(module: str) -> str:
+    """Return the core or the extension that a module belongs to."""
+    return ".".join(module.split(".")[:2])
+
+
+def importable(package: str, module: str, name: str) -> str:
+    """Return the module from which the stub of `package` may import what `module` calls `name`."""
+    owner = package_of(module)
+    if owner == package or not module.startswith("coterie."):
+        return module
+    if owner != CORE:
+        return owner
+    if name in coterie.__all__:
+        return "coterie"
+    return module if package == "coterie.testing" else "coterie.lowlevel"
 
 
 def methods(cls: type) -> Iterator[Function]:
@@ -131,7 +166,8 @@ def is_overload(node: Function) -> bool:
 class Writer:
     """Turns classes into their blocking forms, and notes the imports and type variables that those need."""
 
-    def __init__(self) -> None:
+    def __init__(self, package: str) -> None:
+        self.package = package
         self.imports: set[str] = set()
         self.variables: set[str] = set()
 
@@ -148,6 +184,7 @@ class Writer:
             return own
         is_our_class = inspect.isclass(value) and value.__module__.startswith("coterie.")
         source = value.__module__ if is_our_class else origin(module, name)
+        source = importable(self.package, source, name)
         is_taken = source.startswith("coterie") and hasattr(collections.abc, name)
         self.imports.add(f"from {source} import {name}" + f" as Coterie{name}" * is_taken)
         return f"Coterie{name}" if is_taken else name
@@ -157,8 +194,11 @@ class Writer:
         match node:
             case ast.Name(name):
                 value = vars(import_module(module)).get(name)
-                has_form = blocks and value in CLASSES
-                return f"Blocking{name}" if has_form else self.name(module, name)
+                if not (blocks and isinstance(value, type) and value in CLASSES):
+                    return self.name(module, name)
+                if (owner := package_of(value.__module__)) != self.package:
+                    self.imports.add(f"from {FORMS[owner]} import Blocking{value.__name__}")
+                return f"Blocking{value.__name__}"
             case ast.Subscript(ast.Name(name), inner) if blocks and name in PLAIN:
                 first = inner.elts[0] if isinstance(inner, ast.Tuple) else inner
                 return PLAIN[name].format(
@@ -217,14 +257,17 @@ class Writer:
         for name, annotation in ATTRIBUTES.get(cls.__name__, {}).items():
             result = self.text(cls.__module__, ast.parse(annotation, mode="eval").body, blocks=True)
             yield from ("@property", f"def {name}(self) -> {result}: ...")
-        for owner in cls.__mro__[:-1] if cls is App else [cls]:
+        seen: set[str] = set()
+        for owner in (each for each in cls.__mro__[:-1] if cls in {App, each} or each.__name__ in BASES):
             found = [each for each in methods(owner) if cls is not App or each.name in OF_APP]
             overloaded = {each.name for each in found if is_overload(each)}
             for node in found:
                 is_implementation = node.name in overloaded and not is_overload(node)
-                if not is_implementation and getattr(cls, node.name) is getattr(owner, node.name):
+                if not is_implementation and node.name not in seen:
                     yield from self.method(owner.__module__, node)
+            seen |= {each.name for each in found}
         if cls is App:
+            self.name("coterie", "Handle")  # `CALLS` needs this import.
             for given, result in CALLS.items():
                 yield "@overload"
                 yield f"def __call__(self, function: Callable[_P, {given}], /) -> Callable[_P, {result}]: ..."
@@ -239,30 +282,22 @@ class Writer:
         body = "\n    ".join(self.members(cls)) or "..."
         return f"class Blocking{cls.__name__}({base}):\n    {body}"
 
-    def descriptor(self) -> str:
-        """Return the class of `Synchronous.sync`, which knows the form of each handle."""
-        lines = [
-            "class blocking_form:",
-            "def __init__(self, getter: Callable[[Any], object], /) -> None: ...",
-        ]
-        for cls in HANDLES:
-            parameters = self.parameters(cls)
-            handle = self.name(cls.__module__, cls.__name__) + parameters
-            form = f"Blocking{cls.__name__}{parameters}"
-            lines += [
-                "@overload",
-                f"def __get__(self, handle: {handle}, owner: object, /) -> {form}: ...",
-            ]
-        return "\n    ".join(lines)
 
-
-def stub() -> str:
-    """Return what the stub should contain."""
-    writer = Writer()
+def stub(package: str, path: Path) -> str:
+    """Return what the stub of a package should contain."""
+    writer = Writer(package)
     classes = ["class _Form:\n    @property\n    def sync(self) -> Self: ..."]
-    classes += [*map(writer.form, reversed(CLASSES)), writer.descriptor()]
+    classes += (writer.form(cls) for cls in reversed(CLASSES) if package_of(cls.__module__) == package)
     text = "\n".join([HEAD, *sorted(writer.imports), *sorted(writer.variables), *classes])
     for command in (["check", "--select=I,F401,F811", "--fix-only", "--quiet"], ["format"]):
-        ruff = [sys.executable, "-m", "ruff", *command, f"--stdin-filename={STUB}"]
+        ruff = [sys.executable, "-m", "ruff", *command, f"--stdin-filename={path}"]
         text = subprocess.run(ruff, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout
     return text
+
+
+def stubs() -> dict[Path, str]:
+    """Return each stub with what it should contain."""
+    paths = {
+        package: Path(inspect.getfile(module)).with_suffix(".pyi") for package, module in MODULES.items()
+    }
+    return {path: stub(package, path) for package, path in paths.items()}

@@ -18,7 +18,14 @@ __all__ = ["diagram"]
 ROOT = Path(__file__).parents[1]
 PAGES = ROOT / "build" / "pages"
 SITE = ROOT / "build" / "docs"
-FILES = ("*.md", "docs/**/*.md", "docs/*.svg", "docs/images/*", "examples/*.py", "tests/testing/simulation/bugs/*.py")
+FILES = (
+    "*.md",
+    "docs/**/*.md",
+    "docs/*.svg",
+    "docs/images/*",
+    "examples/*.py",
+    "tests/testing/simulation/bugs/*.py",
+)
 """The pages, and what they link to. They keep their places, so that their links work on the site too."""
 
 

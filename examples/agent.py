@@ -17,8 +17,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import App, gather, step, step_key, wait_for
-from coterie._core.node import Node, NodeConfig
+from coterie import App, Node, NodeConfig, gather, step, step_key, wait_for
 from coterie.errors import Conflict, Unavailable
 from coterie.services import client, service
 

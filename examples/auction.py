@@ -14,7 +14,7 @@ import random
 import time
 from dataclasses import dataclass
 
-from coterie import App
+from coterie import App, StrongMap
 from coterie.actors import Actor, actor
 from coterie.services import client
 from coterie.testing import Simulation
@@ -80,8 +80,8 @@ async def bidder() -> None:
 
 @simulation.eventually(within_s=900)
 async def each_lot_is_sold_and_billed_once() -> None:
-    lots = [item.value async for item in app.maps["Auction"].scan()]
-    owed = [item.value async for item in app.maps["Account"].scan()]
+    lots = [item.value async for item in app.declared(StrongMap)["Auction"].scan()]
+    owed = [item.value async for item in app.declared(StrongMap)["Account"].scan()]
     assert all(lot.sold for lot in lots)
     assert sum(owed) == sum(lot.price for lot in lots)
 
@@ -97,7 +97,7 @@ async def main() -> None:
         while cluster.nodes:
             await cluster.kill(0)
         await cluster.add()
-        async for change in app.maps["Account"].watch():
+        async for change in app.declared(StrongMap)["Account"].watch():
             print(f"{change.key} owes {change.value}")
             break
 

@@ -20,8 +20,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from coterie import App
-from coterie.events import Topic
-from coterie.events.formats import Json
+from coterie.events import Json, Topic
 from coterie.ledger import Ledger, Receipt, verify_receipt
 from coterie.services import client, service
 from coterie.testing import Cluster

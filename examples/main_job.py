@@ -28,17 +28,18 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
-from lab import servers as lab
-from lab.servers.linux import die_with_parent
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from coterie._core.engines import find_engine, keeps_events
-from coterie._core.ports import mask_url
+from coterie.errors import CoterieError
+from coterie.lowlevel import find_engine, keeps_events, mask_url
+
+if TYPE_CHECKING:
+    import lab
 
 SHOP = Path(__file__).with_name("shop.py")
 BUSY_SHOP = SHOP.with_name("busy_shop.py")
@@ -118,6 +119,8 @@ class Engines:
     """The engines that the job starts: for a name like `etcd`, or `etcd+redis` for state and events apart."""
 
     def __init__(self, names: str) -> None:
+        import lab  # It is part of the repository, not of the package. A run on SQLite does not need it.
+
         self.clusters = [
             lab.start(name, members=3 if lab.driver_of(name).votes else 1) for name in names.split("+")
         ]
@@ -440,6 +443,8 @@ async def main(arguments: argparse.Namespace) -> int:
 
 async def serve(settings: dict[str, str]) -> None:
     """Run the busy shop on the same data until Ctrl-C or SIGTERM. `coterie up` restarts nodes that die."""
+    from coterie.testing.postgres.linux import die_with_parent  # Only `--serve` needs `coterie.testing`.
+
     program = os.path.relpath(BUSY_SHOP)
     options = ["--json", "--http", "127.0.0.1:0", "--zones", "a,b,c"]
     up = await asyncio.create_subprocess_exec(
@@ -517,7 +522,7 @@ if __name__ == "__main__":
     os.environ.setdefault("PYTHONUNBUFFERED", "1")
     try:
         sys.exit(asyncio.run(main(parsed)))
-    except lab.LabError as error:  # No such engine, or its program is not installed.
+    except CoterieError as error:  # No such engine, or its program is not installed.
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit(130)

@@ -20,8 +20,7 @@ from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 
 from coterie import App
-from coterie.replicated import EventualMap, PNCounter, Record, Register
-from coterie.replicated.edge import this_edge
+from coterie.replicated import EventualMap, PNCounter, Record, Register, edge_of, this_edge
 from coterie.services import client, service
 from coterie.testing import Simulation
 
@@ -95,18 +94,18 @@ async def demonstrate(days: int = 30) -> None:
     async with Cluster(app, nodes=1, lease_s=30, edge_maps="hours") as cluster:
         nodes = {hall: await cluster.add_edge(hall, f"hours={hall}/") for hall in ("hall-6", "hall-7")}
         made = dict.fromkeys(nodes, 0)
-        await nodes["hall-7"].edge.sleep()
+        await edge_of(nodes["hall-7"]).sleep()
         for day in range(1, days + 1):
             for hall, node in nodes.items():
                 with cluster.on(node):
                     made[hall] += await work_one_day(hall, day)
-            await nodes["hall-6"].edge.sync()
+            await edge_of(nodes["hall-6"]).sync()
         await check(f"With hall-7 offline for {days} days", {"hall-6": made["hall-6"]})
-        nodes["hall-7"].edge.wake()
-        await nodes["hall-7"].edge.sync()
+        edge_of(nodes["hall-7"]).wake()
+        await edge_of(nodes["hall-7"]).sync()
         await check("Once it is back", made)
         for hall, node in nodes.items():
-            status = node.edge.status()
+            status = edge_of(node).status()
             traffic = f"{status.bytes_sent:,} bytes up, {status.bytes_received:,} down"
             print(f"{hall}: {days * 1440:,} readings, {traffic}")
 

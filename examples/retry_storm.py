@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie import App, CoterieError, Retry
-from coterie._core.gateway.html import Markup, Timeline
 from coterie.services import Policy, client, idempotent, service, set_defaults
+from coterie.services.lowlevel import services_of
 from coterie.services.resilience import AdaptiveLimitConfig, BreakerConfig, RetryBudgetConfig
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
@@ -56,7 +56,8 @@ class Protection:
         return Policy(
             timeout_s=2.0,
             attempt_timeout_s=0.5,
-            retry=Retry(attempts=4, budget=RetryBudgetConfig() if self.budget else endless),
+            retry=Retry(attempts=4),
+            retry_budget=RetryBudgetConfig() if self.budget else endless,
             breaker=BreakerConfig() if self.shedding else None,
         )
 
@@ -77,7 +78,7 @@ VARIANTS = {
 }
 STYLE = """
 text { font: 12px sans-serif; } polyline { fill: none; stroke-width: 2; }
-.paper { fill: #fff; } .slow { fill: #eee; } .lane, .axis { stroke: #ccc; }
+.paper { fill: #fff; } .slow { fill: #eee; } line { stroke: #ccc; }
 """
 
 
@@ -138,7 +139,7 @@ def an_app(course: Course, protection: Protection) -> App:
 
 async def callers(engine: StandIn, app: App, course: Course) -> None:
     """Call at a steady rate by chance (Poisson), whether or not earlier calls were answered."""
-    prices = client(app, app.services["Prices"].cls)
+    prices = client(app, services_of(app).services["Prices"].cls)
     loop = asyncio.get_running_loop()
 
     async def call(second: int) -> None:
@@ -197,24 +198,37 @@ def table(courses: Mapping[str, Course]) -> str:
 
 def plot(courses: Mapping[str, Course]) -> str:
     """Return an SVG of the share of the calls that were answered, by the second of their call."""
-    drawing = Timeline(0.0, LAST_S, height=276, width=720)
-    drawing.add("style", Markup(STYLE))
-    drawing.box(0, 0, drawing.width, drawing.height, "paper")
-    begin, end = map(drawing.x, CAUSE_S)
-    drawing.box(begin, 24, end - begin, 192, "slow")
-    drawing.text((begin + end) / 2, 16, "the databases are slow", anchor="middle")
-    for percent in (0, 50, 100):
-        drawing.lane(216 - 1.92 * percent, f"{percent} %")
-    drawing.axis(216)
+
+    def x(second: float) -> float:
+        return round(110 + 586 * second / LAST_S, 1)
+
+    def y(share: float) -> float:
+        return round(216 - 192 * share, 1)
+
+    begin, end = map(x, CAUSE_S)
+    shapes = [
+        f"<style>{STYLE}</style>",
+        '<rect class="paper" width="720" height="276"/>',
+        f'<rect class="slow" x="{begin}" y="24" width="{end - begin:.1f}" height="192"/>',
+        f'<text x="{(begin + end) / 2:.1f}" y="16" text-anchor="middle">the databases are slow</text>',
+    ]
+    for share in (0, 0.5, 1):
+        shapes.append(f'<text x="100" y="{y(share) + 4}" text-anchor="end">{share:.0%}</text>')
+        shapes.append(f'<line x1="{x(0)}" y1="{y(share)}" x2="{x(LAST_S)}" y2="{y(share)}"/>')
+    shapes += [
+        f'<text x="{x(second)}" y="232" text-anchor="middle">{second} s</text>'
+        for second in range(0, int(LAST_S) + 1, 10)
+    ]
     for number, (name, course) in enumerate(courses.items()):
-        color = VARIANTS[name][1]
-        points = [(drawing.x(second + 0.5), 216 - 192 * part) for second, part in enumerate(course.goodput)]
-        drawing.add("polyline", points=" ".join(f"{x:.1f},{y:.1f}" for x, y in points), stroke=color)
-        x = drawing.left + number * 148
-        drawing.add("polyline", points=f"{x},256 {x + 20},256", stroke=color)
-        drawing.text(x + 26, 260, name)
+        color, left = VARIANTS[name][1], x(0) + number * 148
+        points = " ".join(f"{x(second + 0.5)},{y(share)}" for second, share in enumerate(course.goodput))
+        shapes.append(f'<polyline points="{points}" stroke="{color}"/>')
+        shapes.append(f'<polyline points="{left},256 {left + 20},256" stroke="{color}"/>')
+        shapes.append(f'<text x="{left + 26}" y="260">{name}</text>')
     label = "Calls that are answered, before, during and after five slow seconds"
-    return drawing.render(label, xmlns="http://www.w3.org/2000/svg") + "\n"
+    size = 'width="720" height="276" viewBox="0 0 720 276"'
+    svg = f'<svg xmlns="http://www.w3.org/2000/svg" role="img" aria-label="{label}" {size}>'
+    return "\n".join([svg, *shapes, "</svg>\n"])
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -87,14 +87,14 @@ install_promtool() {
   ln -sf ../prometheus/usr/bin/promtool "$BIN"
 }
 
-# install_server NAME: a program that `coterie lab` knows, with its client library.
+# install_server NAME: a program that `python -m lab` knows, with its client library.
 install_server() {
-  PIP_CONSTRAINT=constraints.txt "$BIN/coterie" lab install "$1"
+  PIP_CONSTRAINT=constraints.txt "$BIN/python" -m lab install "$1"
 }
 
 # Only Debian's builds speak TLS.
 install_tls_servers() {
-  "$BIN/coterie" lab install --tls postgres redis
+  "$BIN/python" -m lab install --tls postgres redis
 }
 
 # install_python VERSION: another Python, with Coterie and what the tests in tests/pythons need.

@@ -5,6 +5,7 @@ It signs with Ed25519 and takes the time as an argument, so that it also works i
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,10 +13,20 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from coterie._core.ports.system import SystemEntropy
 from coterie._core.security.pki.certificates import Key, Root
-from coterie.ledger.files import write_private
 
 DAY_S = 86400
 BACKDATE_S = 3900
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Replace a file atomically with one that only its owner can read."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    new = path.with_name(f".{path.name}.new")
+    new.touch(mode=0o600)
+    with new.open("wb", buffering=0) as file:
+        file.write(content)
+        os.fsync(file.fileno())  # Otherwise a simulated power cut can leave half of a key.
+    new.replace(path)
 
 
 def new_root(now: float) -> Root:

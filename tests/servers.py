@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager
 from itertools import count
 from typing import Any, TypeVar, cast
 
-from lab import servers as lab
+import lab
 from lab.servers.pooler import Pooler
 
 T = TypeVar("T")

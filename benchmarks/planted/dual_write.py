@@ -6,9 +6,9 @@ MENDED=1 stores and publishes in one transaction.
 import os
 import uuid
 
-from coterie import App, Transaction, services
+from coterie import App, Transaction
 from coterie.events import Topic
-from coterie.services import client
+from coterie.services import client, service
 from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
@@ -26,7 +26,7 @@ async def create(txn: Transaction, name: str) -> None:
     txn.add(created.event(name))
 
 
-@services.service(app)
+@service(app)
 class Accounts:
     async def sign_up(self, name: str) -> None:
         if MENDED:
@@ -41,12 +41,12 @@ async def provide(name: str) -> None:
     await mailboxes.put(name, True)
 
 
-service = client(app, Accounts)
+accounts_client = client(app, Accounts)
 
 
 @simulation.workload(clients=2)
 async def visitor() -> None:
-    await service.sign_up(uuid.uuid4().hex[:12])
+    await accounts_client.sign_up(uuid.uuid4().hex[:12])
 
 
 @simulation.eventually(within_s=60)

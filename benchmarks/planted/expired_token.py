@@ -10,8 +10,8 @@ import uuid
 import httpx
 from fastapi import FastAPI, HTTPException
 
-from coterie import App, services
-from coterie.services import service
+from coterie import App
+from coterie.services import client, service
 from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
@@ -42,20 +42,20 @@ def carrier() -> FastAPI:
 @service(app)
 class Shipping:
     async def print_label(self) -> None:
-        async with httpx.AsyncClient(base_url="https://api.carrier.example") as client:
+        async with httpx.AsyncClient(base_url="https://api.carrier.example") as http:
             token = await tokens.get("carrier")
             while True:
                 if token is None:
-                    token = (await client.post("/tokens")).json()
+                    token = (await http.post("/tokens")).json()
                     await tokens.put("carrier", token)
-                answer = await client.post("/labels", params={"token": token})
+                answer = await http.post("/labels", params={"token": token})
                 if not (MENDED and answer.status_code == 401):
                     break
                 token = None
             answer.raise_for_status()
 
 
-shipping = services.client(app, Shipping)
+shipping = client(app, Shipping)
 
 
 @simulation.workload(pause_s=2)

@@ -10,8 +10,8 @@ import uuid
 import httpx
 from fastapi import FastAPI
 
-from coterie import App, Transaction, services
-from coterie.services import service
+from coterie import App, Transaction
+from coterie.services import client, service
 from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
@@ -38,7 +38,7 @@ class Hooks:
         await credit(event, cents)
 
 
-hooks = services.client(app, Hooks)
+hooks = client(app, Hooks)
 
 
 @simulation.outside("api.bank.example")
@@ -55,8 +55,8 @@ def bank() -> FastAPI:
 
 @simulation.workload(pause_s=2)
 async def customer() -> None:
-    async with httpx.AsyncClient() as client:
-        await client.post("https://api.bank.example/payments", params={"cents": random.randint(1, 5000)})
+    async with httpx.AsyncClient() as http:
+        await http.post("https://api.bank.example/payments", params={"cents": random.randint(1, 5000)})
 
 
 @simulation.always

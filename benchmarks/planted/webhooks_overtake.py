@@ -10,8 +10,8 @@ import uuid
 import httpx
 from fastapi import FastAPI
 
-from coterie import App, services
-from coterie.services import service
+from coterie import App
+from coterie.services import client, service
 from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
@@ -29,7 +29,7 @@ class Hooks:
         await plans.update(customer, lambda known: max(known, event) if MENDED else event, default=event)
 
 
-hooks = services.client(app, Hooks)
+hooks = client(app, Hooks)
 
 
 @simulation.outside("api.billing.example")
@@ -48,10 +48,10 @@ def billing() -> FastAPI:
 @simulation.workload(clients=2)
 async def customer() -> None:
     url = f"https://api.billing.example/subscriptions/{uuid.uuid4().int}"
-    async with httpx.AsyncClient() as client:
-        await client.put(url, params={"status": "active"})
+    async with httpx.AsyncClient() as http:
+        await http.put(url, params={"status": "active"})
         await asyncio.sleep(2)
-        await client.put(url, params={"status": "cancelled"})
+        await http.put(url, params={"status": "cancelled"})
 
 
 @simulation.eventually(within_s=60)

@@ -129,7 +129,7 @@ NODES = {
         chart("Longest wait for the engine", "s", level("max", "coterie_replication_lag_seconds", "map")),
         chart("Undelivered", "short", level("max", "coterie_replication_undelivered_changes", "map")),
         chart("Writes", "ops", rate("coterie_replication_updates_total", "instance")),
-        chart("Sessions refused, stale or lost", "ops", rate("coterie_replication_events_total", "event")),
+        chart("Causal operations in trouble", "ops", rate("coterie_replication_events_total", "event")),
     ],
 }
 

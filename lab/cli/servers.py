@@ -1,4 +1,4 @@
-"""`coterie lab`: clusters of real engines on this machine, and checks of histories."""
+"""The commands that list, install and start real engines on this machine."""
 
 from __future__ import annotations
 
@@ -11,20 +11,19 @@ from typing import Annotated, Literal
 
 from coterie._core.cli import generator
 from coterie._core.cli.generator import Terminal
-from coterie._core.cli.options import Group, as_json, run_async
+from coterie._core.cli.options import as_json, run_async
 from coterie._core.cli.output import echo, print_json, print_table
 from coterie._core.gateway.admin.registry import Cli
 from coterie.errors import InvalidArgument
-from coterie.testing.cli import check_history
 
 from .. import servers as lab
 from ..servers.registry import PLATFORMS, PROGRAMS, recipe_of
 
-__all__ = ["command", "engine_settings"]
+__all__ = ["engine_settings", "install", "list_", "start"]
 
 
-@generator.command("lab up", (as_json,))
-def up(
+@generator.command("start", (as_json,))
+def start(
     terminal: Terminal,
     engine: Annotated[str, Cli(choices=tuple(lab.ENGINES))],
     *,
@@ -52,10 +51,10 @@ def up(
         --folder: Where to keep data and logs; by default they are deleted at the end.
 
     Examples:
-        coterie lab up etcd --members 3                  # then: kill -9, kill -STOP a member's process id
-        coterie lab up etcd --user ann --password secret
-        coterie lab up postgres --set synchronous_commit=off --folder ./data
-        coterie lab up valkey --json | head -1 | jq -r .url
+        python -m lab start etcd --members 3    # then: kill -9, kill -STOP a member's process id
+        python -m lab start etcd --user ann --password secret
+        python -m lab start postgres --set synchronous_commit=off --folder ./data
+        python -m lab start valkey --json | head -1 | jq -r .url
     """
     cluster = lab.start(
         engine,
@@ -128,7 +127,7 @@ async def _watch(cluster: lab.Cluster, member: lab.Member, as_json: bool) -> Non
         echo(f"{member.name} ended with {code}", err=True)
 
 
-@generator.command("lab install", ())
+@generator.command("install", ())
 def install(
     _: Terminal,
     engines: Annotated[tuple[str, ...], Cli(metavar="ENGINE", choices=(*PROGRAMS, *PLATFORMS))] = (),
@@ -145,8 +144,8 @@ def install(
         --tls: A build that speaks TLS, as not all wheels do.
 
     Examples:
-        coterie lab install
-        coterie lab install --tls redis
+        python -m lab install
+        python -m lab install --tls redis
     """
     failed = False
     for engine in engines or PROGRAMS:
@@ -160,12 +159,12 @@ def install(
     sys.exit(failed)
 
 
-@generator.command("lab list", (as_json,))
+@generator.command("list", (as_json,))
 def list_(terminal: Terminal) -> None:
     """List the engines, and where their programs are.
 
     Examples:
-        coterie lab list
+        python -m lab list
     """
     found: list[lab.Binary | lab.LabError] = []
     for engine in lab.ENGINES:
@@ -184,10 +183,3 @@ def list_(terminal: Terminal) -> None:
         print_json([dict(zip(columns, row, strict=True)) for row in rows])
     else:
         print_table(columns, rows)
-
-
-command: Group = Group(
-    "lab",
-    [up, install, list_, check_history.command],
-    help="Experiment on this machine: run real engines, and check histories.",
-)

@@ -1,4 +1,4 @@
-"""`coterie verify`: check that a real engine keeps its promises under faults."""
+"""`python -m lab verify`: check that a real engine keeps its promises under faults."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ from coterie._core.gateway.admin.registry import Cli
 from coterie.errors import InvalidArgument
 
 from ..verify import Report, Run, VerifyConfig, verify
-from ..verify.page import render
 from ..verify.plan import DEFAULT_CLASSES
 from ..verify.suites import Places
 from ..verify.workloads import DEFAULT_WORKLOADS
@@ -50,7 +49,6 @@ def command(
     seed: Annotated[int, Meta(ge=0)] | None = None,
     settings: Annotated[tuple[str, ...], Cli("--set")] = (),
     strict: bool = False,
-    page: Annotated[File | None, Cli("--report")] = None,
     history: File | None = None,
     conformance: bool = False,
     only: str = "",
@@ -74,19 +72,18 @@ def command(
         --seed: The seed of the plan of faults and work; by default a new one.
         --set NAME=VALUE: A setting of the engine's own.
         --strict: Fail for what is violated though it is not promised, too.
-        --report: Write a page with timelines and witnesses.
         --history: Where the history is kept; of several workloads, with the name of each before the suffix.
         --conformance: Instead of all that, run the conformance suites at the URL, each check in a new place.
         --only TEXT: With --conformance, only the checks that have this in their names.
 
     Examples:
-        coterie verify sqlite --time 20s
-        coterie verify etcd --faults kill,pause,partition --report etcd.html
-        coterie verify redis --faults failover --workload set      # loses what it had acknowledged
-        coterie verify redis://127.0.0.1:6379 --workload log
-        coterie verify postgres --workload workflows
-        coterie verify postgres+kafka --workload topics             # state on one, events on the other
-        coterie verify postgresql://me@host/test --conformance
+        python -m lab verify sqlite --time 20s
+        python -m lab verify etcd --faults kill,pause,partition
+        python -m lab verify redis --faults failover --workload set      # loses what it had acknowledged
+        python -m lab verify redis://127.0.0.1:6379 --workload log
+        python -m lab verify postgres --workload workflows
+        python -m lab verify postgres+kafka --workload topics             # state on one, events on the other
+        python -m lab verify postgresql://me@host/test --conformance
     """
     # uvloop forks to start a node. Once an engine has used gRPC, its fork handlers can abort the child.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -106,17 +103,13 @@ def command(
         seed=chosen,
         settings=engine_settings(settings),
     )
-    for path in (page, history):
-        if path is not None and not path.absolute().parent.is_dir():
-            raise InvalidArgument(f"there is no folder {path.absolute().parent}", hint="make it first")
+    if history is not None and not history.absolute().parent.is_dir():
+        raise InvalidArgument(f"there is no folder {history.absolute().parent}", hint="make it first")
     # The engines would log each lost connection. Those are expected, and the report counts the errors.
     logging.getLogger("coterie").addHandler(logging.NullHandler())
     teller: VerifyReport = (JsonReport if terminal.json else TextReport)(config)
     report = run_async(_run(config, teller, _kept(config, history)))
     teller.tell(report, strict=strict)
-    if page is not None:
-        page.write_text(render(report, command=teller.command))
-        teller.wrote(page)
     sys.exit(report.exit_code(strict=strict))
 
 

@@ -1,4 +1,4 @@
-"""What `coterie verify` tells: to people while it runs and after it, to machines as one object."""
+"""What `python -m lab verify` tells: to people while it runs and after it, to machines as one object."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import contextlib
 import shlex
 from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, TypeAlias
 
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
@@ -94,9 +93,6 @@ class TextReport:
         print_styled(f"  {self.command}", "cyan")
         print_styled(*_verdict(report, strict))
 
-    def wrote(self, page: Path) -> None:
-        print_styled(f"  {page}", "cyan")
-
 
 class JsonReport:
     """For machines: one object at the end."""
@@ -111,8 +107,6 @@ class JsonReport:
 
     def tell(self, report: Report, *, strict: bool) -> None:
         print_json({**report.to_json(), "exit_code": report.exit_code(strict=strict), "again": self.command})
-
-    def wrote(self, page: Path) -> None: ...
 
 
 VerifyReport: TypeAlias = TextReport | JsonReport
@@ -217,7 +211,7 @@ def _verdict(report: Report, strict: bool) -> tuple[str, str]:
 
 def _command(config: VerifyConfig) -> str:
     default = VerifyConfig(engine=config.engine)
-    words = ["coterie", "verify", mask_url(config.engine)]
+    words = ["python", "-m", "lab", "verify", mask_url(config.engine)]
     pairs = (
         ("--nodes", str(config.members), config.members == default.members),
         ("--workload", ",".join(config.workloads), config.workloads == default.workloads),

@@ -1,14 +1,4 @@
-"""Clusters of real engines on this machine, to test against and to inject faults into.
-
-import lab
-
-async with lab.start("etcd", members=3, network="proxy") as cluster:
-    ...  # use cluster.url
-    await cluster.kill(await cluster.leader())
-    await cluster.leader()  # another one
-    await cluster.partition({0}, {1, 2})
-    await cluster.heal()
-"""
+"""Clusters of real engines on this machine, to test against and to inject faults into."""
 
 from __future__ import annotations
 

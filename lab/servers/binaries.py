@@ -9,10 +9,12 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+
+from coterie.testing.postgres.programs import newest_first
 
 from .errors import LabError
 
@@ -108,12 +110,12 @@ def _places(engine: str, recipe: Recipe) -> Iterator[_Place]:
     if (found := shutil.which(recipe.program)) is not None:
         yield _Place(Path(found), "PATH")
     for pattern in recipe.globs:
-        for folder in _newest_first(Path("/").glob(pattern.lstrip("/"))):
+        for folder in newest_first(Path("/").glob(pattern.lstrip("/"))):
             yield _Place(folder / recipe.program, str(folder))
     root = unpacked(engine)
     libraries = tuple(path for path in root.glob("usr/lib/*-linux-*") if path.is_dir())
     for pattern in ("usr/bin", *recipe.globs):
-        for path in _newest_first(root.glob(f"{pattern.lstrip('/')}/{recipe.program}")):
+        for path in newest_first(root.glob(f"{pattern.lstrip('/')}/{recipe.program}")):
             yield _Place(path, f"Debian's {recipe.debian}", libraries=libraries)
 
 
@@ -129,10 +131,6 @@ def _in_wheel(recipe: Recipe) -> Iterator[_Place]:
                 yield _Place(path, origin, recipe.wheel_speaks_tls)
 
 
-def _newest_first(paths: Iterable[Path]) -> list[Path]:
-    return sorted(paths, key=lambda path: [int(n) for n in re.findall(r"\d+", str(path))], reverse=True)
-
-
 def locate(engine: str, recipe: Recipe, *, tls: bool) -> Binary:
     """Return the first program that the sources of `recipe` have. Raises `LabError` if there is none."""
     for path, origin, speaks_tls, libraries in _places(engine, recipe):
@@ -146,7 +144,7 @@ def locate(engine: str, recipe: Recipe, *, tls: bool) -> Binary:
     option = " --tls" if tls else ""
     raise LabError(
         f"{recipe.program} is not installed" + (", or in a build without TLS" if tls else ""),
-        hint=(f"{recipe.by_hand}, or " if recipe.by_hand else f"coterie lab install{option} {engine}, or ")
+        hint=(f"{recipe.by_hand}, or " if recipe.by_hand else f"python -m lab install{option} {engine}, or ")
         + (f"apt-get install {recipe.debian}, or " if recipe.debian else "")
         + f"set COTERIE_LAB_{engine.upper()} to the path of one",
     )

@@ -21,6 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coterie.testing.postgres.linux import die_with_parent, drop_root
+
 from . import linux, process_tree
 from .namespaces import Namespaces, find_obstacle
 from .network import Conditions
@@ -66,8 +68,8 @@ class Keeper:
             if namespace is not None:
                 linux.enter(namespace)
             if shed_root and os.geteuid() == 0:
-                linux.shed_root()
-            linux.die_with_parent(parent)
+                drop_root()
+            die_with_parent(parent)
 
         with Path(log).open("ab") as output:
             process = subprocess.Popen(  # noqa: S603 - the caller's commands

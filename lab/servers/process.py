@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import Outcome
+from coterie.testing.postgres.folder import tail
 
 from .errors import LabError
 
@@ -24,21 +25,14 @@ _CALL_S = 30.0
 _START_KEEPER = """
 import runpy, sys
 from importlib.util import find_spec, module_from_spec
-for package in ("coterie", "coterie.ports", "coterie.testing", "lab.servers"):
+for package in (
+    "coterie", "coterie._core", "coterie._core.ports", "coterie.testing", "coterie.testing.postgres",
+    "lab", "lab.servers",
+):
     sys.modules[package] = module_from_spec(find_spec(package))
 runpy.run_module("lab.servers.keeper", run_name="__main__")
 """
 """As `python -m`, but the packages stay empty: they import all of Coterie, of which a keeper needs little."""
-
-
-def tail(log: Path, lines: int = 15) -> str:
-    """Return the last lines of a log, for an error message."""
-    try:
-        text = log.read_text(errors="replace")
-    except OSError:
-        return f"(no log at {log})"
-    kept = text.splitlines()[-lines:]
-    return "\n".join([f"--- the end of {log}", *kept]) if kept else f"(the log {log} is empty)"
 
 
 def _program(

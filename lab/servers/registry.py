@@ -1,4 +1,4 @@
-"""What can be started here, by name: the engines whose descriptors name a driver, and a few tools."""
+"""What can be started here, by name: the servers of engines, and a few tools."""
 
 from __future__ import annotations
 
@@ -6,21 +6,28 @@ from collections.abc import Mapping
 from functools import partial
 from importlib.metadata import version
 
-from coterie._core.engines import all_engines, load
-from coterie._core.ports import EngineDescriptor
-
 from .binaries import Binary, Recipe, locate, version_of
+from .cassandra import Cassandra
+from .consul import Consul
 from .driver import Driver
 from .errors import LabError
+from .etcd import Etcd
+from .kafka import Kafka
+from .postgres import Postgres
+from .rabbitmq import RabbitMQ
+from .redis import Redis, Valkey
+from .spanner import Spanner
+from .zookeeper import ZooKeeper
 
-__all__ = ["ENGINES", "PLATFORMS", "PROGRAMS", "SERVERS", "driver_of", "find", "recipe_of"]
+__all__ = ["DRIVERS", "ENGINES", "PLATFORMS", "PROGRAMS", "driver_of", "find", "recipe_of"]
 
-SERVERS: Mapping[str, tuple[EngineDescriptor, str]] = {
-    name: (engine, driver) for engine in all_engines() for name, driver in engine.servers.items()
+DRIVERS: Mapping[str, type[Driver]] = {
+    driver.name: driver
+    for driver in (Etcd, Postgres, Redis, Valkey, Kafka, RabbitMQ, Cassandra, ZooKeeper, Consul, Spanner)
 }
-"""The engine and the reference to the driver, by the name of the server."""
+"""The drivers by the names of their servers. A driver's `scheme` leads to Coterie's engine for it."""
 
-ENGINES = tuple(SERVERS)
+ENGINES = tuple(DRIVERS)
 _POOLER = "pgbouncer"
 PROGRAMS = (*ENGINES, _POOLER, "etcdutl")
 """What can be found and installed: the engines, a pooler for PostgreSQL, and etcd's tool for restoring."""
@@ -52,10 +59,9 @@ PLATFORMS: Mapping[str, Recipe] = {
 
 def driver_of(name: str) -> type[Driver]:
     """Return what runs servers of one of `ENGINES`. Raises `LabError` for another name."""
-    if name not in SERVERS:
+    if name not in DRIVERS:
         raise LabError(f"no such engine: {name!r}", hint=f"there are {', '.join(ENGINES)}")
-    driver: type[Driver] = load(*SERVERS[name])
-    return driver
+    return DRIVERS[name]
 
 
 def recipe_of(name: str) -> Recipe:

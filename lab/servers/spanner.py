@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from coterie._core.engines import load
-from coterie.engines.spanner import ENGINE
+from coterie._core.engines import find_engine, load_reference
 
 from .binaries import Recipe
 from .driver import Driver, Member, Site
@@ -56,8 +55,10 @@ class Spanner(Driver):
         return [str(self.binary.path), *(f"--{flag}={value}" for flag, value in flags.items())]
 
     async def check_ready(self, member: Member) -> None:
-        # Loaded late, since `coterie lab install` needs the driver to install the client library.
-        create_database = load(ENGINE, "lab.servers.spanner_admin:create_database")
+        # Loaded late, since `python -m lab install` needs the driver to install the client library.
+        create_database = load_reference(
+            find_engine(self.scheme), "lab.servers.spanner_admin:create_database"
+        )
         await create_database(await self.site.network.admin(member.name, "client"), _DATABASE)
 
     async def find_leader(self, candidates: Sequence[Member]) -> Member:

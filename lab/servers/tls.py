@@ -58,7 +58,7 @@ async def make_certificates(folder: Path, hosts: list[str]) -> Certificates:
     new = [openssl, "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     new += ["-days", str(_DAYS)]
     use = ["-addext", "keyUsage=critical,keyCertSign,cRLSign"]
-    await _run([*new, *use, "-subj", "/O=coterie lab", "-keyout", str(ca_key), "-out", str(made.ca)])
+    await _run([*new, *use, "-subj", "/O=Coterie lab", "-keyout", str(ca_key), "-out", str(made.ca)])
     use = f"-addext subjectAltName={names} -addext extendedKeyUsage=serverAuth,clientAuth".split()
     use += ["-addext", "basicConstraints=critical,CA:FALSE", "-CA", str(made.ca), "-CAkey", str(ca_key)]
     files = ["-keyout", str(made.key), "-out", str(made.certificate)]

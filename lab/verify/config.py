@@ -17,7 +17,7 @@ __all__ = ["VerifyConfig"]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class VerifyConfig:
-    """A run of `coterie verify`. Validated on construction, by `InvalidArgument`."""
+    """A run of `python -m lab verify`. Validated on construction, by `InvalidArgument`."""
 
     engine: str
     """The name of an engine to start, two such as `postgres+kafka`, or the URL of one that runs already."""

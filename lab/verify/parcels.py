@@ -9,11 +9,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from operator import itemgetter
 
-from coterie._core.node import App
-from coterie._core.state.strong import Transaction
+from coterie import App, Retry, Transaction
 from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie.events import Topic
-from coterie.services.resilience import Retry
 
 __all__ = ["WITH_IDS", "Parcels"]
 

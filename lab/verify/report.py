@@ -40,7 +40,7 @@ class Part:
     def check_command(self) -> str:
         """The command that judges the written history again by the strongest promise."""
         promise = self.workload.promises[0]
-        command = ["coterie", "lab", "history", str(self.path), "--model", promise.model]
+        command = ["coterie", "check-history", str(self.path), "--model", promise.model]
         for name, value in sorted(promise.options.items()):
             command += ["-o", f"{name}={value if isinstance(value, str) else json.dumps(value)}"]
         return shlex.join(command)

@@ -18,7 +18,7 @@ from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, InvalidArgument
 
 from ..conformance import LogSuite, Report, StoreSuite, log_fixture, run_suite, store_fixture
-from ..servers.registry import driver_of
+from ..servers.registry import DRIVERS
 
 __all__ = ["Places"]
 
@@ -29,13 +29,14 @@ class Places:
     """New places on the server at `url`. The option `option` names them, and each name begins with `stem`."""
 
     def __init__(self, url: str) -> None:
-        servers = find_storage(url).servers
-        if "://" not in url or not servers:
+        engine = find_storage(url)
+        drivers = [driver for driver in DRIVERS.values() if driver.scheme in engine.schemes]
+        if "://" not in url or not drivers:
             raise InvalidArgument(
                 "the conformance suites need the URL of a server",
                 hint="such as postgresql://user@host/database; for other engines, see docs/new-engine.md",
             )
-        self.option: str = driver_of(next(iter(servers))).namespace
+        self.option: str = drivers[0].namespace
         self.stem: str = f"conformance{secrets.token_hex(4)}n"
         self._url, self._numbers = url, count()
 

@@ -8,11 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from coterie._core.node import App
-from coterie._core.state.strong import Transaction
-from coterie._core.work.workflows import sleep, step, step_key
+from coterie import App, Transaction, deadline, sleep, step, step_key
 from coterie.errors import Cancelled, Parked
-from coterie.services.resilience import deadline
 
 __all__ = ["BOOKINGS", "Trips"]
 

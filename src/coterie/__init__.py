@@ -18,6 +18,7 @@ from ._core.kernel.deadlines import deadline, remaining_s
 from ._core.kernel.executions import once
 from ._core.kernel.retry import Retry
 from ._core.kernel.settings.config import NodeConfig
+from ._core.kernel.telemetry.log_output import LogFormatter, LogHandler
 from ._core.node import App, Node
 from ._core.ports.codec import PayloadCodec
 from ._core.ports.context import Principal, RunInfo
@@ -56,6 +57,8 @@ __all__ = [
     "Handle",
     "Item",
     "Lease",
+    "LogFormatter",
+    "LogHandler",
     "MapChange",
     "Node",
     "NodeConfig",

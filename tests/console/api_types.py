@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.cli.extensions import installed_extensions
 from coterie._core.gateway.admin.registry import Preview, endpoints
 
 OUTPUT = Path(__file__).parents[2] / "build" / "console" / "api.d.ts"
@@ -42,7 +43,7 @@ def typescript(schema: dict[str, Any]) -> str:
 
 def declarations() -> str:
     """Return a type for each struct, `Api` with all requests, and `Action` with the names of the actions."""
-    known = endpoints()
+    known = endpoints(tuple(name for each in installed_extensions() for name in each.commands))
     types = [tp for each in known.values() for tp in (each.arguments, each.result)]
     schemas, named = msgspec.json.schema_components([*types, Preview], ref_template="{name}")
     lines = [f"export type {name} = {typescript(schema)};" for name, schema in named.items()]

@@ -14,6 +14,8 @@ import pytest
 from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, wait_loaded, wait_until
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
+import coterie
+
 pytestmark = pytest.mark.servers("browser")
 
 AXE = Path(sys.prefix, "share/node_modules/axe-core/axe.min.js")
@@ -53,7 +55,7 @@ def panel(page: Page, title: str) -> Locator:
     return page.get_by_role("region", name=title, exact=True)
 
 
-def row(within: Page | Locator, text: str) -> Locator:
+def row(within: Page | Locator, text: str | re.Pattern[str]) -> Locator:
     return within.get_by_role("row").filter(has_text=text)
 
 
@@ -155,13 +157,14 @@ def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
         os.kill(before[-1]["pid"], 0)
     page.get_by_role("link", name="Overview").click()
     expect(page.locator(".headline p")).to_have_text(re.compile(r"^3 nodes are serving"))
+    page.get_by_role("link", name="Services").click()
     page.locator(".topology a", has_text="shop-3").click()
     expect(panel(page, "Who calls whom")).to_contain_text(f"process {restarted['pid']}")
 
 
 @pytest.mark.exhaustive
 def test_a_silent_node_shows_in_the_topology_until_it_answers(page: Page, shop: Shop) -> None:
-    page.goto("#overview")
+    page.goto("#services")
     with shop.paused("shop-2"):
         expect(page.locator(".topology .down", has_text="shop-2")).to_be_visible()
     expect(page.locator(".topology .down")).to_have_count(0)
@@ -332,6 +335,8 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
 
     with running_shop(tmp_path, 1, program="back_office.py") as office:
         office.shell("python shop.py")
+        requested: set[str] = set()
+        page.on("request", lambda request: requested.add(request.url.rpartition("/")[2]))
         page.goto(f"{office.url()}/console/")
         expect(page.locator("h1")).to_have_text("2 things need you. 4 runs have failed in the last hour.")
         expect(page.locator("nav a")).to_have_text(["Overview2 to look at", "Tasks2 to look at", "Errors"])
@@ -357,6 +362,32 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         page.goto(f"{office.url()}/console/#workflows?run={importing}")
         reported = f"https://files.example/uploads/{importing.partition('/')[2]}.csv"
         expect(page.get_by_role("link", name=reported)).to_have_attribute("href", reported)
+
+        page.get_by_role("link", name="Overview").click()
+        charts = ["Runs/s", "Failed", "Median", "p99", "Loop lag"]
+        expect(page.locator(".rates span.remark")).to_have_text(charts)
+        page.keyboard.press("Control+k")
+        expect(page.get_by_role("dialog")).to_contain_text("Schedules")
+        assert not re.search(r"(?i)service|topic|actor|calls", page.locator("body").inner_text())
+        of_extensions = {file.name for file in Path(coterie.__file__).parent.glob("*/console/*")}
+        assert "main.js" in requested
+        assert of_extensions
+        assert not of_extensions & requested
+        assert page.request.get(f"{office.url()}/console/topics.page.js").status == 404
+
+
+def test_the_services_page_shows_who_calls_whom(page: Page, shop: Shop) -> None:
+    page.goto("#services?node=shop-1")
+    calls = row(panel(page, "Who calls whom"), re.compile(r"^shop-1\s*shop-[23]"))
+    wait_until(lambda: shop.call("pay") or calls.count())
+    expect(page.locator(".rates span.remark")).to_contain_text(["Calls/s", "Runs/s", "Events behind"])
+
+
+def test_a_page_that_cannot_be_loaded_does_not_break_the_others(page: Page) -> None:
+    page.route("**/actors.page.js", lambda route: route.abort())
+    page.goto("#actors")
+    expect(page.locator("h1")).to_have_text("This page could not be loaded.")
+    visit(page, "topics")
 
 
 def test_bad_links_are_explained(page: Page) -> None:

@@ -9,13 +9,19 @@ import pytest
 from hatchling.builders.wheel import WheelBuilder
 
 ROOT = Path(__file__).parents[2]
-FOLDER = "coterie/gateway/console"
 
 
 @pytest.mark.slow
 def test_the_wheel_has_every_file(tmp_path: Path) -> None:
-    files = {file.name: file.read_bytes() for file in (ROOT / "src" / FOLDER).iterdir()}
-    assert "index.html" in files
+    source = ROOT / "src"
+    files = {str(file.relative_to(source)): file.read_bytes() for file in source.glob("coterie/**/console/*")}
+    assert {"coterie/_core/gateway/console/index.html", "coterie/events/console/topics.page.js"} <= {*files}
     [built] = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with ZipFile(built) as wheel:
-        assert {name: wheel.read(f"{FOLDER}/{name}") for name in files} == files
+        assert {name: wheel.read(name) for name in files} == files
+
+
+def test_no_two_files_have_the_same_name() -> None:
+    """All folders are served under one path, so one of the two would be hidden."""
+    names = [file.name for file in ROOT.glob("src/coterie/**/console/*")]
+    assert len(names) == len(set(names))

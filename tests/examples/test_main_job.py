@@ -170,6 +170,6 @@ def test_make_run_installs_what_the_job_imports() -> None:
     tree = ast.parse((ROOT / "examples/main_job.py").read_text())
     imported = {alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names}
     imported |= {node.module or "" for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
-    foreign = {name.partition(".")[0] for name in imported} - sys.stdlib_module_names - {"coterie"}
+    foreign = {name.partition(".")[0] for name in imported} - sys.stdlib_module_names - {"coterie", "lab"}
     assert foreign
     assert foreign <= installed

@@ -69,6 +69,7 @@ def test_synchronous_code(version: str, tmp_path: Path) -> None:
 @each_version()
 def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: str, tmp_path: Path) -> None:
     sim = ("-m", "coterie", "sim", SHOP, "--jobs", "1", "--time", "10s", "--universes", "3")
+    sim += ("--judges", "lab.judges")
     run(version, *sim, folder=tmp_path)
     printed = run(version, *sim, "--weak", "stale-reads", "--shrink", "2", folder=tmp_path, status=1)
     assert "not repeatable" not in printed

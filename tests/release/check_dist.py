@@ -9,6 +9,7 @@ import os
 import shlex
 import subprocess
 import sys
+import tarfile
 import tomllib
 from pathlib import Path
 from zipfile import ZipFile
@@ -78,12 +79,16 @@ CASES = [
         "events/integration/topics/test_formats.py -k protobuf",
     ),
     case("sqlalchemy", "aiosqlite greenlet", "core/integration/tables/test_sql_steps.py -k sqlite"),
-    case("django", "sqlalchemy", "core/integration/tables/test_django.py -k 'sqlite and test_database'"),
+    case(
+        "django",
+        "sqlalchemy",
+        "django_adapter/integration/project/test_django.py -k 'sqlite and test_database'",
+    ),
     case("otel", "", "system/integration/metrics/test_metrics_over_otlp.py"),
     case(
         "security",
         "uvloop",
-        "system/integration/tls/test_authority.py system/integration/attacks/test_forged_tokens.py",
+        "system/integration/tls/test_certificate_files.py system/integration/attacks/test_forged_tokens.py",
     ),
     case("ethereum", "", "ledger/unit/ethereum"),
     case("spanner", "", "engines/unit/engines/test_spanner_config.py"),
@@ -129,9 +134,15 @@ def install(folder: Path, extra: str = "", resolution: str = "lowest-direct") ->
 
 def test_the_wheel_has_every_file_of_the_package() -> None:
     sources = run(ROOT, "git", "-C", "src", "ls-files").splitlines()
-    assert {"coterie/py.typed", "coterie/gateway/console/index.html"} < set(sources)
+    assert {"coterie/py.typed", "coterie/_core/gateway/console/index.html"} < set(sources)
     with ZipFile(built("*.whl")) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == set(sources)
+
+
+def test_the_source_archive_has_the_lab_and_the_wheel_does_not() -> None:
+    with tarfile.open(built("*.tar.gz")) as archive, ZipFile(built("*.whl")) as wheel:
+        assert "lab/__init__.py" in {name.partition("/")[2] for name in archive.getnames()}
+        assert not [name for name in wheel.namelist() if name.startswith("lab/")]
 
 
 @pytest.mark.parametrize("resolution", ["highest", "lowest-direct"])

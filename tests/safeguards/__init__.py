@@ -5,6 +5,8 @@
 
 Only fences, journals, leases and permissions have such mutants, and a module holds each of the four.
 When the code is rewritten, an entry here changes and the tests stay.
+
+A mutant imports an extension only when it is used, so that the core's tests run without any.
 """
 
 from importlib import import_module

@@ -10,14 +10,12 @@ from msgspec.structs import replace
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.kernel.claims import Claim
 from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.ports.store import ABSENT, Check, Commit
+from coterie._core.ports.store import Check, Commit
 from coterie._core.state.coordination import Lease, queueing
 from coterie._core.state.coordination.lock_machine import Granted, Removed, Waiting
 from coterie._core.state.strong.draft import Draft
 from coterie._core.work.schedules import runner
 from coterie._core.work.workflows import ownership
-from coterie.actors.saving import Saver
-from coterie.two_phase.coordinator import Decision
 
 from .switches import safeguard
 from .wrapping import around
@@ -76,6 +74,8 @@ def two_at_once(patch: pytest.MonkeyPatch) -> None:
 @safeguard("actors: saving on the version that was read")
 def overwrite_the_state(patch: pytest.MonkeyPatch) -> None:
     """An actor saves its state over a version that it has never read."""
+    from coterie.actors.saving import Saver
+
     commit = Saver._commit
 
     async def overwrite(saver: Saver, batch: Any) -> None:
@@ -90,9 +90,9 @@ def overwrite_the_state(patch: pytest.MonkeyPatch) -> None:
 def decide_too_late(patch: pytest.MonkeyPatch) -> None:
     """The commit does not demand that the record is unchanged."""
 
-    @around(patch, Draft, "as_commit")
-    def _(as_commit: Any, draft: Draft, decision: Decision | None = None) -> Commit:
-        return as_commit(draft, decision and replace(decision, check=Check("nothing", ABSENT)))
+    @around(patch, Draft, "checks")
+    def _(checks: Any, draft: Draft) -> tuple[Check, ...]:
+        return tuple(each for each in checks(draft) if "/two-phase/" not in each.key)
 
 
 @safeguard("checks of entries")

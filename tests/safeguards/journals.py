@@ -15,10 +15,6 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit
 from coterie._core.work.tables import SqlStep
 from coterie._core.work.tables.relay import Relay
-from coterie.actors.activation import Activation
-from coterie.events.checkpoints import Checkpoint
-from coterie.events.publishing import Publisher
-from coterie.services import Replies
 
 from .switches import safeguard
 from .wrapping import await_nothing
@@ -51,6 +47,9 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
 @safeguard("replies")
 def forget_replies(patch: pytest.MonkeyPatch) -> None:
     """A repeated call or message does not find the reply of the first, and so runs again."""
+    from coterie.actors.activation import Activation
+    from coterie.services.replies import Replies
+
     run, numbers = Replies.run, count()
 
     def under_a_new_key(replies: Replies, method: Any, key: str, *rest: Any) -> Any:
@@ -75,6 +74,8 @@ def match_by_name(patch: pytest.MonkeyPatch) -> None:
 @safeguard("events: publishing is a step")
 def publish_outside_executions(patch: pytest.MonkeyPatch) -> None:
     """A handler that runs again publishes again."""
+    from coterie.events.publishing import Publisher
+
     publish = Publisher.publish
 
     def directly(publisher: Publisher, record: Record, *options: Any) -> Any:
@@ -88,6 +89,8 @@ def publish_outside_executions(patch: pytest.MonkeyPatch) -> None:
 @safeguard("events: reading what the last owner has done")
 def trust_the_cursor_alone(patch: pytest.MonkeyPatch) -> None:
     """A new owner handles again what was committed since the cursor was saved."""
+    from coterie.events.checkpoints import Checkpoint
+
     handled = Checkpoint._handled
 
     async def none(checkpoint: Checkpoint) -> set[int]:

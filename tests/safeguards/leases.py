@@ -10,7 +10,6 @@ from coterie._core.kernel import StoreLease, claims
 from coterie._core.ports.store import Put
 from coterie._core.work.schedules import runner
 from coterie._core.work.workflows.ownership import OwnedRun
-from coterie.services import Replies
 
 from .switches import safeguard
 from .wrapping import await_nothing
@@ -24,7 +23,7 @@ def believe_for_ever(patch: pytest.MonkeyPatch) -> None:
 
 @safeguard("takeover")
 def never_take_over(patch: pytest.MonkeyPatch) -> None:
-    """The calls and the ticks of a dead node stay its own."""
+    """The ticks of a dead node stay its own."""
     decide = runner.decide
 
     def as_if_alive(plan: Any, policy: Any, record: Any, _alive: Any, **others: Any) -> Any:
@@ -33,6 +32,14 @@ def never_take_over(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(claims, "Put", lambda key, value, _lease: Put(key, value))
     patch.setattr(runner, "decide", as_if_alive)
+
+
+@safeguard("takeover of calls")
+def never_take_over_calls(patch: pytest.MonkeyPatch) -> None:
+    """The calls of a dead node stay its own, too."""
+    from coterie.services.replies import Replies
+
+    never_take_over(patch)
     patch.setattr(Replies, "_free_when_gone", await_nothing)
 
 

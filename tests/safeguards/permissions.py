@@ -6,11 +6,8 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from coterie._core.work.workflows import runs
-from coterie.access.permissions import Permissions
-from coterie.services import binding
 
 from .switches import safeguard
 from .wrapping import around, await_nothing
@@ -19,12 +16,15 @@ from .wrapping import around, await_nothing
 @safeguard("closed by default")
 def let_strangers_in(patch: pytest.MonkeyPatch) -> None:
     """What has no rule is open to callers from outside the app."""
-    patch.setattr(Permissions, "check", lambda *_: None)
+    from coterie.access.permissions import Permissions
+
+    patch.setattr(Permissions, "admit", lambda *_: "")
 
 
 @safeguard("broken conditions deny")
 def allow_if_a_condition_raises(patch: pytest.MonkeyPatch) -> None:
     """A condition that raises lets the caller in."""
+    from coterie.access.permissions import Permissions
 
     def meets(_: Permissions, when: Any, question: Any) -> bool:
         with suppress(Exception):
@@ -43,8 +43,9 @@ def open_runs_to_all(patch: pytest.MonkeyPatch) -> None:
 @safeguard("principal of nested calls")
 def drop_the_principal(patch: pytest.MonkeyPatch) -> None:
     """A call to another node is made as the app itself."""
+    from coterie.services import binding
 
     @around(patch, binding, "_outgoing")
     def _(original: Any, call: Any) -> Any:
         metadata = original(call)
-        return metadata and replace(metadata, principal=None)
+        return metadata and metadata.with_principal(None)

@@ -11,7 +11,8 @@ import click
 import pytest
 
 import coterie.errors
-from coterie import access, crdt, types
+from coterie import access, actors, events, ledger, replicated, services, two_phase
+from coterie._core.cli.extensions import WORDS
 from coterie._core.cli.main import _cli
 
 ROOT = Path(__file__).parents[2]
@@ -40,7 +41,9 @@ def is_command(words: list[str]) -> bool:
     found: click.Command | None = _cli
     for word in words:
         if isinstance(found, click.Group):
-            found = found.get_command(click.Context(found), word)
+            context = click.Context(found)
+            context.meta[WORDS] = words
+            found = found.get_command(context, word)
     return found is not None
 
 
@@ -55,7 +58,7 @@ def test_every_command_that_is_shown_exists() -> None:
     found = {
         (str(path.relative_to(ROOT)), f"coterie{words}")
         for path in (ROOT / "README.md", *files)
-        if path.suffix in kinds and "decisions" not in path.parts
+        if path.suffix in kinds and "decisions" not in path.parts and path.name != "extending.md"
         for words in shown.findall(path.read_text())
     }
     assert len(found) > 200
@@ -76,7 +79,17 @@ def test_every_page_is_in_the_navigation_of_the_site() -> None:
 def test_every_public_name_is_in_the_api_reference() -> None:
     pages = "".join(page.read_text() for page in (ROOT / "docs" / "api").glob("*.md"))
     listed = {*re.findall(r"^::: .*\.(\w+)$", pages, re.MULTILINE), *coterie.errors.__all__}
-    assert not {*coterie.__all__, *access.__all__, *crdt.__all__, *types.__all__} - listed
+    assert (
+        not {
+            *coterie.__all__,
+            *(
+                name
+                for each in (access, actors, events, ledger, replicated, services, two_phase)
+                for name in each.__all__
+            ),
+        }
+        - listed
+    )
 
 
 def test_the_maps_of_the_sources_name_files_that_exist() -> None:

@@ -24,8 +24,10 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "coterie"
 TEXTS = {path.relative_to(PACKAGE).as_posix(): path.read_text() for path in sorted(PACKAGE.rglob("*.py"))}
 MAX_FUNCTION_LINES = 65
-MAY_ASK_THE_MACHINE = ("ports/system/", "engines/", "cli/", "testing/")
-MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves the process, and no node.
+MAY_ASK_THE_MACHINE = ("_core/ports/system/", "_core/engines/", "engines/", "_core/cli/", "testing/")
+MAY_ASK_THE_MACHINE += (
+    "_core/kernel/telemetry/log_output.py",
+)  # Its thread serves the process, and no node.
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += [
@@ -98,8 +100,8 @@ def test_a_file_says_what_it_offers() -> None:
         assigned = {
             target.id
             for node in tree.body
-            if isinstance(node, ast.Assign)
-            for target in node.targets
+            if isinstance(node, ast.Assign | ast.AnnAssign)
+            for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
             if isinstance(target, ast.Name)
         }
         empty = name.endswith("__init__.py") and len(tree.body) == 1
@@ -111,18 +113,18 @@ def test_a_file_says_what_it_offers() -> None:
 
 
 @pytest.mark.slow
-def test_an_engine_is_named_only_by_itself_and_by_what_its_descriptor_names() -> None:
+def test_an_engine_is_named_only_by_itself() -> None:
     # The memory engine is what tests are made of, and its wire is one way to listen.
     engines = [engine for engine in all_engines() if engine.name != "memory"]
-    names = "|".join(name for engine in engines for name in (*engine.schemes, *engine.servers))
-    references = [each for engine in engines for each in (engine.system, *engine.servers.values())]
-    own = {each.partition(":")[0].removeprefix("coterie.").replace(".", "/") + ".py" for each in references}
+    names = "|".join(name for engine in engines for name in engine.schemes)
     as_text = re.compile(rf"({names})(:.*)?", re.DOTALL)
     as_module = re.compile(rf"(.*\.)?engines\.({names})\b.*")
     named = [
         f"{name}:{node.lineno}"
         for name, tree in trees().items()
-        if not name.startswith("engines/") and name not in own
+        if not name.startswith(
+            ("engines/", "_core/engines/", "testing/postgres/", "testing/simulation/database/")
+        )
         for node in ast.walk(tree)
         if (
             isinstance(node, ast.Constant)
@@ -139,6 +141,7 @@ def test_time_and_chance_come_from_the_ports() -> None:
         name: lines
         for name, text in TEXTS.items()
         if not name.startswith(MAY_ASK_THE_MACHINE)
+        and not re.search(r"/cli(/|\.py)", name)
         and (
             lines := [
                 *imports_of(text, "time", "random", "secrets"),
@@ -159,9 +162,9 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 
 @pytest.mark.slow
 def test_only_what_needs_an_extra_is_imported_late() -> None:
-    needs_aiohttp = ["HttpConnection", "websocket import dial"]
+    needs_aiohttp = ["HttpConnection", "websocket import dial", "http import Gateways"]
     needs_an_extra = re.compile(
-        r"pki|certificates|oidc|otel|otlp|prometheus|" + "|".join(EXTRAS + needs_aiohttp)
+        r"_core\.cli\.|pki|certificates|oidc|otel|otlp|prometheus|" + "|".join(EXTRAS + needs_aiohttp)
     )
     late = [
         f"{name}:{node.lineno}"

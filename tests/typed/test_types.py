@@ -62,4 +62,5 @@ def test_the_wheel_has_the_types(tmp_path: Path) -> None:
         directory=str(tmp_path), versions=["standard"]
     )
     with ZipFile(built) as wheel:
-        assert {"coterie/py.typed", "coterie/kernel/synchronous/forms.pyi"} <= {*wheel.namelist()}
+        stubs = {"coterie/_core/kernel/synchronous/forms.pyi", "coterie/events/forms.pyi"}
+        assert {"coterie/py.typed", *stubs} <= {*wheel.namelist()}

@@ -11,8 +11,10 @@ from coterie.testing import Simulation
 
 from .models import Order, Parcel, Product
 
+sim = Simulation(app)
 
-@Simulation(app).workload(clients=3)
+
+@sim.workload(clients=3)
 def customer() -> None:
     browser = Client(SERVER_NAME="localhost")
     order = browser.post("/orders", {"sku": "tea", "quantity": random.randint(1, 5)}).json()["order"]
@@ -20,18 +22,18 @@ def customer() -> None:
     browser.post(f"/orders/{order}/payment", {"paid": random.choice(["yes", "yes", "no"])})
 
 
-@Simulation(app).always
+@sim.always
 def no_tea_is_lost() -> None:
     taken = Order.objects.filter(status__in=("reserved", "shipped")).aggregate(sum=Sum("quantity", default=0))
     assert Product.objects.get().stock + taken["sum"] == 100
 
 
-@Simulation(app).always
+@sim.always
 def each_shipped_order_has_one_parcel() -> None:
     shipped = Order.objects.filter(status="shipped").values_list("pk", flat=True)
     assert sorted(Parcel.objects.values_list("order", flat=True)) == sorted(shipped)
 
 
-@Simulation(app).eventually(within_s=60)
+@sim.eventually(within_s=60)
 def no_order_is_forgotten() -> None:
     assert not Order.objects.filter(status="new").exists()

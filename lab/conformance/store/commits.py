@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Fence, Page, Put, Range, Store
+from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Fence, KeyRange, Page, Put, Store
 from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, TooLarge
 
 from ..suite import check, expect, expect_equal, raises
@@ -145,7 +145,7 @@ async def a_range_is_checked_against_new_entries(fixture: StoreFixture) -> None:
 
     async def attempt(read: Page, last: str) -> None:
         checks = tuple(Check(entry.key, entry.version) for entry in read.entries)
-        span = Range("q/", last, len(read.entries), read.revision)
+        span = KeyRange("q/", last, len(read.entries), read.revision)
         await store.commit(Commit((Put("seen", b""),), (), checks, ranges=(span,)))
 
     first, whole = await store.scan("q/", limit=2), await store.scan("q/")
@@ -164,7 +164,7 @@ async def a_range_is_checked_against_new_entries(fixture: StoreFixture) -> None:
         await attempt(whole, "")
     await attempt(await store.scan("q/"), "")
     empty = await store.scan("nothing/")
-    nothing = Range("nothing/", "", 0, empty.revision)
+    nothing = KeyRange("nothing/", "", 0, empty.revision)
     await store.commit(Commit((Put("nothing/1", b""),), ranges=(nothing,)))
     with raises(Conflict, _REFUSED, what="a commit that has found nothing where there is something now"):
         await store.commit(Commit((Put("nothing/2", b""),), ranges=(nothing,)))
@@ -184,7 +184,7 @@ async def the_first_of_a_queue_is_taken_once(fixture: StoreFixture) -> None:
                 await asyncio.sleep(0.001)
                 continue
             [entry] = page.entries
-            span = Range("queue/", entry.key, 1, page.revision)
+            span = KeyRange("queue/", entry.key, 1, page.revision)
             commit = Commit((), (entry.key,), (Check(entry.key, entry.version),), ranges=(span,))
             with suppress(Conflict):
                 await store.commit(commit)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from coterie._core.ports.guarantees import Durability, Scope
-from coterie._core.ports.store import Batch, Check, Commit, Entry, Put, Store
+from coterie._core.ports.store import ChangeBatch, Check, Commit, Entry, Put, Store
 
 from ..suite import eventually
 
@@ -146,7 +146,7 @@ class Replay:
         self.revision: int = 0
         self.snapshots: int = 0
 
-    def apply(self, batch: Batch) -> None:
+    def apply(self, batch: ChangeBatch) -> None:
         """Bring the state up to date with `batch`."""
         if batch.snapshot:
             self.state.clear()

@@ -10,7 +10,7 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from itertools import product
 
-from coterie._core.ports.store import ABSENT, Check, Commit, Fence, Put, Range, Store
+from coterie._core.ports.store import ABSENT, Check, Commit, Fence, KeyRange, Put, Store
 from coterie.errors import Conflict, CoterieError, Fenced, LeaseLost
 
 from ..suite import check, expect, expect_equal, raises
@@ -88,7 +88,7 @@ async def one_client_fills_an_empty_range(fixture: StoreFixture) -> None:
     clients = [store, await fixture.connect(), await fixture.connect()]
     for number, (start, lead) in enumerate(product(_PREFIXES, _LEADS)):
         prefix = f"{start}{number}/"
-        empty = (Range(prefix, "", 0, (await store.scan(prefix)).revision),)
+        empty = (KeyRange(prefix, "", 0, (await store.scan(prefix)).revision),)
         claims = [
             client.commit(Commit((Put(f"{prefix}{index}", b""),), ranges=empty))
             for index, client in enumerate(clients)
@@ -106,7 +106,7 @@ async def a_range_sees_puts_that_check_nothing(fixture: StoreFixture) -> None:
         if remade:
             await put(other, f"{prefix}key")
             await store.commit(Commit((), (f"{prefix}key",)))
-        empty = (Range(prefix, "", 0, (await store.scan(prefix)).revision),)
+        empty = (KeyRange(prefix, "", 0, (await store.scan(prefix)).revision),)
         careful = store.commit(Commit((Put("last", b"range"),), ranges=empty))
         blind = other.commit(Commit((Put("last", b"put"), Put(f"{prefix}key", b""))))
         _, applied = await _race(store, lead, careful, blind, refusal=Conflict)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from coterie._core.ports.store import Batch, Change, Commit, Put, Store, Watch
+from coterie._core.ports.store import Change, ChangeBatch, Commit, Put, Store, Watch
 
 from ..suite import HANG_S, Violation, background, check, expect, expect_equal
 from .fixture import Replay, StoreFixture, contents, lease_ttl_s, multi_key, put
@@ -23,14 +23,14 @@ async def _watching(store: Store, prefix: str = "") -> AsyncIterator[tuple[Watch
         yield watch, replay
 
 
-async def _next(watch: Watch) -> Batch:
+async def _next(watch: Watch) -> ChangeBatch:
     try:
         return await asyncio.wait_for(anext(watch), HANG_S)
     except TimeoutError:
         raise Violation(f"the watch shows nothing, even after {HANG_S} s") from None
 
 
-async def _follow(watch: Watch, replay: Replay, until: Callable[[Replay], bool]) -> list[Batch]:
+async def _follow(watch: Watch, replay: Replay, until: Callable[[Replay], bool]) -> list[ChangeBatch]:
     """Apply batches until the replayed state is as `until` says; return those applied."""
     batches = []
     while not until(replay):
@@ -47,7 +47,7 @@ def _has(key: str) -> Callable[[Replay], bool]:
     return lambda replay: key in replay.state
 
 
-def _changes(batches: list[Batch]) -> list[Change]:
+def _changes(batches: list[ChangeBatch]) -> list[Change]:
     return [change for batch in batches for change in batch.changes]
 
 
@@ -225,7 +225,7 @@ async def giving_up_waiting_loses_nothing(fixture: StoreFixture) -> None:
                     await asyncio.sleep(0)
             waiting.cancel()
             for result in await asyncio.gather(waiting, return_exceptions=True):
-                if isinstance(result, Batch):
+                if isinstance(result, ChangeBatch):
                     replay.apply(result)
         await put(other, "z-end")
         await _follow(watch, replay, _has("z-end"))

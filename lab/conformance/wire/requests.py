@@ -77,9 +77,7 @@ async def a_slow_handler_holds_up_nobody(fixture: WireFixture) -> None:
 @check
 async def the_request_arrives_as_it_was_sent(fixture: WireFixture) -> None:
     """Target, metadata and remaining time arrive, with a peer's address for the logs."""
-    full = Metadata(
-        {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}, "key-é", b"\x00causal", 3
-    )
+    full = Metadata({"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}, "key-é", 3)
     loop = asyncio.get_running_loop()
     async with connected(fixture) as (service, _listener, channel):
         for target, metadata, timeout_s in (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie._core.engines import find_engine, find_storage, keeps_events, keeps_state, load
+from coterie._core.engines import find_engine, find_storage, keeps_events, keeps_state
 from coterie._core.ports import mask_url
 from coterie.errors import InvalidArgument
 
@@ -10,6 +10,7 @@ from ..config import VerifyConfig
 from .laboratory import LabSystem
 from .nodes import NodeSystem
 from .pair import PairSystem
+from .processes import ProcessSystem
 from .running import RunningSystem
 from .system import System
 
@@ -44,10 +45,8 @@ def system_for(config: VerifyConfig) -> System:
 
 
 def _engine_for(name: str, config: VerifyConfig) -> System:
-    engine = find_storage(name)
-    if engine.system:
-        system: System = load(engine, engine.system)(name, members=config.members, settings=config.settings)
-        return system
+    if find_storage(name).name == "sqlite":  # It has no server: several processes share one file.
+        return ProcessSystem(name, members=config.members, settings=config.settings)
     if ":" in name:
         if config.settings:
             raise InvalidArgument(f"{mask_url(name)} runs already, so its settings are what they are")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coterie._core.engines import find_engine
-from coterie._core.node.engines import open_engine, open_rows
+from coterie._core.engines import find_engine, load_reference
+from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine
 from coterie._core.ports.rows import Rows
 from coterie._core.ports.system import SystemClock, SystemEntropy
@@ -25,8 +25,9 @@ class OnlyRows:
     store = log = None
 
     def __init__(self, url: str) -> None:
-        self.name: str = find_engine(url).name
-        self.rows: Rows = open_rows(url)
+        engine = find_engine(url)
+        self.name: str = engine.name
+        self.rows: Rows = load_reference(engine, engine.open_rows)(url)
 
     def statistics(self) -> dict[str, int | float | str]:
         return {}

@@ -9,8 +9,8 @@ import os
 from pathlib import Path
 
 from coterie._core.node import App
+from coterie.testing.postgres.linux import die_with_parent
 
-from ...servers.linux import die_with_parent
 from ..parcels import Parcels
 from ..trips import Trips
 

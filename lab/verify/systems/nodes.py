@@ -15,6 +15,7 @@ from coterie._core.node import App
 from coterie._core.ports import Engine
 from coterie._core.ports.system import SystemEntropy
 from coterie.errors import CoterieError, Unavailable
+from coterie.events import Topic
 
 from ..parcels import Parcels
 from ..target import Target
@@ -91,7 +92,7 @@ class NodeSystem(System):
                 if engine.store is not None:
                     await Target(engine.store, None, app.name).clear()
                 if engine.log is not None:
-                    for topic in app.topics.values():
+                    for topic in app.declared(Topic).values():
                         for each in (topic, topic.dead_letters):
                             await engine.log.delete(f"{app.name}.{each.name}")
             finally:

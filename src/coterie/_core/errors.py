@@ -117,7 +117,7 @@ class Unavailable(CoterieError):
 
 
 class NotHereYet(Unavailable):
-    """This replica has not yet received changes to causal maps that the session has already seen."""
+    """This node has not yet received changes that the caller has already seen elsewhere."""
 
     code = "not_here_yet"
     default_outcome = Outcome.NOT_APPLIED
@@ -161,7 +161,7 @@ class KeyReused(Conflict):
 
 
 class CallCycle(Conflict):
-    """Actors that call each other would wait forever, so this call was refused."""
+    """Calls would wait for each other forever, so this one was refused."""
 
     code = "call_cycle"
 

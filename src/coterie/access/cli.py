@@ -5,18 +5,23 @@ from __future__ import annotations
 import sys
 from typing import Annotated
 
-from coterie.errors import InvalidArgument, most_similar
-from coterie._core.gateway.admin.registry import Cli
-from .rules import Action
-from coterie._core.node import App
-from coterie._core.ports.context import Principal
-from .permissions import Permissions
-from coterie.replicated.large.maps import LargeMap
-from coterie.replicated.merged.maps import MergedMap
-from coterie._core.cli.api_keys import Roles, checked_roles
-from coterie._core.cli.generator import Program, command
-from coterie._core.cli.options import as_json
-from coterie._core.cli.output import echo, print_json, print_table
+from coterie import App, Principal, Workflow
+from coterie.errors import InvalidArgument
+from coterie.lowlevel import (
+    Cli,
+    Program,
+    Roles,
+    as_json,
+    checked_roles,
+    command,
+    echo,
+    maps_of,
+    most_similar,
+    print_json,
+    print_table,
+)
+
+from .permissions import permissions_of
 
 __all__ = ["can"]
 
@@ -48,7 +53,7 @@ def can(
     if principal != "anonymous" and not (name and kind in {"user", "service", "cert", "app"}):
         hint = "write user:NAME, service:NAME, cert:NAME, app:NAME or anonymous"
         raise InvalidArgument(f"{principal!r} is not a principal", hint=hint)
-    who, permissions = Principal(kind, name, groups, checked_roles(app, roles)), Permissions(app)
+    who, permissions = Principal(kind, name, groups, checked_roles(app, roles)), permissions_of(app)
     operations = {" ".join(each): each for each in _operations(app)}
     asked = " ".join(("call", *what) if len(what) == 1 else what)
     if asked and asked not in operations:
@@ -69,13 +74,10 @@ def can(
         sys.exit(1)
 
 
-def _operations(app: App) -> list[tuple[Action, str]]:
-    methods = [method.target for service in app.services.values() for method in service.methods.values()]
-    targets: dict[tuple[Action, ...], list[str]] = {
-        ("call",): methods,
-        ("read", "write"): [*app.maps, *app.declared(MergedMap), *app.declared(LargeMap)],
-        ("publish", "subscribe"): [*app.topics],
-        ("start", "manage"): [*app.workflows],
-        ("view",): ["pages", "metrics"],
-    }
-    return [(action, name) for actions, names in targets.items() for name in names for action in actions]
+def _operations(app: App) -> list[tuple[str, str]]:
+    return [
+        *permissions_of(app).operations,
+        *((action, name) for name in maps_of(app) for action in ("read", "write")),
+        *((action, name) for name in app.declared(Workflow) for action in ("start", "manage")),
+        *(("view", name) for name in ("pages", "metrics")),
+    ]

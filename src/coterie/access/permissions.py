@@ -7,26 +7,29 @@ import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from fnmatch import translate
-from typing import Any, NoReturn, TypeAlias, get_args
+from typing import Any, ClassVar, TypeAlias
 
-from coterie.errors import InvalidConfiguration, PermissionDenied, most_similar
-from coterie._core.kernel.declarations import Declarations
-from .rules import ANYONE, MEMBERS, Action, Grant, Question, Role, Rule
-from coterie._core.ports.context import CURRENT, Call, Principal
+from coterie import App, Authorizer, Principal, Workflow
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import OBSERVER, OPERATOR, VIEWER, Extension, most_similar
 
-__all__ = ["OBSERVER", "OPERATOR", "VIEWER", "Permissions"]
+from .rules import ANYONE, MEMBERS, Grant, Question, Role, Rule, Who, allow
+
+__all__ = ["AccessBlock", "Permissions", "permissions_of"]
 
 _log = logging.getLogger("coterie.security")
 
-VIEWER: Role = Role("coterie-viewer", "coterie:pages", "coterie:metrics")
-"""May see the gateway's own pages. Every app has this role."""
-OBSERVER: Role = Role("coterie-observer", VIEWER, "coterie:console")
-"""May also look at the console, except for stored values, events and the arguments of runs."""
-OPERATOR: Role = Role("coterie-operator", OBSERVER, "coterie:operate")
-"""May also see that data and act in the console, with the rights of the app itself."""
-_EDGE = Role("coterie-edge", "coterie:edge")
-"""May connect as an edge node, which reads and writes maps without passing through a method."""
+_VIEWER = Role(VIEWER, "coterie:pages", "coterie:metrics")
+_OBSERVER = Role(OBSERVER, _VIEWER, "coterie:console")
+_OPERATOR = Role(OPERATOR, _OBSERVER, "coterie:operate")
+_BUILT_IN = {
+    ("view", "pages"): "coterie:pages",
+    ("view", "metrics"): "coterie:metrics",
+    ("view", "console"): "coterie:console",
+    ("manage", "the cluster"): "coterie:operate",
+}
 Held: TypeAlias = frozenset[str | Role]
+_TWO_AUTHORIZERS = "the app {!r} has rules or grants, and also an authorizer of its own"
 _MAX_CACHED = 10_000
 _MISS: tuple[None, Held] = (None, frozenset())
 
@@ -36,92 +39,154 @@ def _expanded(roles: frozenset[Role]) -> Held:
     return frozenset(each for role in roles for each in role.expanded())
 
 
-class Permissions:
-    """The rules and grants of an app. Raises `InvalidConfiguration` for a rule that nobody can meet."""
+class AccessBlock(Extension):
+    """Keeps a node from starting with rules that nobody can meet, or that nothing would enforce."""
 
-    def __init__(
-        self, app: Declarations, denied: Callable[[Principal, str, str, str], None] | None = None
-    ) -> None:
-        self.rules: dict[tuple[Action, str], Rule] = dict(app.rules)
-        for page in ("pages", "metrics", "console"):
-            self.rules["view", page] = Rule((f"coterie:{page}",), None, "built in")
-        self.rules["manage", "the cluster"] = Rule(("coterie:operate",), None, "built in")
-        self.rules["connect", "as an edge"] = Rule(("coterie:edge",), None, "built in")
-        self.roles: dict[str, Role] = {}
-        self._by_action = {
-            action: {target: rule for (of, target), rule in self.rules.items() if of == action}
-            for action in get_args(Action)
+    name = "rules"
+    order = 0
+    commands: ClassVar[tuple[str, ...]] = (f"{__package__}.cli",)
+
+    async def open(self) -> None:
+        app = self.runtime.app
+        if not isinstance(app.authorizer, Permissions):
+            raise InvalidConfiguration(_TWO_AUTHORIZERS.format(app.name), hint="keep one of them")
+        app.authorizer.validate()
+        for name, workflow in app.declared(Workflow).items():
+            if hasattr(getattr(workflow, "__wrapped__", None), "__coterie_allow__"):
+                raise InvalidConfiguration(
+                    f"@allow has no effect on the task or workflow {name!r}",
+                    hint="use restrict(app, ..., start=...)",
+                )
+
+
+def permissions_of(app: App) -> Permissions:
+    """Return the rules and grants of `app`. They take effect with the first that is added."""
+    permissions = app.state(Permissions)
+    permissions.app = app
+    return permissions
+
+
+class Permissions(Authorizer):
+    """The rules and grants of an app. Extensions add the rules of their own declarations here."""
+
+    app: App
+    hint: str | None = "`coterie security can` explains why"
+
+    def __init__(self) -> None:
+        self.is_restrictive: bool = False
+        self.rules: dict[tuple[str, str], Rule] = {
+            key: Rule((permission,), None, "built in") for key, permission in _BUILT_IN.items()
         }
+        """By action and target."""
+        self.operations: dict[tuple[str, str], None] = {}
+        """All actions and targets that `restrict` was given, with or without a rule."""
+        self._roots = [_OPERATOR]
+        self._roles: dict[str, Role] | None = None
+        """All roles by name, once `validate` has found them."""
         self._exact: dict[str, list[tuple[Role, str]]] = {}
         self._patterns: list[tuple[re.Pattern[str], tuple[Role, str]]] = []
-        for grant in app.grants:
-            self._add_grant(grant)
-        self._denied = denied
-        """Is called with the principal, the action, the target and the reason of each denial."""
         self._cache: dict[str, tuple[Principal, Held]] = {}
         """By name, since hashing a whole principal would cost more than the rest of a check."""
         self._broken: set[str] = set()
+
+    def restrict(self, action: str, target: str, who: Who | None) -> None:
+        """Add the rule of a declaration, if it has one. Raises `InvalidConfiguration` for a second one."""
+        self.operations[action, target] = None
+        if who is not None:
+            if (action, target) in self.rules:
+                raise InvalidConfiguration(
+                    f"there are two rules for `{action} {target}`", hint="use allow(a, b)"
+                )
+            self._changing()
+            self.rules[action, target] = who if isinstance(who, Rule) else allow(who)
+            self.is_restrictive = True
+
+    def built_in(self, action: str, target: str, role: Role) -> None:
+        """Add a role that every app with some extension has. Its permissions admit a request to `target`."""
+        if (action, target) not in self.rules:
+            self._changing()
+            self.rules[action, target] = Rule(role.holds or (role,), None, "built in")
+            self._roots.append(role)
+
+    def grant(self, grant: Grant) -> None:
+        """Add a grant."""
+        self._changing()
+        self._roots.append(grant.role)
+        for pattern in grant.patterns:
+            granted = grant.role, f"granted to {pattern} ({grant.where})"
+            if "*" in pattern:  # Only * is special: "*[bot]" matches names that end with "[bot]".
+                escaped = pattern.replace("[", "[[]").replace("?", "[?]")
+                self._patterns.append((re.compile(translate(escaped)), granted))
+            else:
+                self._exact.setdefault(pattern, []).append(granted)
+
+    def _changing(self) -> None:
+        if self.app.authorizer is not self and type(self.app.authorizer) is not Authorizer:
+            raise InvalidConfiguration(_TWO_AUTHORIZERS.format(self.app.name), hint="keep one of them")
+        self.app.use(AccessBlock)
+        self.app.authorizer, self._roles = self, None
+        self._cache.clear()
+
+    def validate(self) -> Mapping[str, Role]:
+        """Return all roles by name. Raises `InvalidConfiguration` for a rule that nobody can meet."""
+        if self._roles is not None:
+            return self._roles
+        roles: dict[str, Role] = {}
         named = [each for rule in self.rules.values() for each in rule.who if isinstance(each, Role)]
-        roots = (OPERATOR, _EDGE, *named, *(grant.role for grant in app.grants))
-        known = [each for role in roots for each in role.expanded() if each not in {ANYONE, MEMBERS}]
+        known = [
+            each
+            for role in (*self._roots, *named)
+            for each in role.expanded()
+            if each not in {ANYONE, MEMBERS}
+        ]
         for each in known:
-            if isinstance(each, Role) and self.roles.setdefault(each.name, each) is not each:
+            if isinstance(each, Role) and roles.setdefault(each.name, each) is not each:
                 raise InvalidConfiguration(f"there are two roles called {each.name!r}", hint="rename one")
         permissions = sorted({each for each in known if isinstance(each, str)})
         for rule in self.rules.values():
             for each in rule.who:
                 if isinstance(each, str) and each not in permissions:
                     near = most_similar(each, permissions)
+                    hint = f"did you mean {near!r}?" if near else f"grant(app, Role(..., {each!r}), to=[...])"
                     raise InvalidConfiguration(
-                        f"no role holds the permission {each!r} ({rule.where})",
-                        hint=f"did you mean {near!r}?"
-                        if near
-                        else f"app.grant(Role(..., {each!r}), to=[...])",
+                        f"no role holds the permission {each!r} ({rule.where})", hint=hint
                     )
+        self._roles = roles
+        return roles
 
-    def check(self, who: Principal, action: Action, target: str) -> None:
-        """Raise `PermissionDenied` unless a rule lets `who` in from outside the app.
+    @property
+    def roles(self) -> Mapping[str, Role]:
+        return self.validate()
 
-        This runs before a request is decoded, so `authorize` has to follow it.
-        """
+    def admit(self, who: Principal, action: str, target: str) -> str:
         rule = self.rules.get((action, target))
         if rule is None or MEMBERS in rule.who:
-            self._deny(who, action, target, "only the app itself may")
-        if self._held_by(who).isdisjoint(rule.who):
-            self._deny(who, action, target, f"that needs {rule}")
+            return "only the app itself may"
+        return f"that needs {rule}" if self._held_by(who).isdisjoint(rule.who) else ""
 
-    def admits(self, who: Principal, action: Action, target: str) -> bool:
-        """Return whether `check` would pass, without recording a denial."""
-        rule = self.rules.get((action, target))
-        return rule is not None and not self._held_by(who).isdisjoint(rule.who)
-
-    def authorize(
+    def check(
         self,
-        action: Action,
+        who: Principal,
+        action: str,
         target: str,
-        key: str = "",
-        arguments: Callable[[], Mapping[str, Any]] = dict,
-        call: Call | None = None,
-    ) -> None:
-        """Raise `PermissionDenied` if a rule forbids this in `call`, by default the current one."""
-        rule = self._by_action[action].get(target)
+        key: str,
+        arguments: Callable[[], Mapping[str, Any]] | None,
+    ) -> str:
+        rule = self.rules.get((action, target))
         if rule is None:
-            return
-        metadata = (call or CURRENT.get()).metadata
-        who = None if metadata is None else metadata.principal
-        if who is not None:
-            if MEMBERS not in rule.who and self._held_by(who).isdisjoint(rule.who):
-                self._deny(who, action, target, f"that needs {rule}")
-            if rule.when and not self._meets(
-                rule.when, Question(who, action, target, key or None, arguments())
-            ):
-                self._deny(who, action, target, "the condition of its rule is not met")
+            return super().check(who, action, target, key, arguments)
+        if MEMBERS not in rule.who and self._held_by(who).isdisjoint(rule.who):
+            return f"that needs {rule}"
+        if rule.when is None or arguments is None:
+            return ""
+        is_met = self._meets(rule.when, Question(who, action, target, key or None, arguments()))
+        return "" if is_met else "the condition of its rule is not met"
 
     def holds(self, who: Principal, permission: str) -> bool:
         """Return whether one of the roles of `who` holds a permission."""
         return permission in self._held_by(who)
 
-    def explain(self, who: Principal, action: Action, target: str) -> tuple[str, list[str]]:
+    def explain(self, who: Principal, action: str, target: str) -> tuple[str, list[str]]:
         """Return whether `who` may do this (`yes`, `no` or `conditionally`), and the reasons."""
         rule = self.rules.get((action, target))
         if rule is None or MEMBERS in rule.who:
@@ -151,15 +216,6 @@ class Permissions:
             yield from self._exact.get(name, ())
             yield from (granted for pattern, granted in self._patterns if pattern.match(name))
 
-    def _add_grant(self, grant: Grant) -> None:
-        for pattern in grant.patterns:
-            granted = grant.role, f"granted to {pattern} ({grant.where})"
-            if "*" in pattern:  # Only * is special: "*[bot]" matches names that end with "[bot]".
-                escaped = pattern.replace("[", "[[]").replace("?", "[?]")
-                self._patterns.append((re.compile(translate(escaped)), granted))
-            else:
-                self._exact.setdefault(pattern, []).append(granted)
-
     def _held_by(self, who: Principal) -> Held:
         """Return the roles and permissions of a principal, from the cache if possible."""
         cached, held = self._cache.get(who.name, _MISS)
@@ -178,10 +234,3 @@ class Permissions:
                 self._broken.add(question.target)
                 _log.exception("the condition of the rule for %s failed, so it denies", question.target)
             return False
-
-    def _deny(self, who: Principal, action: Action, target: str, reason: str) -> NoReturn:
-        if self._denied is not None:
-            self._denied(who, action, target, reason)
-        raise PermissionDenied(
-            f"{who} may not {action} {target}: {reason}", hint="`coterie security can` explains why"
-        )

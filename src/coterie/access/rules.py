@@ -1,34 +1,30 @@
-"""How a program says who may do what. `coterie.access.permissions` enforces it."""
+"""How a program says who may do what. `Permissions` enforces it."""
 
 from __future__ import annotations
 
 import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 import msgspec
 
+from coterie import Principal
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports.context import Call, Metadata, Principal, current, enter, leave
 
 __all__ = [
     "ANYONE",
     "MEMBERS",
-    "Action",
     "Grant",
     "Question",
     "Role",
     "Rule",
     "Who",
-        "allow",
-    ]
+    "allow",
+    "rule_of",
+]
 
 F = TypeVar("F", bound=Callable[..., Any])
-Action: TypeAlias = Literal[
-    "call", "read", "write", "publish", "subscribe", "start", "manage", "view", "connect"
-]
 
 _KINDS = ("user", "group", "service", "cert", "app")
 
@@ -72,7 +68,7 @@ class Question(msgspec.Struct, frozen=True):
     """What the `when` of a rule decides on."""
 
     who: Principal
-    action: Action
+    action: str
     target: str
     """`Shop.buy`, or the name of a map, a topic or a workflow."""
     key: str | None
@@ -96,10 +92,13 @@ class Rule(msgspec.Struct, frozen=True):
 
     def __call__(self, function: F) -> F:
         marked: Any = function
-        if not inspect.isfunction(marked) or hasattr(marked, "__coterie_allow__"):
+        # Only a class looks for the mark. On any other function, the rule would silently have no effect.
+        is_method = inspect.isfunction(marked) and "." in marked.__qualname__.rpartition("<locals>.")[2]
+        if not is_method or hasattr(marked, "__coterie_allow__"):
             raise InvalidConfiguration(
                 f"@allow cannot decorate {function!r}",
-                hint="put one @allow directly above the `async def`; for a class use @app.service(allow=...)",
+                hint="put one @allow directly above the `def` of a method; a class takes allow=..., "
+                "and a task or a workflow takes @restrict(app, start=...)",
             )
         vars(marked)["__coterie_allow__"] = self
         return function
@@ -111,7 +110,7 @@ Who: TypeAlias = str | Role | Rule
 def allow(*who: str | Role, when: Callable[[Question], bool] | None = None) -> Rule:
     """Allow the principals that have any of these permissions or roles.
 
-    Use it to decorate a method or a workflow, or pass it as `allow=`, `read=`, `write=` and so on.
+    Use it to decorate a method, or pass it as `allow=`, `read=`, `write=` and so on.
     `when` narrows the rule: it must be quick, and anything but `True` denies, as does an exception.
     """
     if not who:
@@ -148,7 +147,10 @@ def _caller() -> str:
     return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
-
-
-
-
+def rule_of(cls: type[Any], name: str) -> Rule | None:
+    """Return the `@allow` of a method, or else of the method that it overrides."""
+    for base in cls.__mro__:
+        marked = inspect.unwrap(vars(base).get(name, object), stop=lambda f: hasattr(f, "__coterie_allow__"))
+        if hasattr(marked, "__coterie_allow__"):
+            return cast("Rule", marked.__coterie_allow__)
+    return None

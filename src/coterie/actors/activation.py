@@ -14,14 +14,35 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from coterie.errors import CallCycle, CoterieError, InvalidArgument, KeyReused, Outcome, Overloaded, outcome_of
-from coterie._core.kernel.executions import EFFECT, StepRecord, is_cancelled, is_outage, is_panic, read_record
-from coterie.replicated.merged.session import Sessions
-from coterie._core.kernel.telemetry.tracing import resumed_span
-from coterie._core.ports.context import CURRENT, Call, Metadata, Principal, load_session, save_session
-from coterie._core.ports.store import ABSENT, Entry, Put, version_of
-from coterie._core.ports.threads import outlasting
-from coterie._core.ports.wire import Failure
+from coterie import Principal
+from coterie.errors import (
+    CallCycle,
+    CoterieError,
+    InvalidArgument,
+    KeyReused,
+    Outcome,
+    Overloaded,
+    outcome_of,
+)
+from coterie.lowlevel import (
+    ABSENT,
+    CURRENT,
+    EFFECT,
+    Call,
+    Entry,
+    Failure,
+    Metadata,
+    Put,
+    StepRecord,
+    is_cancelled,
+    is_outage,
+    is_panic,
+    outlasting,
+    read_record,
+    resumed_span,
+    version_of,
+)
+
 from .detector import DeadlockDetector
 from .effects import Timer
 from .mailbox import Mailbox
@@ -173,7 +194,7 @@ class Activation:
         self._resources.count("overloaded")
         return Overloaded(
             f"the mailbox of {self.actor.name} is full: {self.pending} messages are unanswered",
-            hint="spread the work over more keys, or raise @app.actor(mailbox=...)",
+            hint="spread the work over more keys, or raise @actor(app, mailbox=...)",
             retry_after_s=0.05,
         )
 
@@ -248,7 +269,7 @@ class Activation:
             hook = Turn(
                 self.actor, spec.method("on_activate"), (), resources.new_id(), (*turn.callers, turn.label)
             )
-            token = CURRENT.set(self._own_call(here.deadline, save_session()))
+            token = CURRENT.set(self._own_call(here.deadline))
             try:
                 await self._execute(hook, CURRENT.get())
             except Exception as error:
@@ -287,7 +308,6 @@ class Activation:
                 hint="use a new key for each message; code that is retried must pass the same arguments",
             )
         self._resources.count("duplicate")
-        load_session(reply.seen)
         if reply.error is None:
             return reply.value
         code, message, hint, outcome = reply.error
@@ -312,7 +332,7 @@ class Activation:
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
         if writes or (turn.replies and (not turn.first or turn.has_effects)):
             record = (
-                self._resources.payload_hook.encode(encode(Reply(turn.digest, reply, None, save_session())))
+                self._resources.payload_hook.encode(encode(Reply(turn.digest, reply)))
                 if turn.replies
                 else None
             )
@@ -367,9 +387,7 @@ class Activation:
         if turn.replies and (is_answer or turn.has_effects):
             sent = errors.to_failure(error)
             fields = sent.code, sent.message, sent.hint, sent.outcome
-            record = self._resources.payload_hook.encode(
-                encode(Reply(turn.digest, sent.detail, fields, save_session()))
-            )
+            record = self._resources.payload_hook.encode(encode(Reply(turn.digest, sent.detail, fields)))
         if writes or record:
             fits = len(record or b"") <= self._resources.limits.max_value_bytes
             self._save(turn, self._state, writes, record if fits else None)
@@ -377,19 +395,16 @@ class Activation:
 
     # What the actor does by itself.
 
-    def _own_call(self, deadline: float | None, seen: str = "", who: Principal | None = None) -> Call:
+    def _own_call(self, deadline: float | None, who: Principal | None = None) -> Call:
         """Return a call without a caller. It runs as `who`, or else as the app."""
-        metadata = Metadata(principal=who) if who else None
+        metadata = Metadata().with_principal(who) if who else None
         root = self._resources.runtime.call
-        session = root.session and root.bindings[Sessions].start(seen)
-        return replace(root, deadline=deadline, metadata=metadata, acted=False, session=session)
+        return replace(root, deadline=deadline, metadata=metadata, acted=False)
 
-    async def run_own(
-        self, turn: Turn, seen: str, who: Principal | None = None, timeout_s: float = 0
-    ) -> None:
+    async def run_own(self, turn: Turn, who: Principal | None = None, timeout_s: float = 0) -> None:
         """Run a timer, a reminder or an unfinished message. The current task must exist only for that."""
         timeout_s = max(timeout_s, self._resources.spec.reminder_timeout_s)
-        here = self._own_call(self._resources.loop.time() + timeout_s, seen, who)
+        here = self._own_call(self._resources.loop.time() + timeout_s, who)
         CURRENT.set(here)
         try:
             async with asyncio.timeout_at(here.deadline):
@@ -418,8 +433,7 @@ class Activation:
 
         with self._resources.logging_failure(f"the timer {self.actor.name}.{timer.method.name}"):
             await self.run_own(
-                Turn(self.actor, replace(timer.method, call=call), timer.arguments, self._resources.new_id()),
-                timer.seen,
+                Turn(self.actor, replace(timer.method, call=call), timer.arguments, self._resources.new_id())
             )
         if timer.every_s is not None and is_set():
             self._set_timer(timer.method.name, timer._replace(after_s=timer.every_s))

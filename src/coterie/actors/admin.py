@@ -7,23 +7,31 @@ from typing import Annotated
 import msgspec
 
 from coterie.errors import Conflict, NotFound
-from coterie._core.kernel import Runtime, read_all
-from coterie._core.kernel.members import members_of
-from coterie._core.kernel.names import unquoted
-from coterie._core.kernel.reading import pages
-from coterie._core.ports.store import Entry, version_of
-from . import ActorSpec
+from coterie.lowlevel import (
+    Cli,
+    Entry,
+    Limit,
+    Runtime,
+    action,
+    find_declared,
+    json_of,
+    members_of,
+    query,
+    read_all,
+    shown,
+    version_of,
+)
+
+from .doctor import ReminderSummary, find_reminders
 from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .parked import end, resume
 from .records import PARTITIONS, group_keys, partition_of, read_reminder
-from coterie._core.gateway.admin.registry import Cli, action, find, query
-from coterie._core.gateway.admin.values import Limit, json_of, shown
+from .spec import ActorSpec
 
 __all__ = [
     "ActorDetail",
     "ActorType",
     "Actors",
-    "ReminderSummary",
     "activations",
     "actor",
     "actors",
@@ -52,23 +60,6 @@ class Actors(msgspec.Struct, frozen=True):
     silent: list[str]
 
 
-class ReminderSummary(msgspec.Struct, frozen=True):
-    """A reminder. `due` is its next attempt, in seconds since 1970."""
-
-    type: str
-    key: str
-    name: str
-    due: float
-    every_s: float | None
-    failures: int
-    error: str
-    """The type of its last error. If that is `Diverged`, also what differs."""
-    parked: bool
-    """Whether it has given up, and waits for a person."""
-    outages: int
-    """How many attempts in a row have met an outage."""
-
-
 class ActorDetail(msgspec.Struct, frozen=True):
     """One actor. `node` is empty while its partition has no owner. At version 0, no state is saved."""
 
@@ -88,8 +79,6 @@ class ActorDetail(msgspec.Struct, frozen=True):
 async def actors(runtime: Runtime) -> Actors:
     """Return the partitions, the activations and the load of each actor type on each node."""
     specs = runtime.app.declared(ActorSpec)
-    if not specs:
-        return Actors([], [])
     answers, types = await ACTORS.ask_all(runtime, None), []
     for name, spec in sorted(specs.items()):
         owned = len(await read_all(runtime.ports.store, spec.keys.owners))
@@ -126,7 +115,7 @@ async def actor(runtime: Runtime, name: str, key: str) -> ActorDetail:
     text = json_of(states.codec, states.type() if entry is None else states.decode(entry))
     state = shown(runtime, text)
     active = bool(await _active(runtime, name, key, 1))
-    found = await _reminders(runtime, spec, spec.keys.reminder(key), 100, failing=False)
+    found = await find_reminders(runtime, spec, spec.keys.reminder(key), 100, failing=False)
     return ActorDetail(name, key, partition, node, active, state, version_of(entry), found)
 
 
@@ -144,7 +133,7 @@ async def reminders(
     """
     found: list[ReminderSummary] = []
     for spec in [_spec(runtime, name)] if name else runtime.app.declared(ActorSpec).values():
-        found += await _reminders(runtime, spec, spec.keys.reminders, limit - len(found), failing=failing)
+        found += await find_reminders(runtime, spec, spec.keys.reminders, limit - len(found), failing=failing)
     return sorted(found, key=lambda each: each.due)
 
 
@@ -156,7 +145,9 @@ async def reminders(
     done="The reminder was cancelled.",
     json=lambda given: {"cancelled": given.reminder},
 )
-async def cancel_reminder(runtime: Runtime, name: str, key: str, reminder: str) -> None:
+async def cancel_reminder(
+    runtime: Runtime, name: str, key: str, reminder: Annotated[str, Cli(audited=True)]
+) -> None:
     """Cancel REMINDER of the actor KEY of the type NAME, or end its `unfinished-message`.
 
     Examples:
@@ -176,7 +167,12 @@ async def cancel_reminder(runtime: Runtime, name: str, key: str, reminder: str) 
     json=lambda given: {"resumed": given.reminder},
 )
 async def resume_reminder(
-    runtime: Runtime, name: str, key: str, reminder: str, *, restart: bool = False
+    runtime: Runtime,
+    name: str,
+    key: str,
+    reminder: Annotated[str, Cli(audited=True)],
+    *,
+    restart: bool = False,
 ) -> None:
     """Let the parked REMINDER of the actor KEY of the type NAME continue, or its `unfinished-message`.
 
@@ -204,28 +200,10 @@ async def _stored(runtime: Runtime, spec: ActorSpec, key: str, reminder: str) ->
 
 
 def _spec(runtime: Runtime, name: str) -> ActorSpec:
-    return find("actor", name, runtime.app.declared(ActorSpec))
+    return find_declared("actor", name, runtime.app.declared(ActorSpec))
 
 
 async def _active(runtime: Runtime, name: str, key: str, limit: int) -> list[ActiveActor]:
     answers = await ACTIVATIONS.ask_all(runtime, (name, key, limit))
     found = (each for answer in answers.answered.values() for each in answer)
     return sorted(found, key=lambda each: (not each.hot, -each.messages_per_s, each.type, each.key))[:limit]
-
-
-async def _reminders(
-    runtime: Runtime, spec: ActorSpec, prefix: str, limit: int, *, failing: bool
-) -> list[ReminderSummary]:
-    found = []
-    async for page in pages(runtime.ports.store, prefix):
-        for entry in page:
-            if (each := read_reminder(entry.value)).failures or not (failing or each.is_cleanup):
-                name = unquoted(entry.key.rpartition("/")[2])
-                summary = ReminderSummary(
-                    spec.name, each.actor_key, name, each.next_attempt, each.every_s,
-                    each.failures, each.error, each.parked, each.outages,
-                )  # fmt: skip
-                found.append(summary)
-        if len(found) >= limit:
-            break
-    return found[:limit]

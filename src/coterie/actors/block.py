@@ -7,22 +7,43 @@ import heapq
 import itertools
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any
+from pathlib import Path
+from typing import Any, ClassVar
 
-from coterie.services import MethodSpec, Receiver, ServiceBinding, ServiceBlock
-from coterie.services.spec import names_in
+from coterie import NodeConfig
 from coterie.errors import NotFound, NotRunning
-from coterie._core.kernel import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
-from coterie._core.kernel.membership import Event, EventKind, MembershipBlock
-from coterie._core.kernel.partitions.groups import Groups, Unit
-from coterie._core.kernel.telemetry import Counter, Family, gauges
-from coterie._core.ports.background import Background, cancel_and_wait
-from coterie._core.ports.codec import UNREADABLE
-from coterie._core.ports.context import CURRENT, Call
-from coterie._core.ports.store import Entry
-from coterie._core.ports.usage import Usage
+from coterie.lowlevel import (
+    CURRENT,
+    UNREADABLE,
+    Background,
+    Call,
+    Channels,
+    Counter,
+    Declarations,
+    DoctorCheck,
+    Entry,
+    Event,
+    EventKind,
+    Extension,
+    Facts,
+    Family,
+    Finding,
+    Groups,
+    MembershipBlock,
+    Requirement,
+    Runtime,
+    Unit,
+    Usage,
+    cancel_and_wait,
+    follow,
+    gauges,
+)
+from coterie.services import ServiceBlock, ServiceSettings
+from coterie.services.lowlevel import MethodSpec, Receiver, ServiceBinding, names_in
+
 from .client import ActorRemote
 from .detector import DeadlockDetector
+from .doctor import CHECKS, actor_findings
 from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .host import Host
 from .placement import CAN_READ, Placement
@@ -36,10 +57,14 @@ _HANDOVER_S = 2.0
 """How long a closed partition waits for its last turns. Slower ones run again on the new owner."""
 
 
-class ActorBlock(Block):
+class ActorBlock(Extension):
     """Makes the clients of actors work and, on a node, hosts a share of the actors."""
 
     name = "actors"
+    order = 70
+    commands: ClassVar[tuple[str, ...]] = ("coterie.actors.admin", "coterie.actors.cli")
+    console: ClassVar[Path] = Path(__file__).with_name("console")
+    checks: ClassVar[Mapping[str, DoctorCheck]] = CHECKS
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
@@ -78,7 +103,7 @@ class ActorBlock(Block):
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
         kept = f"{app}/actor/reply/", f"{app}/actor/step/"
-        return config.replies_s if entry.key.startswith(kept) else 0.0
+        return config.of(ServiceSettings).replies_s if entry.key.startswith(kept) else 0.0
 
     async def open(self) -> None:
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
@@ -102,7 +127,6 @@ class ActorBlock(Block):
             spec,
             store=runtime.ports.store,
             placement=placement,
-            errors=self.services.app.errors,
             events=self.events,
             new_id=self.new_id,
         )
@@ -123,7 +147,7 @@ class ActorBlock(Block):
         for host in self.hosts.values():
             unit = host.spec.keys.unit
             units[unit] = Unit(unit, PARTITIONS, host.take, _HANDOVER_S)
-        runtime.subscriptions += tuple(units)
+        runtime.units += tuple(units)
         self._groups = Groups(runtime, group_keys(runtime.app.name), units)
 
     async def run(self) -> None:
@@ -135,8 +159,7 @@ class ActorBlock(Block):
 
     async def retire(self) -> None:
         """Hand the partitions over. The last node keeps them until it has answered what it accepted."""
-        directory = self.runtime.block(MembershipBlock).directory
-        nodes = {each.node for name in self.hosts for each in directory.endpoints(name)}
+        nodes = {each.node for name in self.hosts for each in self.services.directory.endpoints(name)}
         if self._groups is not None and nodes - {self.runtime.id}:
             await self._groups.retire(_HANDOVER_S)
 
@@ -242,6 +265,9 @@ class ActorBlock(Block):
             ("actor",),
             by_type("failing_reminders"),
         )
+
+    async def findings(self, facts: Facts) -> Iterable[Finding]:
+        return await actor_findings(self.runtime, facts)
 
     def _by_type(self, field: str) -> dict[tuple[str, ...], float]:
         return {(name,): getattr(each, field) for name, each in self.summary().items()}

@@ -7,14 +7,27 @@ from types import SimpleNamespace
 
 from msgspec.structs import asdict
 
-from .admin import ActorDetail, Actors, ReminderSummary, activations, actor, actors, reminders
-from coterie._core.gateway.admin.text import span
-from coterie._core.kernel import Runtime
-from .facts import ActiveActor
-from coterie._core.cli.generator import Generated, Program, command, view
-from coterie._core.cli.output import echo, pick, print_json, print_rows
+from coterie.lowlevel import (
+    Generated,
+    Program,
+    Runtime,
+    command,
+    echo,
+    pick,
+    print_json,
+    print_rows,
+    span,
+    view,
+)
 
-__all__ = ["active", "overview", "reminders_", "show"]
+from .admin import ActorDetail, Actors, activations, actor, actors, reminders
+from .doctor import ReminderSummary
+from .facts import ActiveActor
+
+__all__ = ["GROUPS", "active", "overview", "reminders_", "show"]
+
+
+GROUPS = {"actors": "Show where actors live, which are hot, and their reminders."}
 
 
 @command("actors list")
@@ -32,8 +45,6 @@ def overview(program: Program) -> None:
     if program.json:
         print_json({"types": found.types, "silent": found.silent, "busiest": busiest})
         return
-    if not found.types:
-        echo(f"The app {program.app.name!r} declares no actors.")
     if rows := [{"type": each.name, **asdict(node)} for each in found.types for node in each.nodes]:
         print_rows(rows)
         echo("")

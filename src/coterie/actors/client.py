@@ -8,20 +8,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie.services.resilience.balance import Load
-from coterie._core.ports.stepping import within
-from coterie.services import ServiceBlock
-from coterie.services.binding import callee
-from coterie._core.kernel.outcomes import too_late
-from coterie.services.plans import MethodPlan
-from coterie.services.remote import Pending, Remote
-from coterie.services.routing import Peer
 from coterie.errors import CallCycle, CoterieError, Outcome, Unavailable
-from coterie._core.kernel import Channels
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.ports.background import backoff_s, wait_at_most
-from coterie._core.ports.context import CURRENT, Call, Metadata
-from coterie._core.ports.wire import Failure
+from coterie.lowlevel import CURRENT, Call, Channels, Failure, Metadata, backoff_s, wait_at_most, within
+from coterie.services import ServiceBlock
+from coterie.services.lowlevel import MethodPlan, Peer, Pending, Remote, callee, too_late
+from coterie.services.resilience import Load
+
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import KEY, ActorSpec
@@ -63,9 +55,9 @@ class ActorRemote(Remote):
         runtime = self._runtime = services.runtime
         super().__init__(
             spec.name,
-            directory=runtime.block(MembershipBlock).directory,
+            directory=services.directory,
             channels=channels,
-            errors=services.app.errors,
+            errors=runtime.app.errors,
             entropy=runtime.ports.entropy,
         )
         self._spec = spec
@@ -120,7 +112,7 @@ class ActorRemote(Remote):
             raise Moved("no node owns its partition")
         if peer.address == self._runtime.address:
             return await self._request_here(call, callee(call.here, self._time() + timeout_s, metadata))
-        channel = self._channels.within(call.here.session, peer.address)
+        channel = self._channels[peer.address]
         return await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
 
     def after(self, call: Pending, peer: Peer, error: Exception) -> float:

@@ -3,44 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, Unpack, overload
+from typing import Any, TypeVar, Unpack
 
-from coterie.services.declarations import ServiceDeclarations, check_class
-from coterie.services.methods import method_of, typevars_of
+from coterie import App
 from coterie.errors import InvalidConfiguration
-from coterie._core.kernel import checked_function
-from coterie._core.ports.codec import type_name
-from coterie._core.state.declarations import StateDeclarations
-from .actor import Actor
+from coterie.lowlevel import checked_function, type_name
+from coterie.services import ServiceBlock
+from coterie.services.lowlevel import check_class, method_of, typevars_of
+
+from .base import Actor
+from .block import ActorBlock
 from .spec import ActorClass, ActorOptions, ActorSpec
 
-__all__ = ["ActorDeclarations"]
+__all__ = ["actor"]
 
 A = TypeVar("A", bound="Actor[Any]")
 _HOOKS = ("on_activate", "on_passivate")
 _RESERVED = {"key", "state", *(name for name in vars(Actor) if not name.startswith("_"))}
 
 
-class ActorDeclarations(ServiceDeclarations, StateDeclarations):
-    """The method of an app that declares actors."""
+def actor(app: App, /, **options: Unpack[ActorOptions]) -> Callable[[type[A]], type[A]]:
+    """Declare an actor type: a subclass of `Actor[State]`. `ActorOptions` describes the options.
 
-    @overload
-    def actor(self, cls: type[A], /, **options: Unpack[ActorOptions]) -> type[A]: ...
-    @overload
-    def actor(self, /, **options: Unpack[ActorOptions]) -> Callable[[type[A]], type[A]]: ...
-    def actor(self, cls: type[A] | None = None, /, **options: Unpack[ActorOptions]) -> Any:
-        """Declare an actor type: a subclass of `Actor[State]`. `ActorOptions` describes the options.
+    Call its public methods with `client(app, cls).for_key(key)`. This also declares a service and a strong
+    map, both named after the class. Raises `InvalidConfiguration` if the class cannot be an actor.
+    """
+    if not isinstance(app, App):
+        raise InvalidConfiguration(f"actor takes the app first, not {app!r}", hint="write @actor(app)")
 
-        Call its public methods with `app.client(cls).for_key(key)`. This also declares a service and a strong
-        map, both named after the class. Raises `InvalidConfiguration` if the class cannot be an actor.
-        """
+    def declare(cls: type[A]) -> type[A]:
+        app.use(ActorBlock)
+        app.use(ServiceBlock)
+        app.declare("actor", ActorSpec(app, _inspect(cls), options))
+        return cls
 
-        def declare(cls: type[A]) -> type[A]:
-            self.declare("actor", ActorSpec(self, _inspect(cls), options, declare_map=self.map))
-            self.features.add("actors")
-            return cls
-
-        return declare if cls is None else declare(cls)
+    return declare
 
 
 def _inspect(cls: type[Any]) -> ActorClass:

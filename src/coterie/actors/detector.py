@@ -7,9 +7,8 @@ from itertools import islice
 from typing import NoReturn
 
 from coterie.errors import CoterieError
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.questions import Question
+from coterie.lowlevel import MembershipBlock, Question, Runtime
+
 from .cycles import Wait, deadlocks
 from .mailbox import Mailbox
 from .turns import Turn

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from coterie.services.remote import stored_call
 from coterie.errors import InvalidArgument
-from coterie._core.ports.codec import UNREADABLE
-from coterie._core.ports.context import save_session
-from coterie._core.ports.store import Check, Entry
-from coterie._core.state.strong.transactions import Publishable, Staged
+from coterie.events import Topic
+from coterie.events.lowlevel import EventWrite
+from coterie.lowlevel import UNREADABLE, Check, Entry
+from coterie.services.lowlevel import stored_call
+
 from .records import Reminder, derived_id, encode, read_reminder
 from .spec import Method
 from .stored import StoredActor
@@ -30,7 +30,6 @@ class Timer(NamedTuple):
     arguments: tuple[Any, ...]
     after_s: float
     every_s: float | None
-    seen: str
 
 
 class Effects:
@@ -50,7 +49,7 @@ class Effects:
         self._spec = actor.resources.spec
         self._id = id_
         self._boottime = actor.resources.runtime.ports.clock.boottime
-        self._events: dict[str, Staged] = {}
+        self._events: dict[str, EventWrite] = {}
         """The emitted events, by their placeholder keys in `writes`. `complete` replaces those."""
         self._new: dict[str, Reminder] = {}
         """The reminders that the turn has set, with their times by `boottime`."""
@@ -82,15 +81,7 @@ class Effects:
             raise method.spec.bad_argument(target, str(error)) from error
         key, due = self._key(method, name), self._boottime() + after_s
         id_ = derived_id(self._id, key)
-        reminder = Reminder(
-            id_,
-            actor.key,
-            target,
-            actor.resources.payload_hook.encode(body),
-            due,
-            every_s,
-            seen=save_session(),
-        )
+        reminder = Reminder(id_, actor.key, target, actor.resources.payload_hook.encode(body), due, every_s)
         self.writes[key], self._new[key] = encode(reminder), reminder
 
     async def complete(self) -> None:
@@ -116,12 +107,12 @@ class Effects:
     ) -> None:
         _check_times(after_s, every_s)
         method = self._method(method_name)
-        self.timers[method.name] = Timer(method, args, after_s, every_s, save_session())
+        self.timers[method.name] = Timer(method, args, after_s, every_s)
 
     def cancel_timer(self, method_name: str) -> None:
         self.timers[self._method(method_name).name] = None
 
-    def emit(self, topic: Publishable[Any], event: object) -> None:
+    def emit(self, topic: Topic[Any], event: object) -> None:
         staged, stand_in = topic.staged(event, 0.0, None, ()), f"event {len(self._events)}"
         self._events[stand_in], self.writes[stand_in] = staged, bytes(staged.size)
 

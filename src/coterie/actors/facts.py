@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from coterie._core.kernel.questions import Question
+from coterie.lowlevel import Question
 
 __all__ = ["ACTIVATIONS", "ACTORS", "EDITED", "ActiveActor", "NodeActors"]
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, NoReturn
 
 from coterie.errors import InvalidArgument, Overloaded
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.ports.context import CURRENT
+from coterie.lowlevel import CURRENT, Ownership
+
 from .activation import Activation
 from .detector import DeadlockDetector
 from .records import Moved, derived_id, partition_of
@@ -159,7 +159,7 @@ class Host:
         self.resources.count("overloaded")
         raise Overloaded(
             f"{self._node} has {len(self.active)} busy actors of the type {self.spec.name}",
-            hint="add nodes, or raise @app.actor(max_active=...)",
+            hint="add nodes, or raise @actor(app, max_active=...)",
             retry_after_s=0.05,
         )
 

@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 
 from coterie.errors import Conflict, TooLarge, Unavailable
-from coterie._core.kernel.claims import Lost
-from coterie._core.ports.context import save_session
-from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie.lowlevel import ABSENT, Check, Commit, Lost, Put
+
 from .effects import Effects
 from .records import ERROR_BYTES, Interrupted, Message, Reminder, encode
 from .stored import StoredActor
@@ -42,7 +41,7 @@ class Intent:
             if not self.sent:
                 actor, body = self._actor, self._actor.resources.payload_hook.encode(encode(self._message))
                 target = self._message.target
-                await self._write(Reminder(id_, actor.key, target, body, now, seen=save_session()))
+                await self._write(Reminder(id_, actor.key, target, body, now))
             self._check_recorded()
 
     async def _write(self, record: Reminder) -> None:

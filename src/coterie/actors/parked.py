@@ -10,11 +10,22 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from coterie.errors import Cancelled, Conflict, Outcome
-from coterie._core.kernel import Retention, Runtime, StepRecord, read_all
-from coterie._core.kernel.commits import erase, joined
-from coterie._core.kernel.executions import EFFECT
-from coterie._core.ports import Store
-from coterie._core.ports.store import Check, Commit, Entry, Put
+from coterie.lowlevel import (
+    EFFECT,
+    Check,
+    Commit,
+    Entry,
+    Put,
+    Retention,
+    Runtime,
+    StepRecord,
+    Store,
+    erase,
+    joined,
+    read_all,
+)
+from coterie.services import ServiceSettings
+
 from .records import (
     REPLY,
     RETRY_WINDOW_S,
@@ -83,7 +94,9 @@ async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message
     """Return the commit that records an error as the reply, for a caller that sends the message again."""
     error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
     reply = runtime.app.payload_hook.encode(encode(Reply(message.digest, b"", error)))
-    lease = await Retention(runtime.ports.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)).lease()
+    lease = await Retention(
+        runtime.ports.store, max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
+    ).lease()
     puts = [Put(spec.keys.replies + record.id, reply, lease)]
     if (caller := message.caller) is not None:
         puts.append(Put(caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)), caller.lease and lease))

@@ -6,10 +6,9 @@ import asyncio
 from contextlib import suppress
 
 from coterie.errors import CoterieError, LeaseLost
-from coterie._core.kernel import Retention, Runtime
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.questions import Question
-from coterie._core.ports.store import Batch, Commit, Put
+from coterie.lowlevel import ChangeBatch, Commit, MembershipBlock, Put, Question, Retention, Runtime
+from coterie.services import ServiceBlock
+
 from .records import PARTITIONS, group_keys
 from .spec import ActorSpec
 
@@ -35,7 +34,7 @@ class Placement:
         self._membership = runtime.block(MembershipBlock)
         self._membership.followers.append(lambda _event: self._refresh())
 
-    def apply(self, batch: Batch) -> None:
+    def apply(self, batch: ChangeBatch) -> None:
         """Apply changes of the owners' entries."""
         if batch.snapshot:
             self._owners = [""] * PARTITIONS
@@ -51,7 +50,7 @@ class Placement:
 
     async def relocate(self, partition: int, target: str, body: bytes) -> bool:
         """Pin a partition to a node whose version can read a message. Return False if there is none."""
-        nodes = self._membership.directory.endpoints(self._spec.name)
+        nodes = self._runtime.block(ServiceBlock).directory.endpoints(self._spec.name)
         answers = await asyncio.gather(*(self._can_read(each.address, target, body) for each in nodes))
         able = [each.node for each, answer in zip(nodes, answers, strict=True) if answer]
         if able and self._owners[partition] not in able:

@@ -16,14 +16,10 @@ from zlib import crc32
 
 import msgspec
 
-from coterie._core.kernel.outcomes import Redirect
+from coterie import Principal
 from coterie.errors import Diverged, Outcome, Unavailable
-from coterie._core.kernel.executions import Again, Failed
-from coterie._core.kernel.names import quoted
-from coterie._core.kernel.partitions.keys import GroupKeys
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.context import Caller, Principal
-from coterie._core.ports.store import Entry
+from coterie.lowlevel import Again, Caller, Entry, Failed, GroupKeys, quoted, record_decoder
+from coterie.services.lowlevel import Redirect
 
 __all__ = [
     "ERROR_BYTES",
@@ -93,8 +89,6 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result, or the detail of a declared error."""
     error: tuple[str, str, str, Outcome] | None = None
     """Code, message, hint and outcome of a declared error."""
-    seen: str = ""
-    """The causal context at the end of the message."""
 
 
 class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -110,8 +104,6 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     retry_at: float = 0.0
     error: str = ""
     """The type of the last error, and how the code has diverged. Other messages may hold data."""
-    seen: str = ""
-    """The causal context in which it was set."""
     parked: bool = False
     """Whether it has given up, and waits for a person. A parked message keeps its actor."""
     outages: int = 0
@@ -158,7 +150,7 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """Return the next run of a periodic reminder. Periods that were missed are skipped."""
         assert self.every_s is not None  # noqa: S101 - the caller has looked
         due = self.due + max(1, 1 + (now - self.due) // self.every_s) * self.every_s
-        return Reminder(self.id, self.actor_key, self.target, self.body, due, self.every_s, seen=self.seen)
+        return Reminder(self.id, self.actor_key, self.target, self.body, due, self.every_s)
 
 
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode

@@ -6,10 +6,10 @@ import asyncio
 import shlex
 from collections.abc import Awaitable, Callable
 
+from coterie import Principal
 from coterie.errors import Outcome, Parked
-from coterie._core.kernel.executions import Again, Done, Failed
-from coterie._core.ports.context import Principal
-from coterie._core.ports.store import Check, Commit, Entry, Put
+from coterie.lowlevel import Again, Check, Commit, Done, Entry, Failed, Put
+
 from .effects import Effects
 from .intents import Intent, commit_intent
 from .records import UNFINISHED, Message, encode, read_message, read_reminder
@@ -29,9 +29,9 @@ class Unfinished:
         self._entry = entry
         turn.digest, turn.caller, turn.intent = message.digest, message.caller, self.intent
 
-    async def attempt(self, run: Callable[[Turn, str, Principal | None, float], Awaitable[None]]) -> None:
+    async def attempt(self, run: Callable[[Turn, Principal | None, float], Awaitable[None]]) -> None:
         """Make one attempt with `run`, and store what follows a failure. The turn must have its actor."""
-        turn, message, record = self.turn, self._message, read_reminder(self._entry.value)
+        turn, message = self.turn, self._message
         resources, after = turn.actor.resources, None
         timeout_s = max(message.timeout_s, resources.spec.reminder_timeout_s)
 
@@ -40,7 +40,7 @@ class Unfinished:
             # Read the reminder only now, because `on_activate` may have set it again.
             if (reminder := await _reminder_of(turn.actor, message, turn.id)) is not None:
                 turn.effects = Effects.of_reminder(turn.actor, reminder)
-            await run(turn, record.seen, message.principal, timeout_s)
+            await run(turn, message.principal, timeout_s)
 
         while True:
             verdict = await resources.runtime.supervisor.attempt(

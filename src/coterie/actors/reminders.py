@@ -15,14 +15,11 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from coterie.errors import Conflict, Unavailable
-from coterie._core.kernel.claims import Lost
-from coterie._core.kernel.executions import Again, Done
-from coterie._core.kernel.reading import pages
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.store import Check, Commit, Entry, Put
+from coterie.lowlevel import Again, Check, Commit, Done, Entry, Lost, Put, pages, wait_at_most
+
 from .activation import Activation
-from .actor import Actor
 from .agenda import MAX_EXPECTED
+from .base import Actor
 from .effects import Effects
 from .parked import delete_journal
 from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, is_intent, read_reminder
@@ -140,7 +137,7 @@ class Reminders:
         """Activate the actor, which then looks for its unfinished message."""
         resources, activation = self._resources, self._activation_of(reminder.actor_key)
         wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
-        await activation.run_own(Turn(activation.actor, wake, (), resources.new_id()), reminder.seen)
+        await activation.run_own(Turn(activation.actor, wake, (), resources.new_id()))
 
     async def _defer(self, entry: Entry, reminder: Reminder) -> None:
         """Let a reminder wait for the unfinished message of its actor."""
@@ -159,7 +156,7 @@ class Reminders:
         async def work() -> None:
             body = actor.resources.payload_hook.decode(reminder.body)
             turn.method, turn.arguments = await resources.read_call(reminder.actor_key, reminder.target, body)
-            await activation.run_own(turn, reminder.seen)
+            await activation.run_own(turn)
 
         def has_moved_on(error: BaseException) -> bool:
             is_unfinished = turn.intent is not None and turn.intent.sent and not turn.intent.finished

@@ -9,15 +9,23 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from coterie.services import ErrorRegistry
 from coterie.errors import Diverged, NotFound
-from coterie._core.kernel import Retention, Runtime
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.executions import Again, Failed
-from coterie._core.kernel.telemetry import Counter
-from coterie._core.kernel.telemetry.logs import unexpected
-from coterie._core.ports import Store, StoreGuarantees
-from coterie._core.ports.codec import UNREADABLE, PayloadHook
+from coterie.lowlevel import (
+    UNREADABLE,
+    Again,
+    ClusterClock,
+    Counter,
+    ErrorRegistry,
+    Failed,
+    PayloadHook,
+    Retention,
+    Runtime,
+    Store,
+    StoreGuarantees,
+    unexpected,
+)
+from coterie.services import ServiceSettings
+
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import ActorSpec, Method
@@ -37,7 +45,6 @@ class Resources:
         *,
         store: Store,
         placement: Placement,
-        errors: ErrorRegistry,
         events: Counter,
         new_id: Callable[[], str],
     ) -> None:
@@ -47,14 +54,14 @@ class Resources:
         self.limits: StoreGuarantees = self.store.guarantees
         self.clock: ClusterClock = runtime.bindings[ClusterClock]
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
-        self.errors: ErrorRegistry = errors
+        self.errors: ErrorRegistry = runtime.app.errors
         self.new_id: Callable[[], str] = new_id
         self.decoder: Callable[[str], Callable[[bytes], tuple[Any, ...]]] = functools.lru_cache(256)(
             lambda target: spec.method_at(target).spec.decoder(target)
         )
         """Returns what reads the arguments of a reminder."""
         self.long_retention: Retention = Retention(
-            self.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)
+            self.store, max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
         )
         """For replies to messages with an idempotency key."""
         self.short_retention: Retention = Retention(self.store, 2 * RETRY_WINDOW_S)

@@ -9,21 +9,32 @@ from typing import Annotated, Any, NamedTuple, TypedDict
 
 import msgspec
 
-from coterie.services.resilience import Policy
-from coterie.services import MethodSpec, ServiceDeclarations, ServiceSpec
-from coterie.services.client import with_key
-from coterie.services.declarations import rule_of
-from coterie.services.methods import method_of, typevars_of
-from coterie.services.spec import describe_method
+from coterie import App, Durability, StrongMap
+from coterie.access import Who, rule_of
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
-from coterie._core.kernel import checked_name
-from coterie._core.kernel.executions import RetryPolicy
-from coterie.access.rules import Who
-from coterie._core.kernel.synchronous import Synchronous, is_plain
-from coterie._core.ports import Durability
-from coterie._core.ports.annotations import signature_of
-from coterie._core.ports.ranges import Count, Range, check_known, fields_of
-from coterie._core.state.strong import StrongMap
+from coterie.lowlevel import (
+    Count,
+    Range,
+    RetryPolicy,
+    Synchronous,
+    check_known,
+    checked_name,
+    field_rules,
+    is_plain,
+    signature_of,
+)
+from coterie.services import Policy, client, service
+from coterie.services.lowlevel import (
+    MethodSpec,
+    ServiceSpec,
+    describe_method,
+    method_of,
+    services_of,
+    typevars_of,
+    with_key,
+)
+
+from .facts import EDITED
 from .records import ActorKeys, Moved
 
 __all__ = ["ActorClass", "ActorOptions", "ActorSpec", "Method"]
@@ -34,7 +45,7 @@ _MAX_KEY_BYTES = 200
 
 
 class ActorOptions(TypedDict, total=False):
-    """The options of `@app.actor`."""
+    """The options of `@actor`."""
 
     name: str
     """The name of its service and its map; by default, that of the class."""
@@ -87,16 +98,9 @@ class Method(msgspec.Struct, frozen=True, eq=False):
 
 
 class ActorSpec:
-    """An actor type. Creating one declares its service in `app`, and its map with `declare_map`."""
+    """An actor type. Creating one declares its service and its map in `app`."""
 
-    def __init__(
-        self,
-        app: ServiceDeclarations,
-        actor: ActorClass,
-        options: ActorOptions,
-        *,
-        declare_map: Callable[..., StrongMap[Any]],
-    ) -> None:
+    def __init__(self, app: App, actor: ActorClass, options: ActorOptions) -> None:
         _check_options(options)
         cls = actor.cls
         self.cls: type[Any] = cls
@@ -112,14 +116,15 @@ class ActorSpec:
         self._methods: dict[str, Method] = {}
         stubs = {name: self._stub(self.method(name)) for name in actor.methods}
         facade = type(self.name, (), {"__doc__": cls.__doc__, **stubs})
-        app.service(policy=options.get("policy"), allow=options.get("allow"))(facade)
-        self.service: ServiceSpec = app.services[self.name]
-        self.states: StrongMap[Any] = declare_map(
+        service(app, policy=options.get("policy"), allow=options.get("allow"))(facade)
+        self.service: ServiceSpec = services_of(app).services[self.name]
+        self.states: StrongMap[Any] = app.map(
             self.name, actor.state_type, durability=options.get("durability", Durability.NONE)
         )
+        self.states.after_edit = EDITED.ask_all  # An active actor has to read its state again.
         self._presence = app.presence
-        self._client = self._reference(app.client(facade))
-        app.actor_clients[cls] = self.client
+        self._client = self._reference(client(app, facade))
+        services_of(app).proxies[cls] = self.client
 
     def __repr__(self) -> str:
         return f"the actor {self.name}"
@@ -175,19 +180,19 @@ class ActorSpec:
         stub.__name__, stub.__doc__ = method.name, spec.doc
         return stub
 
-    def client(self, app: ServiceDeclarations, *, policy: Policy | None, routed: bool) -> Any:
+    def client(self, app: App, *, policy: Policy | None, routed: bool) -> Any:
         """Return a client. `routed` says that the caller has asked for a balancer or for another app."""
         if routed:
             raise InvalidConfiguration(
                 f"a client of {self} takes only a policy", hint="for_key(key) decides where a call goes"
             )
         return (
-            self._client if policy is None else self._reference(app.client(self.service.cls, policy=policy))
+            self._client if policy is None else self._reference(client(app, self.service.cls, policy=policy))
         )
 
-    def _reference(self, client: Any) -> Any:
-        """Return an object that passes its key to each method of the service's `client`."""
-        methods = {name: with_key(client, name) for name in self.service.methods}
+    def _reference(self, plain: Any) -> Any:
+        """Return an object that passes its key to each method of `plain`, a client of the service."""
+        methods = {name: with_key(plain, name) for name in self.service.methods}
         return type(self.name, (_Reference,), {"__slots__": (), "presence": self._presence, **methods})(None)
 
     def checked_key(self, key: object) -> str:
@@ -195,7 +200,7 @@ class ActorSpec:
         if not isinstance(key, str) or not key.isprintable() or not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
             raise InvalidArgument(
                 f"the key of {self} must be 1 to {_MAX_KEY_BYTES} bytes of printable text, not {key!r:.60}",
-                hint=f"call it as app.client({self.cls.__name__}).for_key(key)" if key is None else None,
+                hint=f"call it as client(app, {self.cls.__name__}).for_key(key)" if key is None else None,
             )
         return key
 
@@ -222,7 +227,7 @@ def _positional(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _check_options(options: ActorOptions) -> None:
-    known = fields_of(ActorOptions)
+    known = field_rules(ActorOptions)
     for name, value in options.items():
-        check_known(name, known, f"@app.actor has no option {name!r}")
+        check_known(name, known, f"@actor has no option {name!r}")
         known[name].check(f"{name} of an actor", value)

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from coterie.errors import LeaseLost, Outcome, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.claims import Lost
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.ports.store import ABSENT, Entry
+from coterie.lowlevel import ABSENT, Entry, Lost, MembershipBlock, Ownership, Runtime
+
 from .agenda import Agenda
 from .records import UNFINISHED, Interrupted, Moved
 from .resources import Resources

@@ -8,12 +8,22 @@ from typing import Any
 
 import msgspec
 
-from coterie.services.remote import stored_call
 from coterie.errors import CoterieError, Diverged, InvalidArgument
-from coterie._core.kernel import Execution, Journal, Step
-from coterie._core.kernel.executions import NoEffects, called_without_effects, is_cancelled, is_outage
-from coterie._core.ports.context import CURRENT, Call, Caller
-from coterie._core.ports.store import Put
+from coterie.lowlevel import (
+    CURRENT,
+    Call,
+    Caller,
+    Execution,
+    Journal,
+    NoEffects,
+    Put,
+    Step,
+    called_without_effects,
+    is_cancelled,
+    is_outage,
+)
+from coterie.services.lowlevel import stored_call
+
 from .effects import Effects
 from .intents import Intent
 from .records import Interrupted, Message, Reminder

@@ -4,7 +4,12 @@
 installed app, and start a node with `manage.py coterie run`.
 """
 
-from .project import app, db
-from .tables import DjangoTables
+try:
+    from .project import app, db
+    from .tables import DjangoTables
+except ModuleNotFoundError as error:
+    if error.name != "django":  # Such as the project's settings.
+        raise
+    raise ModuleNotFoundError(f"{error}: pip install 'coterie[django]'", name=error.name) from error
 
 __all__ = ["DjangoTables", "app", "db"]

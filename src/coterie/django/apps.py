@@ -12,6 +12,7 @@ from django.conf import settings
 from django.utils.module_loading import autodiscover_modules
 
 from coterie.errors import InvalidConfiguration
+
 from .project import SIMULATED, app, app_name
 
 __all__ = ["CoterieConfig"]

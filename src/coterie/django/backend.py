@@ -25,15 +25,20 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
+from coterie import Handle, Queue
 from coterie.errors import CoterieError, InvalidArgument, NotFound
-from coterie._core.kernel.synchronous import in_thread
-from coterie._core.ports.context import current
-from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie._core.work.tables.letters import arguments_in, lane_of
-from coterie._core.work.workflows import Handle, Queue
-from coterie._core.work.workflows.records import Status
-from coterie._core.work.workflows.steps import step_here
-from coterie._core.work.workflows.workload import THREADS
+from coterie.lowlevel import (
+    THREADS,
+    Status,
+    SystemClock,
+    SystemEntropy,
+    arguments_in,
+    current,
+    in_thread,
+    lane_of,
+    step_here,
+)
+
 from .models import Outbox
 from .project import app, db
 

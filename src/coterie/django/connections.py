@@ -15,9 +15,7 @@ from django.db import DatabaseError, close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports.background import Background
-from coterie._core.ports.system import SystemEntropy
-from coterie._core.work.tables.connector import Trouble, trouble_of
+from coterie.lowlevel import Background, SystemEntropy, Trouble, trouble_of
 
 __all__ = [
     "Shared",

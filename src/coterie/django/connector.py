@@ -13,7 +13,8 @@ from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.work.tables.connector import Connector, Dialect, Isolation, OwnSql, Result, Sql
+from coterie.lowlevel import Connector, Dialect, Isolation, OwnSql, Result, Sql
+
 from .connections import Shared, close_if_lost, close_with_thread, discard, in_test_case, in_transaction
 
 __all__ = ["DjangoConnector"]

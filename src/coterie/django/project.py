@@ -8,9 +8,9 @@ from pathlib import Path
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.utils.module_loading import import_string
 
+from coterie import App, PayloadCodec
 from coterie.errors import NotRunning
-from coterie._core.node import App
-from coterie._core.ports.codec import PayloadCodec
+
 from .connections import is_testing, keep_async_connections, managed
 from .tables import DjangoTables
 

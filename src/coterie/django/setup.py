@@ -7,6 +7,7 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.db import connections
 
 from coterie.errors import InvalidConfiguration
+
 from .project import app
 
 __all__ = ["app"]

@@ -7,11 +7,9 @@ from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 from asgiref.sync import sync_to_async
 
-from coterie._core.node import App
-from coterie._core.work.tables import BaseTables, SqlStep
-from coterie._core.work.tables.connector import Isolation
-from coterie._core.work.tables.tables import AnyHandle, AnyTopic, Startable
-from coterie._core.work.workflows import Handle, Signal
+from coterie import App, Handle, Signal
+from coterie.lowlevel import AnyHandle, AnyWorkflow, BaseTables, Isolation, SqlStep, Staged
+
 from .connector import DjangoConnector
 
 __all__ = ["DjangoTables"]
@@ -45,7 +43,7 @@ class DjangoTables(BaseTables):
         """
         return self._transaction(function, isolation, idle_s)
 
-    def start(self, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def start(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a task or a workflow if the open transaction commits, and only then; without one, now.
 
         This inserts a row, and does not contact the engine. Options come from `run.options(...)`. Raises
@@ -54,21 +52,24 @@ class DjangoTables(BaseTables):
         """
         return self._start(None, run, args, kwargs)
 
-    def publish(self, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
-        """Publish an event once if the open transaction commits, and only then; without one, now."""
-        self._publish(None, topic, event, key)
+    def add(self, message: Staged) -> None:
+        """Send `message` once if the open transaction commits, and only then; without one, now.
+
+        Extensions make such messages, as in `db.add(topic.event(value))`.
+        """
+        self._add(None, message)
 
     def signal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send a run a signal once if the open transaction commits, and only then; without one, now."""
         self._signal(None, run, signal, value, id)
 
-    async def astart(self, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def astart(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Do as `start`, in an async view."""
         return await sync_to_async(self._start)(None, run, args, kwargs)
 
-    async def apublish(self, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
-        """Do as `publish`, in an async view."""
-        await sync_to_async(self._publish)(None, topic, event, key)
+    async def aadd(self, message: Staged) -> None:
+        """Do as `add`, in an async view."""
+        await sync_to_async(self._add)(None, message)
 
     async def asignal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Do as `signal`, in an async view."""

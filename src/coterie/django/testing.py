@@ -20,9 +20,9 @@ from asgiref.sync import SyncToAsync
 from django.db import connections
 
 from coterie.errors import InvalidConfiguration, NotRunning
-from coterie._core.kernel.synchronous.portal import Portal
-from coterie._core.ports.threads import Threads
+from coterie.lowlevel import Portal, Threads
 from coterie.testing import Cluster
+
 from .connections import Shared, in_transaction
 from .project import app
 

@@ -5,11 +5,12 @@ writes and what it publishes are one commit, whatever engine has the Log.
 """
 
 from .block import TopicBlock
+from .declarations import Join, Topic, View
 from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
 from .schema_formats import Avro, Protobuf
-from .topic import Subscription, Topic
-from .views import Hopping, Latest, SessionWindow, Sliding, Tumbling, View, ViewStatus
+from .topic import Subscription
+from .views import Hopping, Latest, SessionWindow, Sliding, Tumbling, ViewStatus
 
 __all__ = [
     "Avro",
@@ -17,6 +18,7 @@ __all__ = [
     "Event",
     "Format",
     "Hopping",
+    "Join",
     "Json",
     "Latest",
     "Protobuf",

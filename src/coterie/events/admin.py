@@ -13,14 +13,13 @@ from typing import Annotated, Any
 import msgspec
 
 from coterie.errors import InvalidArgument, NotFound, Unavailable
+from coterie.lowlevel import Cli, Listed, Runtime, action, find_declared, json_of, query, shown
+
 from . import Topic
 from .dead_letters import DeadLetter, DeadLetters
 from .external import ExternalLog
 from .facts import TopicFacts, facts_of, with_rates
 from .letters import CALL
-from coterie._core.kernel import Runtime
-from coterie._core.gateway.admin.registry import Cli, action, find, query
-from coterie._core.gateway.admin.values import Listed, json_of, shown
 
 __all__ = [
     "MAX_COUNTED",
@@ -73,7 +72,7 @@ class Letters(msgspec.Struct, frozen=True):
 
 
 def _find(runtime: Runtime, name: str) -> Topic[Any]:
-    return find("topic", name, runtime.app.declared(Topic))
+    return find_declared("topic", name, runtime.app.declared(Topic))
 
 
 @query("topics list", json="topics")

@@ -4,72 +4,110 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Any
+from pathlib import Path
+from typing import Any, ClassVar
 
+from coterie import NodeConfig
 from coterie.errors import Unsupported
-from coterie._core.kernel import Block, Declarations, NodeConfig, Requirement, Runtime
-from coterie._core.kernel.partitions.groups import Groups, Ownership, Unit, Worker
-from coterie._core.kernel.telemetry import Counter, Family, Key, Meter, Reading, gauge
-from coterie._core.ports import Queue
-from coterie._core.ports.background import Background
-from coterie._core.ports.codec import fingerprint
-from coterie._core.ports.external import ExternalTopic
-from coterie._core.ports.store import Entry
-from coterie._core.ports.usage import Usage, queues_of
+from coterie.lowlevel import (
+    Background,
+    Counter,
+    Declarations,
+    DoctorCheck,
+    Entry,
+    Extension,
+    ExternalQueue,
+    ExternalTopic,
+    Facts,
+    Family,
+    Finding,
+    Groups,
+    Key,
+    Meter,
+    Ownership,
+    Reading,
+    Requirement,
+    Runtime,
+    Unit,
+    Usage,
+    Worker,
+    WorkKind,
+    find_engine,
+    fingerprint,
+    gauge,
+    load_reference,
+    queues_of,
+)
+
 from .checkpoints import fix_start
 from .consumer import Consumer
 from .delegation import assist
+from .doctor import CHECKS, examine
 from .external import ExternalLog
 from .facts import LagMetrics, progress_of
 from .handling import Handler
 from .keys import INBOX, RELAY, Keys
 from .log_clock import LogClock
 from .native import NativeConsumer, NativeGroup
-from .publishing import IDS_S, Publisher
+from .publishing import IDS_S, PUBLISHES, Publisher
 from .queues import Inbox, sending_topic
 from .relay import Relay
 from .sweeping import Sweeper
-from .topic import Subscription, Topic
-from .views import View, check_version, coordinator_unit
+from .topic import BaseTopic, Subscription, Topics
+from .views import Views, check_version, coordinator_unit
 
 __all__ = ["TopicBlock"]
+
+_DELIVERIES = WorkKind(
+    name="group",
+    title="Deliveries",
+    pending_title="Events behind",
+    labels=("group", "topic"),
+    count=("coterie_deliveries_total", "Attempts to handle an event."),
+    errors=("coterie_delivery_errors_total", "Attempts in which the handler failed."),
+    duration=("coterie_delivery_duration_seconds", "How long handlers took."),
+)
 
 _SAVE_S = 1.0
 """How much of a shutdown is reserved for saving the cursors."""
 
 
-def _external(
-    runtime: Runtime, topics: Iterable[Topic[Any]]
-) -> tuple[dict[Topic[Any], ExternalTopic], dict[Topic[Any], Topic[Any]]]:
-    """Return the log of each external topic and, for each topic on a queue, the topic that sends to it."""
-    logs, sending = {}, {}
-    for topic in topics:
-        found = runtime.ports.external.get(topic.name)
-        if isinstance(found, Queue):
-            sending[topic], sender = sending_topic(runtime, topic, found)
-            logs[sending[topic]] = sender
-        elif found is not None:
-            logs[topic] = found
-    return logs, sending
+def _open_external(runtime: Runtime, topic: BaseTopic[Any]) -> ExternalTopic | ExternalQueue:
+    """Return the broker's side of a topic that belongs to other programs. It connects at its first use."""
+    engine = find_engine(topic.at)
+    if not engine.open_topic:
+        raise Unsupported(f"{topic!r}: topics of others on {engine.name} cannot be read")
+    topic.format.adapt(engine)
+    opened: ExternalTopic | ExternalQueue = load_reference(engine, engine.open_topic)(
+        topic.at, entropy=runtime.ports.entropy
+    )
+    return opened
 
 
-def _unit(name: str, topic: Topic[Any], work: Callable[[Ownership], Worker], **options: Any) -> Unit:
+def _unit(name: str, topic: BaseTopic[Any], work: Callable[[Ownership], Worker], **options: Any) -> Unit:
     """Return a unit with the partitions of `topic`."""
     return Unit(name, topic.partitions, work, growing=lambda: topic.partitions, **options)
 
 
-class TopicBlock(Block):
+class TopicBlock(Extension):
     """Publishes events, and lets the groups of this node handle them."""
 
     name = "topics"
+    order = 50
+    commands: ClassVar[tuple[str, ...]] = (f"{__package__}.admin", f"{__package__}.cli")
+    console: ClassVar[Path] = Path(__file__).with_name("console")
+    checks: ClassVar[Mapping[str, DoctorCheck]] = CHECKS
+    work: ClassVar[tuple[WorkKind, ...]] = (PUBLISHES, _DELIVERIES)
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self._keys = Keys(runtime.app.name)
-        self._publishers: dict[Topic[Any], Publisher] = {}
+        self._publishers: dict[BaseTopic[Any], Publisher] = {}
         self._native: dict[Subscription[Any], NativeGroup] = {}
+        self._external: dict[BaseTopic[Any], ExternalTopic | ExternalQueue] = {}
+        self._connections = AsyncExitStack()
         self._groups: Groups | None = None
         self._lag: LagMetrics | None = None
         self._background = Background(runtime.ports.entropy.random)
@@ -81,7 +119,7 @@ class TopicBlock(Block):
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
-        for name in app.declared(Topic):
+        for name in app.state(Topics):
             yield Requirement(what=f"the topic {name!r} of the app {app.name!r}", several_keys=True)
 
     @classmethod
@@ -90,13 +128,13 @@ class TopicBlock(Block):
 
     async def open(self) -> None:
         runtime = self.runtime
-        topics = [each for topic in runtime.app.declared(Topic).values() for each in topic.with_dead_letters]
+        topics = [each for topic in runtime.app.state(Topics).values() for each in topic.with_dead_letters]
         if runtime.ports.log is None:
             raise Unsupported(
                 f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
                 hint="add one that does: etcd+postgres, for instance",
             )
-        logs, sending = _external(runtime, topics)
+        logs, sending = self._open_external(topics)
         topics = [*sending.values(), *topics]
         for topic in topics:
             sender = self._publishers[sending[topic]] if topic in sending else None
@@ -104,16 +142,20 @@ class TopicBlock(Block):
             self._publishers[topic] = runtime.bindings[Publisher, topic] = publisher
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.open()
-        views = runtime.app.declared(View).values()
+        views = runtime.app.state(Views).values()
         for view in views:
             view.tables.bind(runtime)
         if runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
             for subscription in subscriptions:
-                runtime.bindings[Meter, subscription] = Meter("group")
+                runtime.bindings[Meter, subscription] = Meter(_DELIVERIES)
                 for event in ("dead", "lost"):  # From 0, so that an alert sees the first one.
                     self._events.add((subscription.name, event), 0)
-            self._native = {each: NativeGroup(runtime, each) for each in subscriptions if each.native}
+            self._native = {
+                each: NativeGroup(each, self._external.get(each.topic))
+                for each in subscriptions
+                if each.native
+            }
             log_clock = LogClock(runtime, runtime.ports.log)
             units = [
                 *(self._relays(each, log_clock) for each in topics),
@@ -128,29 +170,42 @@ class TopicBlock(Block):
                     for each in subscriptions
                 ),
                 *(coordinator_unit(runtime, view) for view in views),
-                *self._inboxes(sending),
+                *self._inboxes(),
             ]
             self._groups = Groups(runtime, self._keys, {unit.name: unit for unit in units})
             self._lag = LagMetrics(self._groups, self._background)
-            runtime.schemas = {each.name: fingerprint(each.codec.info) for each in topics}
-            runtime.subscriptions = tuple(unit.name for unit in units)
+            runtime.versions |= {f"the topic {each.name}": fingerprint(each.codec.info) for each in topics}
+            runtime.units += tuple(unit.name for unit in units)
             for subscription in subscriptions:
                 if subscription.delegates:
                     assist(runtime, Handler(runtime, subscription, self._events))
 
-    def _inboxes(self, topics: Iterable[Topic[Any]]) -> Iterable[Unit]:
-        """Yield an inbox for each of these topics that has a subscriber. The others only send."""
-        for topic in topics:
-            if groups := [
-                each for each in self.runtime.app.declared(Subscription).values() if each.topic is topic
-            ]:
-                yield Unit(
-                    f"{INBOX}/{topic.name}",
-                    1,
-                    partial(Inbox, self.runtime, publisher=self._publishers[topic], groups=groups),
-                )
+    def _open_external(
+        self, topics: Iterable[BaseTopic[Any]]
+    ) -> tuple[dict[BaseTopic[Any], ExternalTopic], dict[BaseTopic[Any], BaseTopic[Any]]]:
+        """Return the log of each external topic and, for each one on a queue, the topic that sends to it."""
+        logs, sending = {}, {}
+        for topic in (each for each in topics if each.at):
+            opened = self._external[topic] = _open_external(self.runtime, topic)
+            self._connections.push_async_callback(opened.close)
+            if isinstance(opened, ExternalQueue):
+                sending[topic], sender = sending_topic(self.runtime, topic, opened)
+                logs[sending[topic]] = sender
+            else:
+                logs[topic] = opened
+        return logs, sending
 
-    def _relays(self, topic: Topic[Any], log_clock: LogClock) -> Unit:
+    def _inboxes(self) -> Iterable[Unit]:
+        """Yield an inbox for each topic on a queue that has a subscriber. The others only send."""
+        subscriptions = self.runtime.app.declared(Subscription).values()
+        for topic, queue in self._external.items():
+            groups = [each for each in subscriptions if each.topic is topic]
+            if groups and isinstance(queue, ExternalQueue):
+                publisher = self._publishers[topic]
+                inbox = partial(Inbox, self.runtime, queue=queue, publisher=publisher, groups=groups)
+                yield Unit(f"{INBOX}/{topic.name}", 1, inbox)
+
+    def _relays(self, topic: BaseTopic[Any], log_clock: LogClock) -> Unit:
         publisher = self._publishers[topic]
         relay = partial(Relay, self.runtime, topic=topic, publisher=publisher, log_clock=log_clock)
         return Unit(
@@ -174,7 +229,7 @@ class TopicBlock(Block):
         runtime = self.runtime
         for publisher in self._publishers.values():
             await publisher.create()
-        for view in runtime.app.declared(View).values():
+        for view in runtime.app.state(Views).values():
             await check_version(runtime, view)
         for topic, publisher in self._publishers.items():
             if publisher.routing.layout.partitions < topic.declared_partitions:
@@ -204,9 +259,13 @@ class TopicBlock(Block):
         with suppress(TimeoutError):
             async with asyncio.timeout(_SAVE_S):
                 await self.drain(0.0)  # Even without a drain, what was done must not be delivered again.
-        await self.close()
+        await self._stop()
 
     async def close(self) -> None:
+        async with self._connections:
+            await self._stop()
+
+    async def _stop(self) -> None:
         if self._groups is not None:
             await self._groups.close()
         await self._background.stop()
@@ -218,12 +277,12 @@ class TopicBlock(Block):
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:
         for topic, publisher in self._publishers.items():
-            yield ("topic", topic.name), publisher.meter.reading()
+            yield (PUBLISHES.name, topic.name), publisher.meter.reading()
         if self._lag is not None:
             lag = self._lag.by_subscription()
             for name, each in self.runtime.app.declared(Subscription).items():
                 meter = self.runtime.bindings[Meter, each]
-                yield ("group", each.group, each.topic.name), meter.reading(lag[name])
+                yield (_DELIVERIES.name, each.group, each.topic.name), meter.reading(lag[name])
 
     def queues(self) -> Iterable[Usage]:
         yield from queues_of(*self._publishers.values())
@@ -239,3 +298,12 @@ class TopicBlock(Block):
 
     def status(self) -> Mapping[str, Any]:
         return {} if self._groups is None else {"partitions": len(self._groups.owned)}
+
+    async def unfinished(self) -> Iterable[str]:
+        waiting = await self.runtime.ports.store.scan(self._keys.outboxes, limit=1)
+        found = ["events on their way to the log"] if waiting.entries else []
+        subscriptions = self.runtime.app.declared(Subscription).values()
+        return found + [f"the events of {each.name}" for each in subscriptions if await each.lag()]
+
+    async def findings(self, facts: Facts) -> Iterable[Finding]:
+        return await examine(self.runtime, facts)

@@ -18,12 +18,27 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.errors import Conflict, Outcome, outcome_of
-from coterie._core.kernel import Execution, Journal, Owner, Runtime, Step, StepRecord
-from coterie._core.kernel.commits import in_parts
-from coterie._core.kernel.executions import OUTAGES, SUSPECT, FinalStep, outage_pause_s, patiently
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.ports.log import Stored
-from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie.lowlevel import (
+    ABSENT,
+    OUTAGES,
+    SUSPECT,
+    Check,
+    Commit,
+    Execution,
+    FinalStep,
+    Journal,
+    Owner,
+    Ownership,
+    Put,
+    Runtime,
+    Step,
+    StepRecord,
+    Stored,
+    in_parts,
+    outage_pause_s,
+    patiently,
+)
+
 from .events import encode, journal_of
 from .keys import Keys
 from .parked import PARKED, REPLAY, ParkedJournal

@@ -10,20 +10,42 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from coterie.errors import InvalidArgument
-from . import Event, Topic
+from coterie.lowlevel import (
+    Cell,
+    Cli,
+    Json,
+    Program,
+    Runtime,
+    command,
+    confirm,
+    counted,
+    echo,
+    find_declared,
+    json_line,
+    json_of,
+    moment,
+    pick,
+    print_json,
+    print_rows,
+    print_table,
+    span,
+    view,
+    visible,
+)
+
+from . import Event, Subscription, Topic, View
+from .admin import MAX_COUNTED, Letter, Letters, TopicName, TopicSummary, dead_letters, topics
 from .facts import GroupFacts, PartitionFacts
 from .positions import parse_start
 from .reading import Gap
 from .rewinding import Rewind, plan_rewind, rewind
-from coterie._core.gateway.admin.registry import Cli, find
-from coterie._core.gateway.admin.text import counted
-from .admin import MAX_COUNTED, Letter, Letters, TopicName, TopicSummary, dead_letters, topics
-from coterie._core.gateway.admin.values import Json, json_of
-from coterie._core.kernel import Runtime
-from coterie._core.cli.generator import Program, command, confirm, view
-from coterie._core.cli.output import Cell, echo, json_line, moment, pick, print_json, print_rows, print_table, span, visible
 
-__all__ = ["dead_letters_", "list_topics", "publish", "replay", "tail"]
+__all__ = ["GROUPS", "dead_letters_", "list_topics", "publish", "replay", "tail"]
+
+GROUPS = {
+    "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
+    "topics dead-letters": "Show, replay or drop the events that groups have given up.",
+}
 
 
 _From = Annotated[
@@ -78,7 +100,7 @@ def _rate(per_s: float | None) -> str:
     return "-" if per_s is None else f"{per_s:,g}"
 
 
-@command("topics publish")
+@command("topics publish", acts=True)
 def publish(
     program: Program,
     name: TopicName,
@@ -99,7 +121,7 @@ def publish(
         coterie topics publish shop:app alerts '"the shop is open"'
         coterie topics publish shop:app orders - --id order-7 < order.json
     """
-    topic = find("topic", name, program.app.topics)
+    topic = find_declared("topic", name, program.app.declared(Topic))
     value = topic.codec.decode_json(event)
     program.run(lambda _: topic.publish(value, id=id_, key=key, after_s=after_s))
     program.report("", published=name)
@@ -127,7 +149,7 @@ def tail(
         coterie topics tail shop:app orders --from 10m --key tea
         coterie topics tail shop:app orders --from earliest --no-follow --json > orders.jsonl
     """
-    topic = find("topic", name, program.app.topics)
+    topic = find_declared("topic", name, program.app.declared(Topic))
 
     async def follow(runtime: Runtime) -> None:
         begin, count = parse_start(start, runtime.ports.clock.time()), 0
@@ -152,7 +174,7 @@ def _print_event(topic: Topic[Any], event: Event[Any], *, json_: bool) -> None:
         echo(visible(f"{where}  {event.key or '-'}  {json_line(value)}"))
 
 
-@command("topics replay")
+@command("topics replay", acts=True)
 def replay(
     program: Program,
     name: TopicName,
@@ -179,10 +201,10 @@ def replay(
         coterie topics replay shop:app orders --group audit --from 2026-12-01T12:00
         coterie topics replay shop:app orders --group audit --partition 3 --from 1700 --yes
     """
-    topic = find("topic", name, program.app.topics)
-    groups = {each.group: each for each in program.app.subscriptions.values() if each.topic is topic}
-    subscription = find("group", group, groups)
-    if any(subscription in view.subscriptions for view in program.app.views.values()):
+    topic = find_declared("topic", name, program.app.declared(Topic))
+    groups = {each.group: each for each in program.app.declared(Subscription).values() if each.topic is topic}
+    subscription = find_declared("group", group, groups)
+    if any(subscription in view.subscriptions for view in program.app.declared(View).values()):
         raise InvalidArgument("a view would count the events twice", hint="raise its version to rebuild it")
 
     async def plan(runtime: Runtime) -> list[Rewind]:

@@ -20,13 +20,23 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from coterie.errors import Conflict, Diverged, Overloaded, Parked, TooLarge
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.executions import MANY_OUTAGES, OUTAGES, SUSPECT, Again, Failed, Tries, is_outage, patiently
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.kernel.telemetry.logs import unexpected
-from coterie._core.ports.background import Background
-from coterie._core.ports.store import Commit
-from coterie._core.ports.threads import STARTED, Started
+from coterie.lowlevel import (
+    OUTAGES,
+    STARTED,
+    SUSPECT,
+    Again,
+    Background,
+    Commit,
+    Failed,
+    Ownership,
+    Runtime,
+    Started,
+    Tries,
+    is_outage,
+    patiently,
+    unexpected,
+)
+
 from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step, owed_keys
 from .delegation import AssistantDied, delegate, is_on_a_thread
 from .events import journal_of
@@ -40,6 +50,8 @@ __all__ = ["Consumer"]
 
 _log = logging.getLogger("coterie.topics")
 
+_MANY_OUTAGES = 20
+"""This many outages in a row take about a minute. Then the doctor reports work that has had an effect."""
 _TICK_S = 1.0
 """While events are open, the cursor is saved and the handlers' time is checked so often."""
 _MAX_RECORDS = 250
@@ -496,7 +508,7 @@ class _Dispatcher:
             await self._dissolve(lanes)
         is_unit = len(events) == 1 or lane.batch is not None
         if isinstance(verdict, Again) and (is_unit or verdict.tries.outages):
-            lane.waiting = verdict.tries.outages >= MANY_OUTAGES and execution.pages.have_effects
+            lane.waiting = verdict.tries.outages >= _MANY_OUTAGES and execution.pages.have_effects
             self._retry(worker.address, lanes, verdict)
         elif isinstance(verdict, Failed) and is_unit:
             await self._give_up(lanes, verdict, has_effects=execution.has_effects)

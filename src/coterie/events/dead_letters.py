@@ -15,18 +15,16 @@ from typing import Any
 import msgspec
 
 from coterie.errors import Conflict, NotFound, TooLarge
-from coterie._core.kernel import Runtime, read_all
-from coterie._core.kernel.commits import erase
-from coterie._core.ports.log import Bounds, Record, Stored
-from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie.lowlevel import ABSENT, Bounds, Check, Commit, Put, Record, Runtime, Stored, erase, read_all
+
 from .events import ID, JOURNAL, OMITTED, ONLY, default_id, header, number_of
 from .keys import RELAY, Keys
 from .letters import CALL, FAILURE
 from .parked import BATCH, PARKED, REPLAY
 from .publishing import Publisher
 from .reading import Position
-from .topic import Subscription, Topic
-from .views import View
+from .topic import BaseTopic, Subscription
+from .views import Views
 
 __all__ = ["DeadLetter", "DeadLetters", "expendable_below", "records_within"]
 
@@ -68,7 +66,7 @@ class DeadLetter(msgspec.Struct, frozen=True):
 class DeadLetters:
     """The dead letters of all groups of `topic`, wherever the groups send them."""
 
-    def __init__(self, runtime: Runtime, topic: Topic[Any]) -> None:
+    def __init__(self, runtime: Runtime, topic: BaseTopic[Any]) -> None:
         self._runtime = runtime
         self._store = runtime.ports.store
         self._topic = topic
@@ -99,7 +97,7 @@ class DeadLetters:
         if header(record, OMITTED):
             raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
         if name := header(record, CALL):
-            if (view := self._runtime.app.declared(View).get(name)) is None:
+            if (view := self._runtime.app.state(Views).get(name)) is None:
                 raise NotFound(
                     f"the app no longer has the view {name!r}", hint=f"drop the letter {letter.id}"
                 )
@@ -169,7 +167,7 @@ def _marker(prefix: str, letter: Stored) -> str:
     return f"{prefix}{letter.offset:016}/{number_of(letter.record)}"  # A restored Log reuses only offsets.
 
 
-async def expendable_below(runtime: Runtime, topic: Topic[Any], partition: int, expired: Bounds) -> int:
+async def expendable_below(runtime: Runtime, topic: BaseTopic[Any], partition: int, expired: Bounds) -> int:
     """Return up to which offset retention may delete: it keeps open letters.
 
     If the program handles the letters itself, it only keeps those that have work half done.

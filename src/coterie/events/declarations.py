@@ -1,48 +1,59 @@
-"""How an app declares topics."""
+"""`Topic`, `View` and `Join`: the constructors with which a program declares them."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
+from coterie import App, StrongMap, Transaction
+from coterie.access import Who, permissions_of
 from coterie.errors import InvalidConfiguration
-from coterie._core.kernel.declarations import Declarations
-from coterie.access.rules import Who
-from coterie._core.state.strong import StrongMap, Transaction
+from coterie.lowlevel import Synchronous
+
+from . import forms
+from .block import TopicBlock
 from .formats import Format
-from .topic import Subscription, Topic
-from .views import Hopping, Latest, SessionWindow, Sliding, Source, Tumbling, View, fold_over, join_over
+from .topic import BaseTopic, Subscription, Topics
+from .views import (
+    BaseView,
+    Hopping,
+    Latest,
+    SessionWindow,
+    Sliding,
+    Source,
+    Tumbling,
+    Views,
+    fold_over,
+    join_over,
+)
 from .views.operators import Operator
 
-__all__ = ["TopicDeclarations"]
+__all__ = ["Join", "Topic", "View"]
 
 E = TypeVar("E")
 F = TypeVar("F")
 V = TypeVar("V")
 
 
-class TopicDeclarations(Declarations):
-    """The methods of an app that declare topics."""
+class Topic(BaseTopic[E], Synchronous):
+    """A topic of events of type `tp`, which are kept for `retention_s`.
 
-    @property
-    def topics(self) -> Mapping[str, Topic[Any]]:
-        """The topics, by name."""
-        return self.declared(Topic)
+    Events with the same `key` are handled in the order in which they were published. Up to `partitions`
+    nodes share the work of a group. A later version of the program may raise that number.
+    With `wait_for_groups`, an event is kept for longer if a group has yet to handle it.
 
-    @property
-    def subscriptions(self) -> Mapping[str, Subscription[Any]]:
-        """The handlers of events, by group and topic: `shipping/orders`."""
-        return self.declared(Subscription)
+    With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
+    `amqp://host:5672/clicks`. Then its owner decides on partitions and retention, and events are
+    JSON unless `format` says otherwise.
 
-    @property
-    def views(self) -> Mapping[str, View]:
-        """The views and joins, by name. A view has the name of its map."""
-        return self.declared(View)
+    `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
+    """
 
-    def topic(
+    def __init__(
         self,
+        app: App,
         name: str,
         tp: type[E],
         *,
@@ -54,45 +65,56 @@ class TopicDeclarations(Declarations):
         publish: Who | None = None,
         subscribe: Who | None = None,
         wait_for_groups: bool = False,
-    ) -> Topic[E]:
-        """Declare a topic of events of type `tp`, which are kept for `retention_s`.
-
-        Events with the same `key` are handled in the order in which they were published. Up to `partitions`
-        nodes share the work of a group. A later version of the program may raise that number.
-        With `wait_for_groups`, an event is kept for longer if a group has yet to handle it.
-
-        With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
-        `amqp://host:5672/clicks`. Then its owner decides on partitions and retention, and events are
-        JSON unless `format` says otherwise.
-
-        `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
-        """
-        partitions = partitions or (1 if at else 16)
-        topic = Topic(
+    ) -> None:
+        app.use(TopicBlock)
+        super().__init__(
             name,
             tp,
             key=key,
-            partitions=partitions,
+            partitions=partitions or (1 if at else 16),
             retention_s=retention_s,
-            subscribe=partial(self.declare, "subscription"),
             at=at,
             format=format,
-            payload_hook=self.payload_hook,
+            payload_hook=app.payload_hook,
             wait_for_groups=wait_for_groups,
         )
-        for other in self.topics.values():
-            if other.dead_letters.name == name or other.name == topic.dead_letters.name:
+        self._declare = partial(_subscribe, app)
+        app.presence.adopt(self)  # First, because the topic of the dead letters is a copy of this one.
+        for other in app.state(Topics).values():
+            if other.dead_letters.name == name or other.name == self.dead_letters.name:
                 raise InvalidConfiguration(
-                    f"one of {other!r} and {topic!r} has the name of the other's dead letters",
+                    f"one of {other!r} and {self!r} has the name of the other's dead letters",
                     hint="use the topic's attribute dead_letters, or choose another name",
                 )
-        self.restrict("publish", name, publish)
-        self.restrict("subscribe", name, subscribe)
-        self.features.add("topics")
-        return self.declare("topic", topic)
+        app.state(Topics)[name] = app.declare("topic", self, Topic)
+        self.register(app)
+        permissions_of(app).restrict("publish", name, publish)
+        permissions_of(app).restrict("subscribe", name, subscribe)
 
-    def view(
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingTopic[E]: ...
+
+
+class View(BaseView):
+    """Keeps the `fold` of each key's events in the map `into`. Each event counts exactly once.
+
+    `key` defaults to the topic's key. A `window` goes by the time that `at` returns, or else by the time
+    of publishing. `then(txn, key, value)` commits together with each new value; with a window that is not
+    `Sliding`, once when that closes. What is late, or makes a function raise, becomes a dead letter.
+
+    Raise `version` whenever the computation changes. The nodes then rebuild the view from the topic, and
+    replace the map's values once they have caught up. If retention has deleted events that the results
+    depend on, they refuse to start, unless `partial_rebuild` allows that.
+
+    Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
+    `InvalidArgument` if `initial` is not of the map's type.
+    """
+
+    def __init__(
         self,
+        app: App,
         topic: Topic[E],
         *,
         into: StrongMap[V],
@@ -104,26 +126,43 @@ class TopicDeclarations(Declarations):
         then: Callable[[Transaction, str, V], Awaitable[None] | None] | None = None,
         version: int = 1,
         partial_rebuild: bool = False,
-    ) -> View:
-        """Keep the `fold` of each key's events in the map `into`. Each event counts exactly once.
-
-        `key` defaults to the topic's key. A `window` goes by the time that `at` returns, or else by the time
-        of publishing. `then(txn, key, value)` commits together with each new value; with a window that is not
-        `Sliding`, once when that closes. What is late, or makes a function raise, becomes a dead letter.
-
-        Raise `version` whenever the computation changes. The nodes then rebuild the view from the topic, and
-        replace the map's values once they have caught up. If retention has deleted events that the results
-        depend on, they refuse to start, unless `partial_rebuild` allows that.
-
-        Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
-        `InvalidArgument` if `initial` is not of the map's type.
-        """
+    ) -> None:
+        app.use(TopicBlock)
         sources = [Source(topic, key, at)]
         operator = fold_over(window)(sources, into, fold, into.encode_plain(initial), then, window)
-        return self._declare_view(into.name, operator, into, version, partial_rebuild=partial_rebuild)
+        self._declare(app, into.name, operator, into, version, partial_rebuild=partial_rebuild)
 
-    def join(
+    def _declare(
         self,
+        app: App,
+        name: str,
+        operator: Operator,
+        into: StrongMap[Any] | None,
+        version: int,
+        *,
+        partial_rebuild: bool,
+    ) -> None:
+        super().__init__(
+            name, operator, into, version, partial_rebuild=partial_rebuild, payload_hook=app.payload_hook
+        )
+        app.state(Views)[name] = app.declare("view", self, View)
+        for subscription in self.subscriptions:
+            app.declare("subscription", subscription)
+
+
+class Join(View):
+    """Calls `then(txn, left, right)` for any two events with the same key less than a `window` apart.
+
+    With `Latest()`, `right` is a table: each left event is paired with the latest right one of its key,
+    as of its own time. The right event `None` deletes a key.
+
+    `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
+    publish happens exactly once. Keys, times, versions and errors are as for `View`.
+    """
+
+    def __init__(
+        self,
+        app: App,
         name: str,
         left: Topic[E],
         right: Topic[F],
@@ -137,32 +176,13 @@ class TopicDeclarations(Declarations):
         right_at: Callable[[F], datetime] | None = None,
         version: int = 1,
         partial_rebuild: bool = False,
-    ) -> View:
-        """Call `then(txn, left, right)` for any two events with the same key less than a `window` apart.
-
-        With `Latest()`, `right` is a table: each left event is paired with the latest right one of its key,
-        as of its own time. The right event `None` deletes a key.
-
-        `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
-        publish happens exactly once. Keys, times, versions and errors are as for `view`.
-        """
+    ) -> None:
+        app.use(TopicBlock)
         sources = [Source(left, left_key, left_at), Source(right, right_key, right_at)]
         operator = join_over(window)(sources, window, then, unmatched)
-        return self._declare_view(name, operator, None, version, partial_rebuild=partial_rebuild)
+        self._declare(app, name, operator, None, version, partial_rebuild=partial_rebuild)
 
-    def _declare_view(
-        self,
-        name: str,
-        operator: Operator,
-        into: StrongMap[Any] | None,
-        version: int,
-        *,
-        partial_rebuild: bool,
-    ) -> View:
-        view = View(
-            name, operator, into, version, partial_rebuild=partial_rebuild, payload_hook=self.payload_hook
-        )
-        self.declare("view", view)
-        for subscription in view.subscriptions:
-            self.declare("subscription", subscription)
-        return view
+
+def _subscribe(app: App, subscription: Subscription[Any]) -> None:
+    app.use(TopicBlock)
+    app.declare("subscription", subscription)

@@ -8,11 +8,19 @@ from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie._core.kernel import checked_name
-from coterie._core.ports.codec import PLAIN_PAYLOADS, Codec, PayloadHook, UndecodablePayload, codec_for, type_name
-from coterie._core.ports.external import TOMBSTONE
-from coterie._core.ports.log import Record
-from coterie._core.ports.ranges import Range
+from coterie.lowlevel import (
+    PLAIN_PAYLOADS,
+    TOMBSTONE,
+    Codec,
+    PayloadHook,
+    Range,
+    Record,
+    UndecodablePayload,
+    checked_name,
+    codec_for,
+    type_name,
+)
+
 from .formats import Format, Json, MessagePack, when_ready
 
 __all__ = ["TopicDefinition", "check_plain_functions"]
@@ -113,10 +121,10 @@ class TopicDefinition(Generic[E]):
                 raise InvalidArgument("it is a tombstone, which has no value", hint=hint) from None
         return self.format.decode(self.codec, record.value, dict(record.headers))
 
-    async def decoded(self, record: Record) -> E:
-        """Like `decode`, but wait for the schema of the record if the format has to look it up."""
+    async def decoded(self, record: Record, *, is_plain: bool = False) -> E:
+        """Like `decode` or `decode_plain`, but wait for the schema if the format has to look it up."""
         try:
-            return await when_ready(self.decode, record)
+            return await when_ready(self.decode_plain if is_plain else self.decode, record)
         except CoterieError:
             raise
         except Exception as error:  # From the program's own type or format. One event must not stop a reader.

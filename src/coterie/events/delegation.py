@@ -15,15 +15,23 @@ from functools import partial
 import msgspec
 
 from coterie.errors import CoterieError, Diverged, Outcome, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.executions import Execution, is_cancelled, is_outage
-from coterie._core.kernel.members import members_of
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.kernel.questions import Question
-from coterie._core.kernel.telemetry.logs import mark_logged, redact, unexpected
-from coterie._core.ports.log import Stored
-from coterie._core.ports.store import Check, Fence
-from coterie._core.ports.wire import Channel
+from coterie.lowlevel import (
+    Channel,
+    Check,
+    Execution,
+    Fence,
+    Ownership,
+    Question,
+    Runtime,
+    Stored,
+    is_cancelled,
+    is_outage,
+    mark_logged,
+    members_of,
+    redact,
+    unexpected,
+)
+
 from .checkpoints import Checkpoint, EventExecution, open_journal
 from .handling import Handler, Undecodable
 

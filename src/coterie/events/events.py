@@ -9,9 +9,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from coterie.errors import InvalidArgument
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.external import ESCAPE, TOMBSTONE, as_bytes
-from coterie._core.ports.log import Record, Stored
+from coterie.lowlevel import ESCAPE, TOMBSTONE, Record, Stored, as_bytes, record_decoder
 
 __all__ = [
     "JOURNAL",
@@ -21,6 +19,7 @@ __all__ = [
     "Event",
     "encode",
     "event_of",
+    "given_id",
     "journal_of",
     "number_of",
     "read_outgoing",
@@ -42,15 +41,13 @@ JOURNAL = "coterie-journal"
 """The header of a dead letter that says under which offset the effects of its handler are recorded."""
 OMITTED = "coterie-omitted"
 """The header of a dead letter that only says where its event is, because that is too large to copy."""
-SEEN = "coterie-seen"
-"""The header with the causal context of the publisher."""
 TIME = "coterie-time"
 """The header that says when an event was published, if that was long before it reached the Log."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that steer consumers. A program's own headers with these names are `escaped`."""
 PARTITION = "coterie-partition"
 """The header of a replayed dead letter that has to return to the partition of its journal."""
-_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, SEEN, TIME}
+_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
 
@@ -114,6 +111,11 @@ def header(record: Record, name: str) -> str:
         if each == name:
             return text
     return ""
+
+
+def given_id(record: Record) -> str:
+    """Return the id with which an event was published, or an empty string."""
+    return header(record, ID)
 
 
 def escaped(name: str) -> str:

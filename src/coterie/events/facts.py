@@ -11,19 +11,25 @@ from typing import Any, NoReturn
 import msgspec
 
 from coterie.errors import CoterieError
-from coterie._core.kernel import Runtime, read_all
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.partitions.groups import Groups, Ownership
-from coterie._core.kernel.telemetry import Family, gauges
-from coterie._core.ports.background import Background
-from coterie._core.ports.log import Bounds
+from coterie.lowlevel import (
+    Background,
+    Bounds,
+    Family,
+    Groups,
+    MembershipBlock,
+    Ownership,
+    Runtime,
+    gauges,
+    read_all,
+)
+
 from .consumer import Consumer
 from .keys import Keys
 from .native import NativeConsumer
 from .positions import count_events
 from .progress import Progress
 from .publishing import Publisher
-from .topic import Subscription, Topic
+from .topic import BaseTopic, Subscription
 
 __all__ = [
     "GroupFacts",
@@ -80,7 +86,7 @@ class TopicFacts(msgspec.Struct, frozen=True, kw_only=True):
     groups: list[GroupFacts]
 
 
-async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
+async def facts_of(runtime: Runtime, topic: BaseTopic[Any]) -> TopicFacts:
     """Return the facts of a topic, with the groups that the app declares and those that it once did."""
     publisher = runtime.bindings[Publisher, topic]
     await publisher.create()
@@ -100,7 +106,7 @@ async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
     return TopicFacts(topic=topic.name, events=events, partitions=bounds, groups=groups)
 
 
-async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition: int) -> PartitionFacts:
+async def _partition(runtime: Runtime, topic: BaseTopic[Any], group: str, partition: int) -> PartitionFacts:
     publisher = runtime.bindings[Publisher, topic]
     store, keys, unit = runtime.ports.store, Keys(runtime.app.name), f"{group}/{topic.name}"
     declared = runtime.app.declared(Subscription).get(unit)

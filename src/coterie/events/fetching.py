@@ -9,7 +9,8 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from coterie.errors import NotFound
-from coterie._core.ports.log import Segment
+from coterie.lowlevel import Segment
+
 from .appending import size_of
 from .handling import Handler
 from .positions import Mark, replaced_from

@@ -15,9 +15,7 @@ from urllib.parse import quote
 import msgspec
 
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie._core.ports.codec import UNREADABLE, Codec, type_name
-from coterie._core.ports.engine import EngineDescriptor
-from coterie._core.ports.log import Record
+from coterie.lowlevel import UNREADABLE, Codec, EngineDescriptor, Record, type_name
 
 __all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Pending", "Raw", "when_ready"]
 

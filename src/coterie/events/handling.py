@@ -12,18 +12,26 @@ from typing import Any
 import msgspec
 
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie._core.kernel import Operation, Runtime
-from coterie._core.kernel.executions import Again
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.telemetry import Counter, Meter
-from coterie._core.kernel.telemetry.logs import unexpected
-from coterie._core.kernel.telemetry.tracing import Span, is_tracing
-from coterie._core.ports.codec import UNREADABLE
-from coterie._core.ports.context import CURRENT, Call, Metadata
-from coterie._core.ports.log import Stored
-from coterie._core.ports.store import Put
+from coterie.lowlevel import (
+    CURRENT,
+    UNREADABLE,
+    Again,
+    Call,
+    Counter,
+    MembershipBlock,
+    Metadata,
+    Meter,
+    Operation,
+    Put,
+    Runtime,
+    Span,
+    Stored,
+    is_tracing,
+    unexpected,
+)
+
 from .checkpoints import EventExecution
-from .events import JOURNAL, SEEN, event_of, header, time_of
+from .events import JOURNAL, event_of, time_of
 from .letters import letter_of
 from .topic import Subscription
 from .tracing import processing
@@ -75,7 +83,6 @@ class Handler:
         self.meter: Meter = runtime.bindings[Meter, subscription]
         self._runtime = runtime
         self._counter = counter
-        self._sessions = runtime.sessions
         self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
 
     def count(self, what: str, events: int = 1) -> None:
@@ -116,10 +123,6 @@ class Handler:
         runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
         CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
         events = execution.events
-        if self._sessions is not None:  # Anybody may write the headers of an external topic.
-            saved = () if topic.at else (header(each.record, SEEN) for each in events)
-            with runtime.operations.begin("inherit", self.subscription.name, events):
-                CURRENT.get().session = self._sessions.start(*saved)
         if span.carrier:
             CURRENT.get().metadata = Metadata(span.carrier)
         try:
@@ -136,10 +139,11 @@ class Handler:
     def _undecodable(self, error: Exception) -> Exception:
         """Return the error for an event that this node cannot decode. During an upgrade, the event waits."""
         topic = self.subscription.topic
-        ours = self._runtime.schemas[topic.name]
+        part = f"the topic {topic.name}"
+        ours = self._runtime.versions[part]
         reason = f"the event does not fit the type of {topic!r}: {error}"
         for member in self._runtime.block(MembershipBlock).members:
-            if dict(member.schemas).get(topic.name, ours) != ours:
+            if dict(member.versions).get(part, ours) != ours:
                 waits = f"{member.name} declares another type, so it waits until the upgrade is complete"
                 return Unavailable(f"{reason}; {waits}", outcome=Outcome.NOT_APPLIED)
         return Undecodable(reason)

@@ -15,8 +15,7 @@ writer/<topic>                          the secret that signs the headers of thi
 
 from __future__ import annotations
 
-from coterie._core.kernel.names import quoted
-from coterie._core.kernel.partitions.keys import MOSTLY_IDLE, GroupKeys
+from coterie.lowlevel import MOSTLY_IDLE, GroupKeys, quoted
 
 __all__ = ["INBOX", "RELAY", "SENDING", "Keys"]
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import traceback
 
-from coterie._core.kernel.telemetry.logs import redact
-from coterie._core.ports.log import Record
-from coterie._core.ports.store import Store
+from coterie.lowlevel import Record, Store, redact
+
 from .events import OMITTED, PARTITION, RESERVED, TIME, encode
 
 __all__ = ["CALL", "FAILURE", "letter_of"]

@@ -6,9 +6,7 @@ import asyncio
 import math
 
 from coterie.errors import Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.ports import Log
-from coterie._core.ports.log import Record
+from coterie.lowlevel import Log, Record, Runtime
 
 __all__ = ["LogClock"]
 

@@ -13,11 +13,8 @@ import logging
 import msgspec
 
 from coterie.errors import CoterieError, Unsupported
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.partitions.groups import Groups, Ownership
-from coterie._core.ports.background import Background
-from coterie._core.ports.external import GroupMember, HasGroups
-from coterie._core.ports.store import Commit, Put
+from coterie.lowlevel import Background, Commit, GroupMember, Groups, HasGroups, Ownership, Put, Runtime
+
 from .consumer import Consumer
 from .events import encode
 from .keys import Keys
@@ -36,8 +33,7 @@ _RELEASE_S = 10.0
 class NativeGroup:
     """This node's membership in the broker's group."""
 
-    def __init__(self, runtime: Runtime, subscription: Subscription[object]) -> None:
-        external: object = runtime.ports.external.get(subscription.topic.name)
+    def __init__(self, subscription: Subscription[object], external: object) -> None:
         if not isinstance(external, HasGroups):
             raise Unsupported(
                 f"{subscription!r} has native=True, which needs a topic with at='kafka://...'",

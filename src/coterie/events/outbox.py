@@ -9,18 +9,22 @@ from contextlib import suppress
 from functools import partial
 
 from coterie.errors import CoterieError, InvalidArgument, Overloaded
-from coterie._core.kernel import Runtime, read_all
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.questions import Question
-from coterie._core.kernel.timers import timer_key
-from coterie._core.ports.background import Background
-from coterie._core.ports.log import Record
-from coterie._core.ports.store import Put
+from coterie.lowlevel import (
+    Background,
+    ClusterClock,
+    MembershipBlock,
+    Put,
+    Question,
+    Record,
+    Runtime,
+    read_all,
+    timer_key,
+)
+
 from .events import ID, encode, read_outgoing, with_header
 from .keys import RELAY, Keys
 
-__all__ = ["Outbox", "staged_at"]
+__all__ = ["Outbox", "checked_delay", "staged_at"]
 
 _RELAY = Question[int, None]("relay")
 _MAX_EVENTS = 10_000
@@ -39,6 +43,13 @@ _MAX_DELAY_S = 10 * 366 * 86400.0
 def staged_at(key: str) -> float:
     """Return when the event under a key was published, by the clock of its publisher, or is to be."""
     return float(key.split("/")[-2])
+
+
+def checked_delay(after_s: float) -> float:
+    """Return the delay of an event; raise `InvalidArgument` if it is out of range."""
+    if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
+        raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
+    return float(after_s)
 
 
 class Outbox:
@@ -90,9 +101,7 @@ class Outbox:
 
     async def due(self, after_s: float) -> float | None:
         """Return when an event with this delay is due, or None if it has no delay."""
-        if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
-            raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
-        return await self._runtime.bindings[ClusterClock].after(after_s) if after_s else None
+        return await self._runtime.bindings[ClusterClock].after(after_s) if checked_delay(after_s) else None
 
     async def stuck(self, partition: int, keys: Container[str]) -> set[str]:
         """Wait a moment for the events with these keys to reach the Log; return the keys that stay."""

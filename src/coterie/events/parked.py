@@ -11,13 +11,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie._core.kernel import Journal, StepRecord, read_all
-from coterie._core.kernel.commits import piece_bytes
-from coterie._core.kernel.executions import RAW
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.log import Stored
-from coterie._core.ports.store import Commit, Put
+from coterie.lowlevel import (
+    RAW,
+    Commit,
+    Journal,
+    Ownership,
+    Put,
+    StepRecord,
+    Stored,
+    piece_bytes,
+    read_all,
+    record_decoder,
+)
+
 from .events import encode
 
 __all__ = ["BATCH", "PARKED", "REPLAY", "ParkedJournal"]

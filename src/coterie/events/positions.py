@@ -11,8 +11,8 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.ports import Log
-from coterie._core.ports.log import Stored
+from coterie.lowlevel import Log, Stored
+
 from .definition import TopicDefinition
 
 __all__ = [

@@ -16,9 +16,8 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from coterie._core.kernel.executions import Again
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.log import Segment, Stored
+from coterie.lowlevel import Again, Segment, Stored, record_decoder
+
 from .appending import size_of
 from .events import ONLY, header, journal_of, number_of
 from .positions import Mark

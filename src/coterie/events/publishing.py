@@ -14,18 +14,36 @@ from typing import Any, NamedTuple
 import msgspec
 
 from coterie.errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
-from coterie._core.kernel import Operations, Retention, Runtime
-from coterie._core.kernel.commits import EXECUTION_KEYS, fitting
-from coterie._core.kernel.executions import OUTAGES, PLAIN, Step, begin_step
-from coterie._core.kernel.telemetry import Meter
-from coterie._core.kernel.telemetry.logs import describe
-from coterie._core.ports import Entropy, Log, Store
-from coterie._core.ports.context import CURRENT
-from coterie._core.ports.external import ExternalTopic
-from coterie._core.ports.log import Bounds, Record, validate_records
-from coterie._core.ports.store import ABSENT, Check, Commit, Put
-from coterie._core.ports.usage import Usage
-from coterie._core.state.strong.fencing import commit_fenced, unapplied
+from coterie.lowlevel import (
+    ABSENT,
+    CURRENT,
+    EXECUTION_KEYS,
+    OUTAGES,
+    PLAIN,
+    Bounds,
+    Check,
+    Commit,
+    Entropy,
+    ExternalTopic,
+    Log,
+    Meter,
+    Operations,
+    Put,
+    Record,
+    Retention,
+    Runtime,
+    Step,
+    Store,
+    Usage,
+    WorkKind,
+    begin_step,
+    commit_fenced,
+    describe_error,
+    fitting,
+    unapplied,
+    validate_records,
+)
+
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
 from .events import PARTITION, with_header
@@ -37,7 +55,16 @@ from .progress import Cursor, read_cursor
 from .reading import Tail
 from .routing import APPEND_S, GrownLog, Layout, Routing
 
-__all__ = ["IDS_S", "Publication", "Publisher"]
+__all__ = ["IDS_S", "PUBLISHES", "Publication", "Publisher"]
+
+PUBLISHES: WorkKind = WorkKind(
+    name="topic",
+    title="Publishes",
+    labels=("topic",),
+    count=("coterie_publishes_total", "Events that the node has sent to the log."),
+    errors=("coterie_publish_errors_total", "Events that the log did not confirm."),
+    duration=("coterie_publish_duration_seconds", "How long a batch took to append."),
+)
 
 
 IDS_S = 86400.0
@@ -86,7 +113,7 @@ class Publisher:
         self.sender: Publisher = sender or self
         """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
         self.operations: Operations = runtime.operations
-        self.meter: Meter = Meter("topic")
+        self.meter: Meter = Meter(PUBLISHES)
         self._clock = runtime.ports.clock
         self._failures = runtime.failures
         self._topic = topic
@@ -253,7 +280,7 @@ class Publisher:
 
     def _failed(self, error: CoterieError) -> None:
         outage = isinstance(error, OUTAGES)
-        self._failures.add("topic", self._topic.name, self.meter, describe(error), outage=outage)
+        self._failures.add(PUBLISHES.name, self._topic.name, self.meter, describe_error(error), outage=outage)
 
     # Through the outbox.
 

@@ -14,23 +14,36 @@ import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 
+from coterie import Durability
 from coterie.errors import Conflict, LeaseLost, Unsupported
-from coterie._core.kernel import Retention, Runtime, read_all
-from coterie._core.kernel.commits import fitting
-from coterie._core.kernel.executions import OUTAGES, outage_pause_s
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.ports import Durability, LogGuarantees, Scope
-from coterie._core.ports.external import ExternalTopic, as_text
-from coterie._core.ports.log import Record
-from coterie._core.ports.queue import Message, Queue
-from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie.lowlevel import (
+    ABSENT,
+    OUTAGES,
+    Check,
+    Commit,
+    ExternalQueue,
+    ExternalTopic,
+    LogGuarantees,
+    Ownership,
+    Put,
+    QueueMessage,
+    Record,
+    Retention,
+    Runtime,
+    Scope,
+    as_text,
+    fitting,
+    outage_pause_s,
+    read_all,
+)
+
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
 from .keys import SENDING, Keys
 from .publishing import IDS_S, Publisher
-from .topic import Subscription, Topic
+from .topic import BaseTopic, Subscription
 
 __all__ = ["Inbox", "sending_topic"]
 
@@ -56,13 +69,18 @@ class Inbox:
     """
 
     def __init__(
-        self, runtime: Runtime, owner: Ownership, publisher: Publisher, groups: Sequence[Subscription[Any]]
+        self,
+        runtime: Runtime,
+        owner: Ownership,
+        queue: ExternalQueue,
+        publisher: Publisher,
+        groups: Sequence[Subscription[Any]],
     ) -> None:
         self._owner = owner
         self._publisher = publisher
         self._groups = groups
         self._topic = groups[0].topic
-        self._queue: Queue = cast("Queue", runtime.ports.external[self._topic.name])
+        self._queue = queue
         self._keys = Keys(runtime.app.name)
         self._store = runtime.ports.store
         self._entropy = runtime.ports.entropy
@@ -120,7 +138,7 @@ class Inbox:
 
         return sum(await asyncio.gather(*map(backlog, range(self._topic.partitions))))
 
-    async def _accept(self, messages: Sequence[Message]) -> None:
+    async def _accept(self, messages: Sequence[QueueMessage]) -> None:
         """Store messages, and only then acknowledge them."""
         too_large = [each for each in messages if len(encode(each.record)) > _MAX_MESSAGE_BYTES]
         for message in too_large:
@@ -128,7 +146,7 @@ class Inbox:
                 "%r: the message %r has more than %d bytes. It stays in the queue, unacknowledged",
                 self._topic, message.id, _MAX_MESSAGE_BYTES,
             )  # fmt: skip
-        pending: dict[str, Message] = {}
+        pending: dict[str, QueueMessage] = {}
         for message in messages:
             if message not in too_large:
                 pending.setdefault(self._id_key(message), message)
@@ -138,7 +156,7 @@ class Inbox:
                 await self._store_new(dict(part))
             await self._queue.acknowledge(leave=too_large)
 
-    def _id_key(self, message: Message) -> str:
+    def _id_key(self, message: QueueMessage) -> str:
         """Return the key that says that a message is stored. Without an id, it only covers this delivery."""
         if not message.id and not self._warned:
             self._warned = True
@@ -148,7 +166,7 @@ class Inbox:
         digest = hashlib.blake2b((message.id or self._entropy.identifier()).encode(), digest_size=16)
         return self._keys.id(self._topic.name, digest.hexdigest())
 
-    async def _store_new(self, pending: Mapping[str, Message]) -> None:
+    async def _store_new(self, pending: Mapping[str, QueueMessage]) -> None:
         """Commit the messages that are not stored yet.
 
         It holds on to them during an outage. Giving them back would use up the broker's delivery limit.
@@ -172,7 +190,7 @@ class Inbox:
                 )
                 await asyncio.sleep(outage_pause_s(failures))
 
-    async def _commit(self, pending: Mapping[str, Message]) -> None:
+    async def _commit(self, pending: Mapping[str, QueueMessage]) -> None:
         lease, stage = await self._ids.lease(), self._publisher.stage
         staged = [
             await stage(await self._event(each.record), id_=self._id(each)) for each in pending.values()
@@ -183,7 +201,7 @@ class Inbox:
         for partition in {partition for _, partition in staged}:
             self._publisher.wake(partition)
 
-    def _id(self, message: Message) -> str:
+    def _id(self, message: QueueMessage) -> str:
         """Return the id for a message's event. A huge one would not fit the record, and block the queue."""
         id_ = header(message.record, ID) or message.id or self._topic.format.id_of(message.record)
         return id_ if len(id_) <= _MAX_ID else hashlib.sha256(id_.encode()).hexdigest()
@@ -201,7 +219,9 @@ class Inbox:
         return Record(record.value, key, tuple((escaped(name), text) for name, text in record.headers))
 
 
-def sending_topic(runtime: Runtime, topic: Topic[Any], queue: Queue) -> tuple[Topic[Any], ExternalTopic]:
+def sending_topic(
+    runtime: Runtime, topic: BaseTopic[Any], queue: ExternalQueue
+) -> tuple[BaseTopic[Any], ExternalTopic]:
     """Return the internal topic that takes what is published to `topic`, and what sends that to `queue`."""
     sending = copy.copy(topic)
     sending.name, sending.partitions, sending.declared_partitions = topic.name + SENDING, 1, 1
@@ -215,7 +235,7 @@ class _Sender:
         engine="queue", durability=Durability.NONE, scope=Scope.NETWORK, max_append_records=100
     )
 
-    def __init__(self, runtime: Runtime, queue: Queue) -> None:
+    def __init__(self, runtime: Runtime, queue: ExternalQueue) -> None:
         self._queue = queue
         self._identifier = runtime.ports.entropy.identifier
 
@@ -230,9 +250,11 @@ class _Sender:
         await self._queue.send([self._message(record) for record in records])
         return 0
 
-    def _message(self, record: Record) -> Message:
+    def _message(self, record: Record) -> QueueMessage:
         headers = tuple(each for each in record.headers if each[0] != ID)
-        return Message(Record(record.value, record.key, headers), header(record, ID) or self._identifier())
+        return QueueMessage(
+            Record(record.value, record.key, headers), header(record, ID) or self._identifier()
+        )
 
     async def read(self, partition: int, offset: int = 0, *, limit: int = 0) -> NoReturn:
         raise Unsupported("a queue has no offsets")
@@ -240,4 +262,4 @@ class _Sender:
     wait = bounds = read
 
     async def close(self) -> None:
-        """Do nothing: the node closes the queue."""
+        """Do nothing: the block closes the queue."""

@@ -17,13 +17,11 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from coterie.errors import InvalidArgument
-from coterie._core.kernel.executions import OUTAGES
-from coterie._core.ports.background import Background
-from coterie._core.ports.context import load_session
-from coterie._core.ports.log import Log, Segment, Stored
+from coterie.lowlevel import OUTAGES, Background, Log, Segment, Stored
+
 from .appending import size_of
 from .definition import TopicDefinition
-from .events import ONLY, SEEN, Event, event_of, header, number_of
+from .events import ONLY, Event, event_of, header, number_of
 from .positions import Mark, Start, mark_before, replaced_from, start_of
 from .routing import Routing
 
@@ -182,7 +180,6 @@ class Tail(Generic[E]):
                 if isinstance(found, Gap):
                     _log.warning("a reader of %r misses events of partition %d: %s", self.topic, *found)
                 else:
-                    load_session(reader.seen)
                     yield found
 
     async def close(self) -> None:
@@ -239,8 +236,6 @@ class Reader(Generic[E]):
         self.changed: asyncio.Event = asyncio.Event()
         """Set while there may be something to read."""
         self.changed.set()
-        self.seen: str = ""
-        """The causal context of the last event."""
         self._tail = tail
         self._key = key
         self._partition = -1
@@ -293,7 +288,6 @@ class Reader(Generic[E]):
         if self._key in {None, record.key} and not position.repeats(stored) and not header(record, ONLY):
             try:
                 found = event_of(await topic.decoded(record), topic.name, partition, stored)
-                self.seen = "" if topic.at else header(record, SEEN)
             except InvalidArgument as error:
                 found = Gap(partition, f"the event at offset {stored.offset} is unreadable: {error.message}")
         behind = position.after(self._page.popleft())

@@ -19,9 +19,8 @@ from urllib.parse import quote, unquote, urlsplit
 from uuid import UUID
 
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie._core.ports.engine import mask_url
-from coterie._core.ports.external import as_bytes
-from coterie._core.ports.tls import strict
+from coterie.lowlevel import as_bytes, mask_url, strict_tls
+
 from .formats import Headers, Pending
 
 __all__ = ["Registry", "prefix_of", "split_prefix", "versions_path"]
@@ -110,7 +109,7 @@ class Registry:
         """
         connect: Callable[..., HTTPConnection] = HTTPConnection
         if self._url.scheme == "https":
-            connect = partial(HTTPSConnection, context=strict(ssl.create_default_context()))
+            connect = partial(HTTPSConnection, context=strict_tls(ssl.create_default_context()))
         method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
         try:
             with closing(connect(self._url.netloc.rpartition("@")[2], timeout=_TIMEOUT_S)) as connection:

@@ -23,15 +23,22 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.errors import InvalidArgument
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.commits import fitting, in_parts
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.kernel.timers import Timers
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.log import Record, Stored
-from coterie._core.ports.store import Commit, Entry, Put
+from coterie.lowlevel import (
+    ClusterClock,
+    Commit,
+    Entry,
+    Ownership,
+    Put,
+    Record,
+    Runtime,
+    Stored,
+    Timers,
+    fitting,
+    in_parts,
+    record_decoder,
+    wait_at_most,
+)
+
 from .appending import MAX_APPEND_BYTES, chunks
 from .events import NUMBER, PARTITION, TIME, encode, header, number_of, read_outgoing, time_of, with_header
 from .keys import RELAY, SENDING, Keys
@@ -41,7 +48,7 @@ from .outbox import staged_at
 from .publishing import Publisher
 from .retention import trim
 from .routing import APPEND_S, Layout
-from .topic import Topic
+from .topic import BaseTopic
 
 __all__ = ["Relay"]
 
@@ -72,7 +79,12 @@ class Relay:
     """Relays for the partition that `owner` owns."""
 
     def __init__(
-        self, runtime: Runtime, owner: Ownership, topic: Topic[Any], publisher: Publisher, log_clock: LogClock
+        self,
+        runtime: Runtime,
+        owner: Ownership,
+        topic: BaseTopic[Any],
+        publisher: Publisher,
+        log_clock: LogClock,
     ) -> None:
         keys = Keys(runtime.app.name)
         self._runtime = runtime

@@ -9,10 +9,8 @@ from collections.abc import Collection
 
 import msgspec
 
-from coterie._core.kernel import Journal, StepRecord
-from coterie._core.kernel.commits import in_parts
-from coterie._core.kernel.partitions.groups import Ownership
-from coterie._core.ports.store import Commit, Put
+from coterie.lowlevel import Commit, Journal, Ownership, Put, StepRecord, in_parts
+
 from .events import encode
 from .progress import Cursor
 

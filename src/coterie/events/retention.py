@@ -6,26 +6,25 @@ import logging
 import math
 from typing import Any
 
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.ports.log import Bounds
+from coterie.lowlevel import Bounds, MembershipBlock, Runtime
+
 from .dead_letters import expendable_below
 from .keys import INBOX, RELAY
 from .log_clock import LogClock
 from .positions import count_events, find_time
 from .publishing import Publisher
-from .topic import Subscription, Topic
+from .topic import BaseTopic, Subscription
 from .views import is_group_of_view
 
-__all__ = ["LEDGER", "trim"]
+__all__ = ["LEDGER_GROUP", "trim"]
 
 _log = logging.getLogger("coterie.topics")
 
-LEDGER = "coterie-ledger"
+LEDGER_GROUP = "coterie-ledger"
 """The group that appends events to the ledger of their topic."""
 
 
-async def trim(runtime: Runtime, topic: Topic[Any], partition: int, log_clock: LogClock) -> float:
+async def trim(runtime: Runtime, topic: BaseTopic[Any], partition: int, log_clock: LogClock) -> float:
     """Delete the events that have expired by both this node's clock and the engine's.
 
     Returns when the oldest one that it has found expires: infinite if there was none.
@@ -45,7 +44,9 @@ async def trim(runtime: Runtime, topic: Topic[Any], partition: int, log_clock: L
     }
     # The letters of a topic wait for whoever handles them, and a view or a ledger would lack them for ever.
     all_wait = topic.wait_for_groups or topic.holds_dead_letters
-    awaited = (each for each in needs if all_wait or is_group_of_view(each) or each.startswith(f"{LEDGER}/"))
+    awaited = (
+        each for each in needs if all_wait or is_group_of_view(each) or each.startswith(f"{LEDGER_GROUP}/")
+    )
     end = min([end, *(needs[group] for group in awaited)])
     for group, offset in needs.items():
         if lost := count_events(offset, end):
@@ -59,9 +60,9 @@ async def trim(runtime: Runtime, topic: Topic[Any], partition: int, log_clock: L
     return expires
 
 
-def _groups(runtime: Runtime, topic: Topic[Any]) -> list[str]:
+def _groups(runtime: Runtime, topic: BaseTopic[Any]) -> list[str]:
     """Return the groups of a topic that this node declares, or any other. It may run another version."""
     members = runtime.block(MembershipBlock).members
-    units = {*runtime.app.declared(Subscription), *(unit for each in members for unit in each.subscriptions)}
+    units = {*runtime.app.declared(Subscription), *(unit for each in members for unit in each.units)}
     others = f"{RELAY}/", f"{INBOX}/"
     return sorted(unit for unit in units if unit.endswith(f"/{topic.name}") and not unit.startswith(others))

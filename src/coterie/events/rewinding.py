@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from coterie.errors import Conflict, Unsupported
-from coterie._core.kernel import Runtime
-from coterie._core.ports.store import Check, Commit, Put
+from coterie.lowlevel import Check, Commit, Put, Runtime
+
 from .checkpoints import fix_start
 from .events import encode, number_of
 from .keys import Keys

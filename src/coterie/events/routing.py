@@ -24,12 +24,22 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.errors import Conflict
-from coterie._core.kernel import Runtime
-from coterie._core.ports import Log
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, no_partition
-from coterie._core.ports.store import Check, Commit, Put, version_of
-from coterie._core.state.strong.fencing import unapplied
+from coterie.lowlevel import (
+    Bounds,
+    Check,
+    Commit,
+    Log,
+    LogGuarantees,
+    Put,
+    Record,
+    Runtime,
+    Segment,
+    no_partition,
+    record_decoder,
+    unapplied,
+    version_of,
+)
+
 from .definition import TopicDefinition
 from .events import encode
 from .keys import Keys

@@ -16,7 +16,8 @@ from typing import Any, Self, TypeVar
 import msgspec
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.ports.codec import Codec, decodable, encode_hook, received_hook, type_name, written_out
+from coterie.lowlevel import Codec, decodable, encode_hook, received_hook, type_name, written_out
+
 from .formats import Format, Headers, when_ready
 from .registry import Registry, prefix_of, split_prefix, versions_path
 

@@ -12,15 +12,23 @@ from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Any, NoReturn
 
+from coterie import Transaction
 from coterie.errors import Conflict
-from coterie._core.kernel import Operation, Runtime
-from coterie._core.kernel.executions import OUTAGES, outage_pause_s
-from coterie._core.ports.background import backoff_s
-from coterie._core.ports.context import current
-from coterie._core.ports.log import Stored
-from coterie._core.state.strong import Transaction, TransactionBinding
-from coterie._core.state.strong.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
-from coterie._core.state.strong.transactions import no_effects
+from coterie.lowlevel import (
+    OUTAGES,
+    MemberDraft,
+    NeedsOwnCommit,
+    Operation,
+    Runtime,
+    Stored,
+    TransactionBinding,
+    TransactionGroup,
+    backoff_s,
+    current,
+    no_effects,
+    outage_pause_s,
+)
+
 from .checkpoints import Checkpoint, EventExecution, done_step
 from .handling import Handler
 from .progress import Lane, Progress

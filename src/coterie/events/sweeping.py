@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from typing import NoReturn
 
-from coterie._core.kernel import Runtime, follow
-from coterie._core.kernel.chores import Chore
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.ports.store import Batch
-from .keys import Keys
+from coterie.lowlevel import ChangeBatch, Chore, ClusterClock, Runtime, follow
+
+from .keys import RELAY, Keys
 from .outbox import Outbox, staged_at
 
 __all__ = ["Sweeper"]
@@ -25,7 +23,9 @@ class Sweeper:
         self._clock = runtime.bindings[ClusterClock]
         self._keys = keys
         self._outboxes = outboxes
-        self._chore = Chore(runtime, lambda member: member.schemas)
+        self._chore = Chore(
+            runtime, lambda member: any(unit.startswith(f"{RELAY}/") for unit in member.units)
+        )
 
     async def sweep(self) -> NoReturn:
         """Find events whose publisher has died before it told their relay, or could not reach it."""
@@ -55,7 +55,7 @@ class Sweeper:
     async def follow_layouts(self) -> NoReturn:
         """Wake the relays of a topic that may have got more partitions: they have to note the splits."""
 
-        def apply(batch: Batch) -> None:
+        def apply(batch: ChangeBatch) -> None:
             for change in batch.changes:
                 if outbox := self._outboxes.get(change.key.removeprefix(self._keys.layouts)):
                     for wake in outbox.relays.values():

@@ -1,7 +1,8 @@
-"""`app.topic`: events of one type, which are kept for a while, and the groups that subscribe to them."""
+"""What a topic can do, and the subscriptions of the groups that handle its events."""
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -9,10 +10,13 @@ from contextlib import aclosing
 from functools import partial
 from itertools import tee
 from typing import (
+    TYPE_CHECKING,
     Any,
     Generic,
     Literal,
+    NamedTuple,
     Protocol,
+    Self,
     TypeAlias,
     TypedDict,
     TypeVar,
@@ -21,35 +25,54 @@ from typing import (
     overload,
 )
 
+import msgspec
 from msgspec.structs import replace
 
-from coterie.services.resilience import Retry
+from coterie import Retry, Transaction
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.kernel import checked_function, checked_name
-from coterie._core.kernel.executions import RetryPolicy, recording
-from coterie._core.kernel.synchronous import Synchronous, as_async, is_plain
-from coterie._core.ports.annotations import signature_of
-from coterie._core.ports.codec import UNENCODABLE
-from coterie._core.ports.context import CURRENT, bound
-from coterie._core.ports.external import TOMBSTONE, GivenHeaders, as_text
-from coterie._core.ports.log import Record
-from coterie._core.ports.ranges import Range
-from coterie._core.ports.store import Put, validate_key
-from coterie._core.state.strong import Transaction, Transactional
-from coterie._core.state.strong.transactions import Staged
+from coterie.lowlevel import (
+    TOMBSTONE,
+    UNENCODABLE,
+    Authorize,
+    Destination,
+    Draft,
+    Put,
+    Range,
+    Record,
+    RetryPolicy,
+    Serialized,
+    Staged,
+    Synchronous,
+    Transactional,
+    as_async,
+    as_text,
+    bound,
+    checked_function,
+    checked_name,
+    is_plain,
+    record_decoder,
+    recording,
+    signature_of,
+    validate_key,
+)
+
+from . import forms
 from .definition import TopicDefinition
-from .events import ID, PROGRAMS_ID, SEEN, Event, checked_id, escaped, with_header
+from .events import ID, PROGRAMS_ID, Event, checked_id, encode, escaped
 from .formats import Format, MessagePack, Pending, when_ready
+from .outbox import checked_delay
 from .positions import Start, checked_start
 from .progress import Order
 from .publishing import Publisher
 from .tracing import producing, with_context
 
-__all__ = ["Options", "Subscribing", "Subscription", "Topic"]
+__all__ = ["BaseTopic", "EventWrite", "GivenHeaders", "Options", "Subscribing", "Subscription", "Topics"]
 
 E = TypeVar("E")
 E_co = TypeVar("E_co", covariant=True)
 
+GivenHeaders: TypeAlias = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
+"""Headers as a publisher gives them. In pairs, a name can be repeated."""
 Gives: TypeAlias = Literal["value", "event", "batch", "stretch"]
 """What a handler gets: a value, an `Event`, a list of values, or a `Stretch` of a partition."""
 
@@ -58,50 +81,77 @@ _MAX_BYTES = 900_000
 _MAX_HEADER_BYTES = 32_000
 
 
-class Topic(TopicDefinition[E], Synchronous):
-    """Events of the type `E`. It is a declaration, and works in any code that runs on a node of the app."""
+class EventWrite(NamedTuple):
+    """An event of about `size` bytes that has been checked, and that a commit is to publish."""
 
-    def __init__(
-        self, name: str, tp: type[E], *, subscribe: Callable[[Subscription[Any]], object], **options: Any
-    ) -> None:
-        super().__init__(name, tp, **options)
-        self._subscribe = subscribe
-        self.max_bytes: int = _MAX_BYTES
-        """The size limit of one event. A ledger lowers it."""
+    size: int
+    write: Callable[[], Awaitable[tuple[Put, Callable[[], None]]]]
+    """Returns the write that publishes the event, and the function to call when that is committed."""
+
+
+class BaseTopic(TopicDefinition[E], Destination):
+    """All of a `Topic` except for its constructor, which needs the block and so cannot be imported by it."""
+
+    max_bytes: int = _MAX_BYTES
+    """The size limit of one event. A ledger lowers it."""
+    _declare: Callable[[Subscription[Any]], object]
+    """Adds a subscription to the app."""
+
+    @property
+    def address(self) -> str:
+        """The name of the topic in the outbox of the program's own tables."""
+        return f"topic {self.name}"
 
     def make_internal(self) -> None:
         """Turn an external topic into one of the app's own, for the simulator, which has no brokers."""
-        self.at = ""
-        self.format: Format = MessagePack()
-        self.dead_letters.format = self.format
+        if self.at:
+            self.at = ""
+            self.format: Format = MessagePack()
+            self.dead_letters.format = self.format
 
     @functools.cached_property
-    def dead_letters(self) -> Topic[E]:
+    def dead_letters(self) -> Self:
         """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
-        letters = Topic(
+        letters = copy.copy(self)
+        TopicDefinition.__init__(
+            letters,
             self.name,
             self.type,
             key=self.key,
             partitions=1,
             retention_s=self.retention_s,
-            subscribe=self._subscribe,
             format=self.format,
             payload_hook=self.payload_hook,
             holds_dead_letters=True,
         )
-        letters.presence, letters.holds_foreign_events = self.presence, self.holds_foreign_events
+        letters.holds_foreign_events, letters.max_bytes = self.holds_foreign_events, _MAX_BYTES
         return letters
 
     def is_like(self, other: object) -> bool:
         """Return whether `other` is a topic that can hold the records of this one."""
-        return isinstance(other, Topic) and other.layout == self.layout
+        return isinstance(other, BaseTopic) and other.layout == self.layout
 
     @property
-    def with_dead_letters(self) -> tuple[Topic[E], Topic[E]]:
+    def with_dead_letters(self) -> tuple[Self, Self]:
         """The topic, and that of its dead letters."""
         return self, self.dead_letters
 
-    def staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> Staged:
+    def event(
+        self, value: E, *, after_s: float = 0.0, key: str | bytes | None = None, headers: GivenHeaders = ()
+    ) -> Staged:
+        """Return an event for `txn.add` or `db.add`, which publish it once, and only if they commit.
+
+        Events with the same key keep the order in which they were added. The options are those of `publish`.
+        With `db.add`, `after_s` counts from the moment when a node takes the event out of the database.
+        """
+        return _StagedEvent(self, value, after_s, key, headers)
+
+    def restore(self, payload: bytes) -> Staged:
+        """Return the event that `db.add` has stored as `payload`."""
+        row = _read_row(payload)
+        return self.event(self.codec.decode(row.value), after_s=row.after_s, key=row.key, headers=row.headers)
+
+    def staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> EventWrite:
         """Check an event for a transaction or an actor, and return what makes its write."""
         record, publisher = self._authorized(self.outgoing(event, key, headers)), self.binding().sender
         with producing("create", self.name) as span:
@@ -111,7 +161,7 @@ class Topic(TopicDefinition[E], Synchronous):
             put, partition = await publisher.stage(record, await publisher.outbox.due(after_s))
             return put, partial(publisher.wake, partition)
 
-        return Staged(len(record.value), write)
+        return EventWrite(len(record.value), write)
 
     async def publish(
         self,
@@ -139,7 +189,7 @@ class Topic(TopicDefinition[E], Synchronous):
         except Pending:
             outgoing = await when_ready(self.outgoing, event, key, headers)
         publisher = self.binding()
-        if publisher.operations.has_rules:
+        if publisher.operations.is_restricted:
             self._authorized(outgoing)
         known_as = event, key, headers and dict(headers)
         with producing("send", self.name) as span:
@@ -150,7 +200,7 @@ class Topic(TopicDefinition[E], Synchronous):
         await self.format.prepare()
         events, known = tee(events) if recording() else (events, iter(()))
         publisher, records = self.binding(), map(self.outgoing, events)
-        if publisher.operations.has_rules:
+        if publisher.operations.is_restricted:
             records = map(self._authorized, records)
         with producing("send", self.name) as span:
             await publisher.sender.publish_many(
@@ -178,7 +228,7 @@ class Topic(TopicDefinition[E], Synchronous):
         value = self.payload_hook.encode(value)
         key = self.key_for(event, key, len(value))
         merged = _merged(own, headers, is_external=self.is_external) if headers else (*own.items(),)
-        return self._stamped(Record(value, key, merged))
+        return Record(value, key, merged)
 
     def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
         """Return the stored key of an event of `size` bytes; raise `InvalidArgument` if either is unfit."""
@@ -198,15 +248,6 @@ class Topic(TopicDefinition[E], Synchronous):
         if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
             validate_key(key, _MAX_BYTES)
         return key
-
-    def _stamped(self, record: Record) -> Record:
-        """Return `record` with what the causal session of its publisher has seen."""
-        call = CURRENT.get(None)
-        if call is not None and call.session is not None and not self.at:
-            with self.binding().operations.begin("stamp", self.name) as operation:
-                seen = call.session.save()
-                operation.result = record = with_header(record, SEEN, seen) if seen else record
-        return record
 
     async def read(self, *, start: Start = "latest") -> AsyncIterator[Event[E]]:
         """Yield events as they are published, without a group: every reader gets all of them.
@@ -258,7 +299,7 @@ class Topic(TopicDefinition[E], Synchronous):
 
         def subscribe(handler: Any) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
-            self._subscribe(subscription)
+            self._declare(subscription)
             return subscription
 
         return cast("Subscribing[E]", subscribe)
@@ -268,18 +309,73 @@ class Topic(TopicDefinition[E], Synchronous):
         return bound(Publisher, self)
 
 
+class Topics(dict[str, BaseTopic[Any]]):
+    """The topics of an app by name, for the modules that cannot import `Topic`."""
+
+
+class _Row(msgspec.Struct, frozen=True, array_like=True):
+    """An event in the outbox of the program's own tables. The node that moves it applies the format."""
+
+    value: bytes
+    after_s: float
+    key: str | None
+    headers: list[tuple[str, str]]
+
+
+_read_row = record_decoder(_Row, "an event in the outbox of a database")
+
+
+class _StagedEvent(msgspec.Struct, frozen=True):
+    """What `Topic.event` returns."""
+
+    topic: BaseTopic[Any]
+    value: object
+    after_s: float
+    key: str | bytes | None
+    headers: GivenHeaders
+
+    def stage(self, draft: Draft) -> None:
+        write = self.topic.staged(self.value, self.after_s, self.key, self.headers).write
+
+        async def add(draft: Draft) -> None:
+            draft.outgoing.append(await write())
+
+        draft.defer(object(), add)
+        draft.ask("publish", self.topic.name, self.value, self.after_s, self.key, dict(self.headers))
+
+    def serialize(self, authorize: Authorize) -> Serialized:
+        topic = self.topic
+        try:
+            value = topic.codec.encode_valid(self.value)
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error
+        key = topic.key_for(self.value, self.key, len(topic.payload_hook.encode(value)))
+        headers = _as_text(self.headers)
+        _merged({}, headers, is_external=topic.is_external)  # A row that a node refuses would block its key.
+        authorize("publish", topic.ruled_as, key)
+        row = _Row(value, checked_delay(self.after_s), None if self.key is None else key, headers)
+        return Serialized(topic, encode(row), key)
+
+
+def _as_text(given: GivenHeaders) -> list[tuple[str, str]]:
+    pairs = []
+    for name, value in given.items() if isinstance(given, Mapping) else given:
+        if type(name) is not str or not isinstance(value, str | bytes):
+            raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
+        pairs.append((name, as_text(value) if isinstance(value, bytes) else value))
+    return pairs
+
+
 def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -> tuple[tuple[str, str], ...]:
     """Return the headers of the format and those of the publisher, which take precedence.
 
     Other programs name an event by the header `id`. In Coterie's own topics only `publish(id=...)` does so,
     since it sees to it that the id is new.
     """
-    pairs = []
-    for name, value in given.items() if isinstance(given, Mapping) else given:
-        if type(name) is not str or not isinstance(value, str | bytes):
-            raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
-        stored = PROGRAMS_ID if name == ID and not is_external else escaped(name)
-        pairs.append((stored, as_text(value) if isinstance(value, bytes) else value))
+    pairs = [
+        (PROGRAMS_ID if name == ID and not is_external else escaped(name), text)
+        for name, text in _as_text(given)
+    ]
     if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MAX_HEADER_BYTES:
         raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MAX_HEADER_BYTES}")
     names = {name for name, _ in pairs}
@@ -295,7 +391,7 @@ class Options(TypedDict, Generic[E], total=False):
     """How often a failing event is tried, and the pauses between. Ten attempts by default."""
     repeatable: bool
     """Whether the handler is safe to run again from the top. Then it needs no journal, and never diverges."""
-    dead_letter: Topic[E] | bool
+    dead_letter: BaseTopic[E] | bool
     """Where an event goes after its last attempt. `True`, the default, is the topic's own `dead_letters`.
     With `False` it is never given up, and the later events of its key wait for it."""
     timeout_s: float
@@ -320,7 +416,7 @@ class Subscription(Synchronous, Generic[E]):
 
     def __init__(
         self,
-        topic: Topic[E],
+        topic: BaseTopic[E],
         group: str,
         handler: Callable[..., Awaitable[None]],
         *,
@@ -328,7 +424,7 @@ class Subscription(Synchronous, Generic[E]):
         start: Start = "earliest",
         retry: Retry | None = None,
         repeatable: bool = False,
-        dead_letter: Topic[E] | bool = True,
+        dead_letter: BaseTopic[E] | bool = True,
         timeout_s: float = 300.0,
         handover_s: float = 1.0,
         native: bool = False,
@@ -342,7 +438,7 @@ class Subscription(Synchronous, Generic[E]):
             raise InvalidConfiguration(f"a handler that takes a transaction must be `async def`: {handler!r}")
         handler = as_async(handler)
         checked_function(f"the handler of {topic!r}", handler, "event")
-        self.topic: Topic[E] = topic
+        self.topic: BaseTopic[E] = topic
         self.group: str = checked_name("a group", group)
         self.name: str = f"{group}/{topic.name}"
         """The group and the topic: what plans and cursors call it."""
@@ -359,7 +455,7 @@ class Subscription(Synchronous, Generic[E]):
         """Whether nodes without a partition help the owners."""
         self.concurrency: int = 1 if self.batches else concurrency
         self.repeatable: bool = repeatable
-        self.dead_letter: Topic[E] | None = _dead_letter_topic(topic, dead_letter)
+        self.dead_letter: BaseTopic[E] | None = _dead_letter_topic(topic, dead_letter)
         self.retry: RetryPolicy = _retry_policy(retry, gives_up=self.dead_letter is not None)
         self.timeout_s: float = Range(above=0, most=math.inf).number(f"timeout_s {of}", timeout_s)
         self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
@@ -376,6 +472,15 @@ class Subscription(Synchronous, Generic[E]):
 
             handle.__qualname__ = getattr(handler, "__qualname__", self.name)
             self.transaction = Transactional(handle)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingSubscription[E]: ...
+
+    def make_internal(self) -> None:
+        """Do without the broker's own consumer group, for the simulator, which has no brokers."""
+        self.native = False
 
     def __repr__(self) -> str:
         return f"<subscription {self.name}>"
@@ -411,7 +516,7 @@ def _takes_transaction(handler: Callable[..., object]) -> bool:
     return takes
 
 
-def _dead_letter_topic(topic: Topic[E], given: Topic[E] | bool) -> Topic[E] | None:
+def _dead_letter_topic(topic: BaseTopic[E], given: BaseTopic[E] | bool) -> BaseTopic[E] | None:
     if isinstance(given, bool):
         return topic.dead_letters if given and not topic.holds_dead_letters else None
     if given is topic or not topic.is_like(given):

@@ -10,8 +10,7 @@ from pkgutil import resolve_name
 from typing import Any
 from uuid import NAMESPACE_OID, uuid5
 
-from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie._core.work.workflows.steps import running_step_key
+from coterie.lowlevel import SystemClock, SystemEntropy, running_step_key
 
 __all__ = ["invoke"]
 

@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any
 
-import grpc
-from grpc import StatusCode, aio
-
-from coterie.services.resilience import Guard, Policy
 from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
-from coterie._core.kernel.telemetry.tracing import current_carrier
-from coterie._core.ports.context import CURRENT
+from coterie.lowlevel import CURRENT, current_carrier
+from coterie.services.resilience import Guard, Policy
+
+try:
+    import grpc
+    from grpc import StatusCode, aio
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(f"{error}: pip install 'coterie[grpc]'", name=error.name) from error
 
 __all__ = ["channel"]
 

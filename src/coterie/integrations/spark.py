@@ -19,19 +19,18 @@ from itertools import pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 from msgspec import UNSET, inspect, to_builtins
-from pyspark.sql import types
-from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 
+from coterie import StrongMap
 from coterie.errors import CorruptData, InvalidConfiguration
-from coterie.events.reading import Gap, Position
-from coterie.events.topic import Topic
-from coterie._core.kernel.reading import pages
-from coterie._core.kernel.synchronous import blocking
-from coterie._core.node.target import load_app
-from coterie._core.ports.codec import encode_hook, fields_of
-from coterie._core.ports.codec.descriptions import LISTS, is_model
-from coterie._core.state.strong.binding import binding_of
-from coterie._core.state.strong.maps import StrongMap
+from coterie.events import Topic
+from coterie.events.lowlevel import Gap, Position
+from coterie.lowlevel import LISTS, binding_of, blocking, encode_hook, fields_of, is_model, load_app, pages
+
+try:
+    from pyspark.sql import types
+    from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(f"{error}: pip install 'coterie[spark]'", name=error.name) from error
 
 __all__ = ["CoterieSource"]
 
@@ -118,7 +117,7 @@ class _Reader(DataSourceReader):
 
     def _declared(self) -> Any:
         app, name = load_app(self.options["app"]), self.options[self.kind]
-        declared = app.maps if self.kind == "map" else app.topics
+        declared = app.declared(StrongMap) if self.kind == "map" else app.declared(Topic)
         if name not in declared:
             what = "strong map" if self.kind == "map" else self.kind
             hint = f"there are: {', '.join(declared) or 'none'}"

@@ -19,16 +19,16 @@ from pathlib import PurePath
 from tempfile import TemporaryFile
 from typing import Any
 
-import httpx
 import msgspec
 
+from coterie import App, Query, step, step_key
 from coterie.errors import InvalidArgument, Outcome, RemoteError, Unavailable
-from coterie._core.kernel.executions import patiently
-from coterie._core.node import App
-from coterie._core.ports.engine import mask_url
-from coterie._core.ports.system import SystemEntropy
-from coterie._core.work.workflows.queries import Query
-from coterie._core.work.workflows.steps import Coro, step, step_here, step_key
+from coterie.lowlevel import Coro, SystemEntropy, mask_url, patiently, step_here
+
+try:
+    import httpx
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(f"{error}: pip install 'coterie[yarn]'", name=error.name) from error
 
 __all__ = ["Application", "JobFailed", "Yarn"]
 

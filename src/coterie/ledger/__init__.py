@@ -1,7 +1,19 @@
 """Ledgers, which parties that distrust each other can check. See docs/ledger.md."""
 
-from .ledger import Ledger, LedgerEntry, LedgerStatus
+from .block import LedgerBlock, LedgerSettings
+from .declarations import Ledger
+from .ledger import LedgerEntry, LedgerStatus
 from .notes import Checkpoint
 from .receipts import Proven, Receipt, verify_receipt
 
-__all__ = ["Checkpoint", "Ledger", "LedgerEntry", "LedgerStatus", "Proven", "Receipt", "verify_receipt"]
+__all__ = [
+    "Checkpoint",
+    "Ledger",
+    "LedgerBlock",
+    "LedgerEntry",
+    "LedgerSettings",
+    "LedgerStatus",
+    "Proven",
+    "Receipt",
+    "verify_receipt",
+]

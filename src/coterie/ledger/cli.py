@@ -7,16 +7,27 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from coterie.errors import AlreadyExists, InvalidArgument
-from coterie._core.gateway.admin.registry import Cli, find
-from coterie._core.kernel import Runtime
-from .files import write_private
-from . import Ledger, LedgerStatus, Receipt, verify_receipt
-from .notes import Signer, checked_origin
-from coterie._core.cli.generator import File, Program, Terminal, command
-from coterie._core.cli.options import as_json
-from coterie._core.cli.output import echo, print_json, print_table
+from coterie.lowlevel import (
+    Cli,
+    File,
+    Program,
+    Runtime,
+    Terminal,
+    as_json,
+    command,
+    echo,
+    find_declared,
+    print_json,
+    print_table,
+)
 
-__all__ = ["check", "key", "prove", "show", "verify"]
+from . import Ledger, LedgerStatus, Receipt, verify_receipt
+from .files import write_private
+from .notes import Signer, checked_origin
+
+__all__ = ["GROUPS", "check", "key", "prove", "show", "verify"]
+
+GROUPS = {"ledger": "Show ledgers, prove an event, and check that nothing was rewritten."}
 
 
 @command("ledger key", (as_json,))
@@ -107,7 +118,7 @@ def verify(
 
 
 def _named(program: Program, name: str) -> Ledger[Any]:
-    return find("ledger", name, program.app.declared(Ledger))
+    return find_declared("ledger", name, program.app.declared(Ledger))
 
 
 def _state(status: LedgerStatus) -> str:

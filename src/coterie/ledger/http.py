@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Any
 
 from coterie.errors import InvalidConfiguration, NotFound
-from coterie._core.kernel import Runtime
-from coterie._core.ports.context import CURRENT, Call
-from . import Ledger
+from coterie.lowlevel import CURRENT, Call, Exchange, Gateway, Runtime
+
+from .ledger import BaseLedger, Ledgers
 from .merkle import WIDTH
-from coterie._core.gateway.access import Access
-from coterie._core.gateway.config import GatewayConfig
-from coterie._core.gateway.exchange import Exchange
 
 __all__ = ["LEDGERS", "LedgerPages"]
 
@@ -24,28 +22,27 @@ _BYTES = [(b"content-type", b"application/octet-stream"), (b"cache-control", b"p
 
 
 class LedgerPages:
-    """Serves the ledgers that `[gateway] ledgers` names. They reveal only how many entries there are."""
+    """Serves the ledgers that `[ledger] ledgers` names. They reveal only how many entries there are."""
 
-    def __init__(self, runtime: Runtime, config: GatewayConfig, access: Access) -> None:
-        declared = runtime.app.declared(Ledger)
-        if unknown := set(config.ledgers) - declared.keys():
+    def __init__(self, runtime: Runtime, gateway: Gateway, names: Sequence[str]) -> None:
+        declared = runtime.app.state(Ledgers)
+        if unknown := set(names) - declared.keys():
             raise InvalidConfiguration(
-                f"[gateway] ledgers: the app has no ledger {min(unknown)!r}",
+                f"[ledger] ledgers: the app has no ledger {min(unknown)!r}",
                 hint=f"it has: {', '.join(declared) or 'none'}",
             )
-        self._ledgers: dict[str, Ledger[Any]] = {name: declared[name] for name in config.ledgers}
+        self._ledgers: dict[str, BaseLedger[Any]] = {name: declared[name] for name in names}
         self._runtime = runtime
-        self._access = access
+        self._access = gateway.access
 
     async def answer(self, exchange: Exchange) -> None:
         name, _, path = exchange.path.removeprefix(LEDGERS).partition("/")
         self._access.authorize(exchange, "view", f"ledger {name[:100]}")
         if (ledger := self._ledgers.get(name)) is None:
             raise NotFound(
-                "there is no ledger at this path", hint="name it in coterie.toml: [gateway] ledgers"
+                "there is no ledger at this path", hint="name it in coterie.toml: [ledger] ledgers"
             )
-        if exchange.method not in {"GET", "HEAD"}:
-            await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
+        if not await exchange.is_read():
             return
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
         if path == "checkpoint" and (checkpoint := await ledger.checkpoint()) is not None:
@@ -58,7 +55,7 @@ class LedgerPages:
             )
 
 
-async def _tile(ledger: Ledger[Any], path: str) -> bytes | None:
+async def _tile(ledger: BaseLedger[Any], path: str) -> bytes | None:
     if not (found := _TILE.fullmatch(path)) or int(found[3] or 0) >= WIDTH:
         return None
     level, number = None if found[1] == "entries" else int(found[1]), int(re.sub("[x/]", "", found[2]))

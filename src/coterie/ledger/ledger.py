@@ -1,4 +1,4 @@
-"""`Ledger`: proves to others that the events of a topic were not rewritten."""
+"""A ledger proves to others that the events of a topic were not rewritten."""
 
 from __future__ import annotations
 
@@ -6,22 +6,17 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from coterie import Transaction
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
-from coterie.events.events import checked_id
-from coterie.events.formats import when_ready
-from coterie.events.topic import Topic
-from coterie._core.kernel.secrets import KeyReader
-from coterie._core.kernel.synchronous import Synchronous
-from coterie._core.ports.background import backoff_s
-from coterie._core.ports.context import current
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.log import Record as LogRecord
-from coterie._core.ports.ranges import DAY_S, Range
-from coterie._core.state.strong import Transaction, Transactional
+from coterie.events import Topic
+from coterie.lowlevel import DAY_S, Entropy, Range, Transactional, backoff_s, current
+from coterie.lowlevel import Record as LogRecord
+
+from .keys import KeyReader
 from .merkle import WIDTH, Tile, inclusion, leaf_of
 from .notes import Checkpoint, Signer, checked_origin
 from .policy import Policy
@@ -29,7 +24,7 @@ from .receipts import ERASURE, SALT_BYTES, Proof, Receipt, entry_of
 from .records import Erasure, Record, Storage, id_key, read_erasure
 from .sequencing import Sequencer
 
-__all__ = ["Ledger", "LedgerEntry", "LedgerStatus"]
+__all__ = ["BaseLedger", "LedgerEntry", "LedgerStatus", "Ledgers"]
 
 E = TypeVar("E")
 
@@ -60,8 +55,8 @@ class LedgerStatus(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint: str
 
 
-class Ledger(Synchronous, Generic[E]):
-    """A Merkle tree over a topic. To append, publish. See `App.ledger`."""
+class BaseLedger(Generic[E]):
+    """All of a `Ledger` except for its constructor, which needs the block and so cannot be imported by it."""
 
     def __init__(
         self,
@@ -129,7 +124,7 @@ class Ledger(Synchronous, Generic[E]):
             if record is None:
                 yield LedgerEntry(position, "", None)
             elif record.id is not None:
-                value = await when_ready(self._topic.decode_plain, LogRecord(record.data))
+                value = await self._topic.decoded(LogRecord(record.data), is_plain=True)
                 yield LedgerEntry(position, record.id, value)
 
     async def erase(self, id: str | int, *, reason: str) -> None:  # noqa: A002
@@ -222,7 +217,9 @@ class Ledger(Synchronous, Generic[E]):
             ) from None
 
     def _checked(self, id_: str | int) -> str | int:
-        return checked_id(id_) if isinstance(id_, str) else id_
+        if isinstance(id_, str) and id_.encode(errors="replace").decode() != id_:
+            raise InvalidArgument(f"the id {id_!a:.60} is not valid Unicode")
+        return id_
 
     async def _wait_sealed(self, id_: str | int, wait_s: float) -> tuple[int, Checkpoint]:
         loop, storage, looks = asyncio.get_running_loop(), self.storage, 0
@@ -277,6 +274,10 @@ class Ledger(Synchronous, Generic[E]):
             if record.extra[SALT_BYTES:] == ERASURE:
                 return read_erasure(record.data).position
         raise self.storage.tree.tampered(f"entry {record.position} is neither an event nor an erasure")
+
+
+class Ledgers(dict[str, BaseLedger[Any]]):
+    """The ledgers of an app by name, for the modules that cannot import `Ledger`."""
 
 
 @Transactional

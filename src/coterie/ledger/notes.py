@@ -10,11 +10,13 @@ import re
 from base64 import b64decode, b64encode
 from collections.abc import Collection
 from hashlib import sha256
+from importlib.util import find_spec
 from typing import NamedTuple
 
 import msgspec
 
 from coterie.errors import CorruptData, InvalidConfiguration
+
 from .merkle import HASH
 
 __all__ = [
@@ -121,6 +123,7 @@ class Verifier(NamedTuple):
         return sha256(f"{self.name}\n".encode() + self.kind + self.public).digest()[:_ID_BYTES]
 
     def accepts(self, body: str, signature: bytes) -> bool:
+        _check_extra()
         from cryptography.exceptions import InvalidSignature
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
@@ -140,6 +143,7 @@ class Signer:
     """The private key of the ledger `origin`, from 32 random bytes."""
 
     def __init__(self, origin: str, seed: bytes) -> None:
+        _check_extra()
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
@@ -181,3 +185,10 @@ def _parts(key: str) -> tuple[str, str, bytes]:
     if not found or len(material := from_base64(found[3]) or b"") != 1 + _KEY_BYTES:
         return "", "", b""
     return found[1], found[2].lower(), material
+
+
+def _check_extra() -> None:
+    if find_spec("cryptography") is None:
+        raise InvalidConfiguration(
+            "a ledger needs the package cryptography", hint="pip install 'coterie[security]'"
+        )

@@ -14,6 +14,7 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from coterie.errors import CorruptData, InvalidConfiguration
+
 from .notes import COSIGNATURE, SIGNATURE, Checkpoint, Verifier
 
 __all__ = ["Policy", "Witness"]

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from coterie.errors import CorruptData
+
 from .merkle import HASH, leaf_of, root_from
 from .notes import Checkpoint, as_base64, from_base64
 from .policy import Policy

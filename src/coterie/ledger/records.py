@@ -10,13 +10,12 @@ from hashlib import sha256
 
 import msgspec
 
-from coterie._core.ports import Durability
-from coterie._core.ports.codec import PayloadHook, record_decoder
-from coterie._core.state.strong import StrongMap, Transaction
-from coterie._core.state.strong.binding import binding_of
+from coterie import Durability, StrongMap, Transaction
+from coterie.lowlevel import PayloadHook, binding_of, record_decoder
+
 from .merkle import HASH, WIDTH, leaf_of
-from .tree import Tree, key_of
 from .receipts import EVENT, SALT_BYTES, entry_of
+from .tree import Tree, key_of
 
 __all__ = ["HEAD", "Erasure", "Head", "Record", "Seal", "Storage", "id_key", "read_erasure"]
 

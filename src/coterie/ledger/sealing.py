@@ -16,11 +16,10 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
+from coterie import Lease
 from coterie.errors import Conflict, CorruptData
-from coterie._core.ports.background import Background, wait_at_most
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.entropy import Entropy
-from coterie._core.state.coordination import Lease
+from coterie.lowlevel import Background, Clock, Entropy, wait_at_most
+
 from .notes import Checkpoint, Signer, Verifier
 from .policy import Policy
 from .records import HEAD, Seal, Storage

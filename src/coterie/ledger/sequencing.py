@@ -6,16 +6,12 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from coterie import Transaction
 from coterie.errors import CoterieError, InvalidConfiguration
-from coterie.events.events import ID, header
-from coterie.events.handling import Shorter, Stretch
-from coterie.events.retention import LEDGER
-from coterie.events.topic import Subscription, Topic
-from coterie._core.kernel.executions import OUTAGES
-from coterie._core.ports.context import current
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.log import Stored
-from coterie._core.state.strong import Transaction
+from coterie.events import Subscription, Topic
+from coterie.events.lowlevel import LEDGER_GROUP, Shorter, Stretch, given_id
+from coterie.lowlevel import OUTAGES, Entropy, Stored, current
+
 from .receipts import EVENT, SALT_BYTES
 from .records import Head, Record, Storage, id_key
 
@@ -38,7 +34,7 @@ class Sequencer:
         self._storage = storage
         self._id_of = id_of
         self.subscription: Subscription[Any] = Subscription(
-            topic, LEDGER, self._append, gives="stretch", most=_MOST, dead_letter=False, decodes=False
+            topic, LEDGER_GROUP, self._append, gives="stretch", most=_MOST, dead_letter=False, decodes=False
         )
 
     async def check_partitions(self) -> None:
@@ -82,7 +78,7 @@ class Sequencer:
     async def _id(self, event: Stored) -> str:
         """Return the id of an event, or nothing. No event may be left out, or hold up the others."""
         if self._id_of is None:
-            return header(event.record, ID)
+            return given_id(event.record)
         try:
             value = await self._topic.decoded(event.record)
         except OUTAGES:  # It waits for a key or a schema that this node lacks.
@@ -107,7 +103,7 @@ class Sequencer:
 def _check_size(events: Iterable[Stored]) -> None:
     size = 0
     for count, event in enumerate(events):
-        id_ = header(event.record, ID)
+        id_ = given_id(event.record)
         size += len(event.record.value) + len(id_.encode(errors="replace")) + _MAX_ID_CHARACTERS
         if count and size > MAX_EVENT_BYTES:
             raise Shorter(count, is_usual=True)

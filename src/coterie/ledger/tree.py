@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 
 from coterie.errors import CorruptData
+
 from .merkle import HASH, WIDTH, Edge, Span, Tile, consistency, root_of, roots_from
 
 __all__ = ["Tree", "key_of"]

@@ -6,10 +6,11 @@ import re
 from http import HTTPStatus
 
 from coterie.errors import Conflict, CorruptData, Outcome, Unavailable
+
 from .merkle import consistency
-from .tree import Tree
 from .notes import Checkpoint, as_base64
 from .policy import Witness
+from .tree import Tree
 
 __all__ = ["WitnessClient"]
 

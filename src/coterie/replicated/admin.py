@@ -7,14 +7,13 @@ from typing import Any, Literal
 
 import msgspec
 
-from coterie._core.kernel import Runtime
+from coterie.lowlevel import MapSummary, Runtime, counted, listed, maps, query, span
+
+from .edge.settings import EdgeSettings
 from .merged.block import ReplicationBlock
 from .merged.inspection import ReplicaReport
 from .merged.maps import MergedMap
 from .merged.messenger import Counters
-from coterie._core.gateway.admin.maps import MapSummary, maps
-from coterie._core.gateway.admin.registry import query
-from coterie._core.gateway.admin.text import counted, listed, span
 
 __all__ = ["MapHealth", "Replication", "replication"]
 
@@ -74,10 +73,11 @@ class Replication(msgspec.Struct, frozen=True):
 async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     """Return all maps, and whether the engine has their changes. With `count`, nodes count their keys."""
     summaries, declared = await maps(runtime), runtime.app.declared(MergedMap)
-    if runtime.config.edge or not declared:
+    is_edge = bool(runtime.config.of(EdgeSettings).edge)
+    if is_edge or not declared:
         strong = [_health(each, None, {}) for each in summaries if each.name not in declared]
         summary = "This app has no map that nodes copy."
-        if runtime.config.edge:
+        if is_edge:
             summary = "An edge node does not see the replicas; ask in the centre."
         return Replication(healthy=True, summary=summary, detail="", maps=strong, nodes=[])
     reports = await runtime.block(ReplicationBlock).reports(with_census=count)

@@ -1,31 +1,46 @@
-"""`coterie maps copies` and `coterie maps edges`: all maps of an app, and how their copies are doing."""
+"""`coterie maps copies`: all maps of an app, and how their copies are doing."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-import time
+from typing import cast
 
 import click
 import msgspec
 from rich.filesize import decimal
 
-from .edge.registry import EdgeRecord
+from coterie import App, NodeConfig
 from coterie.errors import Unavailable
-from .edge.admin import edges
-from coterie._core.gateway.admin.registry import find
+from coterie.lowlevel import (
+    Cell,
+    Map,
+    Program,
+    command,
+    connect,
+    declare_map,
+    echo,
+    find_declared,
+    note,
+    on_terminal,
+    print_json,
+    print_rows,
+    run_async,
+    span,
+    visible,
+)
+
 from .admin import MapHealth, Replication, replication
-from coterie._core.gateway.admin.text import span
-from coterie._core.node import App, NodeConfig, connect
+from .edge.cli import print_edges
+from .edge.registry import known_edges
 from .merged.block import ReplicationBlock
 from .merged.directories import remembered_nodes, replicas_directory
 from .merged.maps import MergedMap
 from .merged.messenger import Contact
-from coterie._core.cli.generator import Generated, Program, command, view
-from coterie._core.cli.options import run_async
-from coterie._core.cli.output import Cell, echo, note, on_terminal, print_json, print_rows, visible
 
-__all__ = ["list_copies", "list_edges"]
+__all__ = [
+    "list_copies",
+]
 
 _MAX_EDGES = 20
 
@@ -44,7 +59,7 @@ def list_copies(program: Program, name: str | None = None) -> None:
     """
     app, config, target = program.app, program.config, program.target
     try:
-        found, far = program.run(lambda runtime: asyncio.gather(replication(runtime), edges(runtime)))
+        found, far = program.run(lambda runtime: asyncio.gather(replication(runtime), known_edges(runtime)))
     except Unavailable as error:
         if not (known := remembered_nodes(replicas_directory(app.name, config))):
             raise
@@ -52,7 +67,7 @@ def list_copies(program: Program, name: str | None = None) -> None:
         found, far = run_async(_without_engine(app, config, known)), []
     if name is not None:
         found = msgspec.structs.replace(
-            found, maps=[find("map", name, {each.name: each for each in found.maps})]
+            found, maps=[find_declared("map", name, {each.name: each for each in found.maps})]
         )
     if program.json:
         print_json({**msgspec.structs.asdict(found), "edges": far})
@@ -61,7 +76,7 @@ def list_copies(program: Program, name: str | None = None) -> None:
     if found.nodes:
         _print_nodes(found, found.maps[0] if name else None)
     if far := [each for each in far if name in {None, *(part.partition("=")[0] for part in each.sync)}]:
-        _print_edges(far[:_MAX_EDGES])
+        print_edges(far[:_MAX_EDGES])
         if len(far) > _MAX_EDGES:
             echo(f"and {len(far) - _MAX_EDGES:,} more: coterie maps edges {target}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
@@ -71,11 +86,11 @@ def list_copies(program: Program, name: str | None = None) -> None:
 async def _without_engine(app: App, config: NodeConfig, nodes: list[Contact]) -> Replication:
     """Ask `nodes` and their peers, since the engine is beyond the partition."""
     bare = App(app.name)
-    bare.features |= app.features & {"replication", "sessions"}
+    bare.use(ReplicationBlock)
     for each in app.declared(MergedMap).values():
-        bare.declare("map", each)
+        declare_map(bare, cast("Map", each), MergedMap)
     async with connect(
-        bare, config=dataclasses.replace(config, engine="memory:", store="", events="")
+        bare, config=dataclasses.replace(config, engine="memory:", store="", events="", extensions=())
     ) as here:
         here.runtime.block(ReplicationBlock).contacts += nodes
         return await replication(here.runtime)
@@ -129,25 +144,8 @@ def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
                 "waiting": _lag(copy.waiting_s),
             }
             if chosen.consistency == "causal" and node.counters:
-                row["sessions refused"] = _number(node.counters.sessions_refused, "yellow")
+                row["tokens refused"] = _number(node.counters.tokens_refused, "yellow")
         problem = node.refusal or node.problem
         disk = "" if chosen or node.disk_bytes is None else decimal(node.disk_bytes)
         rows.append(row | {"disk": disk, "problem": problem and (problem, "red")})
     _print(rows)
-
-
-def _print_edges(found: list[EdgeRecord], _: object = None) -> None:
-    """Print a table of edges, and what the centre has refused them."""
-    rows = []
-    for each in found:
-        state = f"on {each.node}" if each.connected else f"away {span(time.time() - each.seen_at)}"
-        access = {"principal": each.principal, "expires": each.expires or None, "syncs": list(each.sync)}
-        traffic = {"bytes_up": each.bytes_sent, "bytes_down": each.bytes_received}
-        rows.append({"edge": each.name, "state": state, **access, **traffic})
-    print_rows(rows, "No edge node has connected.")
-    for each in found:
-        if each.problem:
-            echo(f"warning: {each.name}: {each.problem}")
-
-
-list_edges: Generated = view(edges)(_print_edges)

@@ -1,51 +1,45 @@
-"""Services: classes whose public async methods can be called from anywhere in the cluster.
+"""Services: classes whose public methods can be called from anywhere in the cluster, and over HTTP and gRPC.
 
-spec = describe(Shop)                                  # what the class declares
-dispatcher = Dispatcher(...)                           # answers calls on a node that hosts it
-await wire.listen(address, dispatcher.handlers())
-shop = make_client(spec)                               # typed as Shop; works wherever `current()` does
-bindings[ServiceBinding, spec] = ServiceBinding(...)   # how this node reaches the service
-await shop.buy(order)                                  # in process if it is hosted here, else by the wire
+    @service(app)
+    class Shop:
+        async def available(self, sku: str) -> int: ...
+
+    shop = client(app, Shop)
+
+A call runs in process if the node hosts the service, and goes over the wire otherwise. `Dispatcher` answers
+calls, `ServiceBinding` makes them, and `resilience` has the policies that protect them.
 """
 
 from .admission import limit, priority
-from .binding import ServiceBinding
 from .block import ServiceBlock
-from .client import make_client, quorum
-from .declarations import ServiceDeclarations
-from .dispatch import Dispatcher, Receiver
+from .clients import quorum
+from .declarations import Instances, RateLimit, client, on_policy, service, set_defaults
 from .fallbacks import fallback, last_good
-from .instances import Instance, Instances
-from .policies import cacheable, idempotent, policy, policy_of
+from .instances import Instance
+from .policies import cacheable, idempotent, policy
 from .quorums import Replicated
-from coterie._core.kernel.error_registry import ErrorRegistry
-from .replies import Replies
-from .spec import Admission, MethodSpec, ParameterSpec, ServiceSpec, describe
+from .resilience import Policy, idempotency_key
+from .settings import ServiceSettings
 
 __all__ = [
-    "Admission",
-    "Dispatcher",
-    "ErrorRegistry",
     "Instance",
     "Instances",
-    "MethodSpec",
-    "ParameterSpec",
-    "Receiver",
+    "Policy",
+    "RateLimit",
     "Replicated",
-    "Replies",
-    "ServiceBinding",
     "ServiceBlock",
-    "ServiceDeclarations",
-    "ServiceSpec",
+    "ServiceSettings",
     "cacheable",
-    "describe",
+    "client",
     "fallback",
+    "idempotency_key",
     "idempotent",
     "last_good",
     "limit",
-    "make_client",
+    "on_policy",
     "policy",
-    "policy_of",
     "priority",
     "quorum",
+    "service",
+    "set_defaults",
 ]

@@ -6,18 +6,29 @@ import asyncio
 import inspect
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
-from . import MethodSpec, ServiceBlock, ServiceDeclarations, make_client
+from coterie.errors import InvalidArgument
+from coterie.lowlevel import (
+    Columns,
+    Declarations,
+    Runtime,
+    action,
+    activities_by_node,
+    members_of,
+    most_similar,
+    query,
+    type_name,
+)
+
 from .block import BREAKERS
-from coterie.errors import InvalidArgument, most_similar
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.members import members_of
-from coterie._core.ports.codec import type_name
-from coterie._core.gateway.admin.registry import Table, action, query
-from coterie._core.gateway.admin.values import schema_of
+from .catalog import services_of
+from .clients import make_client
+from .http.schemas import Schemas
+from .spec import MethodSpec, ServiceSpec
+from .statistics import PEER_CALLS
 
 __all__ = [
     "breakers",
@@ -25,8 +36,11 @@ __all__ = [
     "methods_of",
     "replies",
     "signature_of",
+    "topology",
 ]
 
+
+GROUPS = {"services": "Call services, show their circuit breakers, and describe them for gRPC and Envoy."}
 
 _STREAM_S, _STREAM_ITEMS = 3.0, 20
 
@@ -49,13 +63,16 @@ class Reply(msgspec.Struct, frozen=True):
     took_s: float
 
 
-def methods_of(app: ServiceDeclarations) -> dict[str, MethodSpec]:
+def _specs(app: Declarations) -> dict[str, ServiceSpec]:
+    return {**services_of(app).clients, **services_of(app).services}
+
+
+def methods_of(app: Declarations) -> dict[str, MethodSpec]:
     """Return what can be called, by its full name."""
-    specs = {**app.clients, **app.services}
-    return {method.target: method for spec in specs.values() for method in spec.methods.values()}
+    return {method.target: method for spec in _specs(app).values() for method in spec.methods.values()}
 
 
-def find_method(app: ServiceDeclarations, name: str) -> MethodSpec:
+def find_method(app: Declarations, name: str) -> MethodSpec:
     """Return the method called `name`; raise `InvalidArgument` that names the closest ones."""
     known = methods_of(app)
     if name not in known:
@@ -87,17 +104,15 @@ async def methods(runtime: Runtime) -> list[Method]:
             spec.doc,
             spec.streaming,
             spec.idempotent,
-            schema_of(spec.arguments_json.type),
+            _schema_of(spec.arguments_json.type),
         )
-        for name, spec in sorted(methods_of(runtime.block(ServiceBlock).app).items())
+        for name, spec in sorted(methods_of(runtime.app).items())
     ]
 
 
-async def replies(
-    app: ServiceDeclarations, method: MethodSpec, arguments: Any
-) -> AsyncGenerator[bytes, None]:
+async def replies(app: Declarations, method: MethodSpec, arguments: Any) -> AsyncGenerator[bytes, None]:
     """Call a method with what its `decode_named` returned. Yield the result, or each item, as JSON."""
-    client = make_client({**app.clients, **app.services}[method.service])
+    client = make_client(_specs(app)[method.service])
     values = {each.name: getattr(arguments, each.name) for each in method.parameters}
     called = getattr(client, method.name)(**values)
     if method.streaming:
@@ -116,7 +131,7 @@ async def replies(
 )
 async def call(runtime: Runtime, method: str, arguments: str = "{}") -> Reply:
     """Call a method with a JSON object of arguments. A stream is followed for 3 seconds, or 20 items."""
-    app, clock = runtime.block(ServiceBlock).app, runtime.ports.clock
+    app, clock = runtime.app, runtime.ports.clock
     spec, began, values = find_method(app, method), clock.monotonic(), []
     limit = asyncio.timeout(_STREAM_S if spec.streaming else None)
     try:
@@ -147,7 +162,9 @@ class Breakers(msgspec.Struct, frozen=True):
     silent: list[str]
 
 
-@query("services breakers", table=Table("node method peer state", of="breakers", empty="No breaker is open."))
+@query(
+    "services breakers", table=Columns("node method peer state", of="breakers", empty="No breaker is open.")
+)
 async def breakers(runtime: Runtime) -> Breakers:
     """Show the circuit breakers of service clients that are open or half-open, on all nodes.
 
@@ -162,3 +179,38 @@ async def breakers(runtime: Runtime) -> Breakers:
         for method, address, state in tripped
     ]
     return Breakers(found, answers.silent)
+
+
+class PeerCalls(msgspec.Struct, frozen=True):
+    """The calls from one node to a service on another, as the caller sees them. `latency_s` is the mean."""
+
+    caller: str
+    callee: str
+    service: str
+    per_s: float
+    errors_per_s: float
+    latency_s: float | None
+
+
+@query("status")
+async def topology(
+    runtime: Runtime, *, window_s: Annotated[float, msgspec.Meta(ge=1, le=300)] = 10, at: float | None = None
+) -> list[PeerCalls]:
+    """Return who called whom in the `window_s` before `at` (seconds since 1970), the busiest first."""
+    found = [
+        PeerCalls(
+            caller, each.labels["peer"], each.labels["service"], red.per_s, red.errors_per_s, red.mean_s
+        )
+        for caller, activities in (
+            await activities_by_node(runtime, PEER_CALLS, window_s=window_s, at=at)
+        ).items()
+        for each in activities
+        if (red := each.red).per_s
+    ]
+    return sorted(found, key=lambda each: -each.per_s)
+
+
+def _schema_of(tp: Any) -> dict[str, Any]:
+    """Return the JSON Schema of a type. Each `$ref` points into its own `components`."""
+    schemas = Schemas([tp])
+    return schemas.of(tp) | {"components": {"schemas": schemas.components}}

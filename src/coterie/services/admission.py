@@ -1,6 +1,6 @@
 """Limits of a node: how many calls to a service, and to a method, it answers at the same time.
 
-`@app.service(limit=...)` limits a service, `App(limit=...)` each service without a limit of its own, and
+`@service(app, limit=...)` limits a service, `set_defaults` each service without a limit of its own, and
 `@limit` a method. A call must pass the limit of its method and that of its service.
 """
 
@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from coterie._core.ports.ranges import check_choice
+from coterie.lowlevel import check_choice
+
 from .resilience import AdaptiveLimitConfig, Priority, QueueConfig
 from .spec import admission_of
 

@@ -12,16 +12,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from coterie.errors import Outcome, Unavailable
-from coterie._core.kernel import Channels
-from coterie._core.ports.context import CURRENT, Call, Metadata
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.wire import Failure
-from coterie._core.ports.stepping import within
+from coterie.lowlevel import CURRENT, Call, Channels, Entropy, ErrorRegistry, Failure, Metadata, within
+
 from .dispatch import Dispatcher
-from coterie._core.kernel.outcomes import too_late
+from .outcomes import too_late
 from .plans import MethodPlan, Plans
 from .quorums import Quorum, ask_quorum
-from coterie._core.kernel.error_registry import ErrorRegistry
 from .remote import FAIR_S, Directory, Pending, Remote
 from .spec import MethodSpec, ServiceSpec
 
@@ -97,7 +93,7 @@ class ServiceBinding:
     ) -> Coroutine[Any, Any, Any]:
         """Call `method` for the code that runs in `here`, and return its result."""
         plan = self.plans[method.name]
-        if plan.plain and not self.local and here.session is None:
+        if plan.plain and not self.local:
             return self._call_plainly(plan, args, kwargs, here)
         return self._call(plan, args, kwargs, here)
 
@@ -126,7 +122,7 @@ class ServiceBinding:
             (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
         )
         if peer is None:
-            return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
+            return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs)))
         (target, body), timeout_s = sent, deadline - now
         peer.load.pending += 1
         try:
@@ -134,14 +130,14 @@ class ServiceBinding:
                 target, body, timeout_s=timeout_s, metadata=metadata
             )
             if plan.idempotent:
-                call = partial(self._pending, plan, sent, metadata, deadline, (args, kwargs, here))
+                call = partial(self._pending, plan, sent, metadata, deadline, (args, kwargs))
                 attempt = self._remote.rescued(attempt, plan, peer, call)
             reply = await attempt
         except BaseException as error:
             self._remote.note_failure(plan, peer, error, now, timeout_s)
             if not isinstance(error, Exception):
                 raise
-            pending = self._pending(plan, sent, metadata, deadline, (args, kwargs, here))
+            pending = self._pending(plan, sent, metadata, deadline, (args, kwargs))
             pause_s = self._remote.after(pending, peer, error)
         else:
             ended = self._time()
@@ -170,7 +166,7 @@ class ServiceBinding:
         plan, remote = self.plans[method.name], self._remote
         deadline = self._deadline(plan, here)
         sent = method.encode_call(args, kwargs)
-        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
+        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs))
         if plan.throttle is None:
             return await ask_quorum(remote, pending, quorum)
         ask = partial(ask_quorum, remote, pending, quorum)
@@ -182,12 +178,12 @@ class ServiceBinding:
         sent: tuple[str, bytes],
         metadata: Metadata | None,
         deadline: float,
-        given: tuple[tuple[Any, ...], dict[str, Any], Call],
+        given: tuple[tuple[Any, ...], dict[str, Any]],
     ) -> Pending:
         until = min(deadline, self._time() + _PATIENCE_S)
-        args, kwargs, here = given
+        args, kwargs = given
         values = (*args, *kwargs.values()) if kwargs else args
-        return Pending(plan, *sent, metadata, deadline, until, plan.key(args, kwargs), values, here.session)
+        return Pending(plan, *sent, metadata, deadline, until, plan.key(args, kwargs), values)
 
     async def _send(
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
@@ -201,7 +197,7 @@ class ServiceBinding:
         plan.budget.fresh += 1
         if method.keeps_replies:
             metadata = _keyed(metadata, here.key or self._entropy.identifier())
-        return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
+        return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs)))
 
     async def stream(
         self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
@@ -215,10 +211,10 @@ class ServiceBinding:
             return
         plan, remote = self.plans[method.name], self._remote
         deadline = math.inf if here.deadline is None else here.deadline
-        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
+        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs))
         while True:
             peer = await remote.find(pending)
-            channel, began = self._channels.within(here.session, peer.address), self._time()
+            channel, began = self._channels[peer.address], self._time()
             timeout_s = None if here.deadline is None else here.deadline - began
             started = counted = False
             replies: Any = channel.stream(
@@ -292,9 +288,7 @@ class ServiceBinding:
 
 def callee(here: Call, deadline: float | None, metadata: Metadata | None) -> Call:
     """Return the call that a method in this process serves."""
-    inner = Call(here.node, here.bindings, deadline, metadata)
-    inner.session = here.session
-    return inner
+    return Call(here.node, here.bindings, deadline, metadata)
 
 
 def _outgoing(here: Call) -> Metadata | None:

@@ -4,92 +4,118 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import dataclasses
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from typing import Any, cast
+from pathlib import Path
+from typing import Any, ClassVar
 
 import msgspec
 
-from coterie._core.kernel import Block, Kind, NodeConfig, Observer, PolicyEvent, PolicyEventKind, Runtime
-from coterie._core.kernel.detection import DetectionBlock
-from coterie._core.kernel.membership import MemberDirectory, MembershipBlock
-from coterie._core.kernel.questions import Question
-from coterie._core.kernel.settings.addresses import advertised
-from coterie._core.kernel.telemetry import Counter, Family, Key, Reading
-from coterie._core.ports.store import Entry
-from coterie._core.ports.usage import Usage, queues_of
-from coterie._core.ports.wire import Listener
-from .resilience import Balancer, Limiter, Local
+from coterie import NodeConfig
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import (
+    RECENT_S,
+    Block,
+    Declarations,
+    DoctorCheck,
+    Entry,
+    Extension,
+    Facts,
+    Family,
+    Finding,
+    Gateway,
+    Key,
+    Listener,
+    MembershipBlock,
+    Question,
+    Reading,
+    Route,
+    Runtime,
+    Usage,
+    WireBlock,
+    WorkKind,
+)
+
 from .binding import Send, ServiceBinding
-from .client import ClientSpec
-from .contracts import Gatekeeper, Route
-from .declarations import ServiceDeclarations
+from .catalog import Catalog, services_of
+from .clients import ClientSpec
+from .contracts import Route as ClientRoute
+from .directory import OFFER, Offer, ServiceDirectory
 from .dispatch import Dispatcher, Receiver
+from .doctor import CHECKS, TROUBLE, policy_findings
+from .exports import ExportBlock
 from .fallbacks import Fallbacks
+from .grpc import needs_extra
+from .http.routes import ServiceRoutes
+from .http.workflows import served_services
 from .observed import ObservedBinding, ObservedDispatcher
 from .plans import Plans
 from .policies import policy_of
 from .replies import Replies, is_retained
+from .resilience import Balancer, Limiter, Local
+from .resilience.events import PolicyEvents
 from .routing import Router
+from .settings import ServiceSettings
 from .spec import MethodSpec, ServiceSpec
+from .statistics import CALLS, PEER_CALLS
 from .versions import offer_methods
 
-__all__ = ["BREAKERS", "PolicyMetrics", "ServiceBlock"]
+__all__ = ["BREAKERS", "ServiceBlock"]
 
 BREAKERS = Question[None, list[tuple[str, str, str]]]("breakers")
 _STREAM_GRACE_S = 5.0
 """How long a draining node lets streams run before it ends them."""
 
 
-class PolicyMetrics(Observer):
-    """Counts the events of policies."""
-
-    kinds: frozenset[Kind] = frozenset()
-
-    def __init__(self) -> None:
-        self.events: Counter = Counter(
-            "coterie_policy_events_total",
-            "Events of policies: retry, open, shed and so on.",
-            ("name", "event"),
-        )
-
-    def event(self, event: PolicyEvent) -> None:
-        if event.kind is not PolicyEventKind.ATTEMPT:
-            self.events.add((event.name, event.kind.value))
-
-
-class ServiceBlock(Block):
+class ServiceBlock(Extension):
     """Makes the clients of services work and, on a node, runs the services."""
 
     name = "services"
+    order = 30
+    settings: ClassVar[type[ServiceSettings]] = ServiceSettings
+    commands: ClassVar[tuple[str, ...]] = tuple(
+        f"{__package__}.{each}" for each in ("admin", "cli.call", "cli.envoy", "cli.proto")
+    )
+    console: ClassVar[Path] = Path(__file__).with_name("console")
+    checks: ClassVar[Mapping[str, DoctorCheck]] = CHECKS
+    work: ClassVar[tuple[WorkKind, ...]] = (CALLS, PEER_CALLS)
     serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self.app: ServiceDeclarations = cast("ServiceDeclarations", runtime.app)
+        self.catalog: Catalog = services_of(runtime.app)
+        self._settings = runtime.config.of(ServiceSettings)
+        membership = runtime.block(MembershipBlock)
+        self.directory: ServiceDirectory = ServiceDirectory(
+            membership.membership, lambda: membership.suspected
+        )
+        membership.on_change.append(self.directory.refresh)
         self.dispatcher: Dispatcher | None = None
         """Answers calls to this node; None in a process that only calls, and before the node is prepared."""
         self.replies: Replies = Replies(
             runtime.ports.store,
             f"{runtime.app.name}/reply/",
-            membership=runtime.block(MembershipBlock).membership,
-            errors=self.app.errors,
+            membership=membership.membership,
+            errors=runtime.app.errors,
             clock=runtime.ports.clock,
             entropy=runtime.ports.entropy,
-            retention_s=runtime.config.replies_s,
+            retention_s=self._settings.replies_s,
             claim_s=runtime.lease_s,
             payload_hook=runtime.app.payload_hook,
         )
-        self.metrics: PolicyMetrics = runtime.operations.observe(PolicyMetrics())
+        self._events = PolicyEvents(self.catalog.listeners, runtime.ports.clock.monotonic)
         self._bindings: list[ServiceBinding] = []
         self._plans: list[tuple[ClientSpec, Plans]] = []
         self._senders: dict[ServiceSpec, Send] = {}
         self._receivers: dict[str, Receiver] = {}
-        self._listener: Listener | None = None
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
-        runtime.bindings[NodeConfig] = runtime.config
-        runtime.bindings[Fallbacks] = Fallbacks(runtime.ports.clock, runtime.operations.event)
+        runtime.bindings[ServiceSettings] = self._settings
+        runtime.bindings[ServiceDirectory] = self.directory
+        runtime.bindings[PolicyEvents] = self._events
+        runtime.bindings[Fallbacks] = Fallbacks(runtime.ports.clock, self._events.emit)
+        TROUBLE.answer(runtime, lambda _: self._events.trouble(RECENT_S))
         BREAKERS.answer(runtime, lambda _: self._tripped())
 
     def send_with(self, service: ServiceSpec, send: Send) -> None:
@@ -105,14 +131,35 @@ class ServiceBlock(Block):
         return [each for binding in clients for each in binding.tripped()]
 
     def _clients(self) -> list[ServiceSpec | ClientSpec]:
-        app = self.app
+        app = self.catalog
         return list(dict.fromkeys((*app.services.values(), *app.clients.values(), *app.tuned)))
+
+    @classmethod
+    def configure(cls, app: Declarations, config: NodeConfig) -> NodeConfig:
+        settings = config.of(ServiceSettings)
+        if settings.grpc != "off" and config.http == "off":
+            raise InvalidConfiguration(
+                "grpc needs the gateway, but http is off", hint="--http 127.0.0.1:0 keeps it to this host"
+            )
+        if not settings.tls_peers:
+            return config
+        if config.tls == "mesh":
+            raise InvalidConfiguration(
+                "tls_peers cannot be enforced together with tls=mesh",
+                hint="remove one side; without certificates, every caller has full access",
+            )
+        return dataclasses.replace(config, certificates=str(config.certificate_directory(app.name)))
+
+    @classmethod
+    def arrange(cls, blocks: list[type[Block]], config: NodeConfig, *, node: bool) -> list[type[Block]]:
+        needs_guard = config.of(ServiceSettings).tls_peers and ExportBlock not in blocks
+        return [*blocks, ExportBlock] if needs_guard else blocks
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
         prefix = f"{app}/reply/"
         kept = entry.key.startswith(prefix) and is_retained(entry.key[len(prefix) :], entry.value)
-        return config.replies_s if kept else 0.0
+        return config.of(ServiceSettings).replies_s if kept else 0.0
 
     async def open(self) -> None:
         for each in self._clients():
@@ -124,25 +171,27 @@ class ServiceBlock(Block):
         operations, delegate = runtime.operations, self._senders.get(spec)
         plans = Plans(
             spec,
-            lambda method: policy_of(spec, method, client=client.policy, app=self.app.policy),
+            lambda method: policy_of(spec, method, client=client.policy, app=self.catalog.policy),
             timeout_s=runtime.timeout_s,
             new_balancer=lambda: _with_zone(copy.deepcopy(client.balancer), runtime.config.zone),
             key=client.key,
-            listener=operations.event,
-            attempts=operations.attempts,
+            listener=self._events.emit,
+            attempts=bool(self.catalog.listeners),
             deduplicated=delegate is not None,
         )
         self._plans.append((client, plans))
         options: dict[str, Any] = {
-            "directory": runtime.bindings[MemberDirectory],
+            "directory": self.directory,
             "channels": runtime.channels,
-            "errors": self.app.errors,
+            "errors": runtime.app.errors,
             "entropy": runtime.ports.entropy,
             "delegate": delegate,
             "is_balanced": client.balancer is not None,
         }
         route = (
-            runtime.bindings[Route, client] if client.provider else runtime.bindings.get((Route, spec.name))
+            runtime.bindings[ClientRoute, client]
+            if client.provider
+            else runtime.bindings.get((ClientRoute, spec.name))
         )
         if route is not None:
             options |= {"directory": route, "channels": route, "is_foreign": True}
@@ -155,43 +204,55 @@ class ServiceBlock(Block):
         return binding
 
     async def prepare(self) -> None:
-        runtime, services = self.runtime, self.app.services
+        runtime, services = self.runtime, self.catalog.services
         instances = {name: await self._instance(spec) for name, spec in services.items()}
-        observed = runtime.operations.observed("serve") or runtime.operations.has_rules
-        self.dispatcher = (ObservedDispatcher if observed else Dispatcher)(
+        observed = runtime.operations.observed("serve") or runtime.operations.is_restricted
+        self.dispatcher = runtime.bindings[Dispatcher] = (ObservedDispatcher if observed else Dispatcher)(
             runtime.name,
             services,
             instances,
             bindings=runtime.bindings,
-            errors=self.app.errors,
+            errors=runtime.app.errors,
             clock=runtime.ports.clock,
             replies=self.replies,
             operations=runtime.operations,
-            admission=self.app.admission,
-            answers=runtime.answers,
+            admission=self.catalog.admission,
+            listener=self._events.emit,
             receivers=self._receivers,
             failures=runtime.failures,
         )
         for binding in self._bindings:
             if binding.spec.name in instances:
                 binding.host(self.dispatcher)
-        if not runtime.node:
-            return
-        handlers = msgspec.structs.replace(
-            self.dispatcher.handlers(), datagram=runtime.block(DetectionBlock).datagram
-        )
-        if (guard := runtime.bindings.get(Gatekeeper)) is not None:
-            handlers = guard.guarded(handlers)
-        self._listener = await runtime.ports.wire.listen(runtime.config.listen, handlers)
-        runtime.address = advertised(self._listener.address, runtime.config.advertise)
-        runtime.services = tuple(sorted(services))
-        offer_methods(runtime, services)
+        if runtime.node:
+            runtime.block(WireBlock).fallback = self.dispatcher.handlers()
+            methods, settings = offer_methods(runtime, services), self._settings
+            OFFER.make(runtime, Offer(tuple(sorted(services)), methods, settings.release, settings.weight))
+
+    def routes(self, gateway: Gateway) -> Mapping[str, Route]:
+        served = ServiceRoutes(self.runtime, gateway)
+        return {path: Route(answer) for path, answer in served.handlers().items()}
+
+    def listeners(self, gateway: Gateway) -> Mapping[str, Listener]:
+        if self._settings.grpc == "off":
+            return {}
+        with needs_extra():
+            from .grpc.server import GrpcServer
+        services = served_services(self.runtime.app, self.runtime.config)
+        return {"grpc": GrpcServer(self.runtime.app.name, services.values(), gateway, self._settings.grpc)}
+
+    async def findings(self, facts: Facts) -> Iterable[Finding]:
+        return await policy_findings(self.runtime, facts)
 
     async def _instance(self, spec: ServiceSpec) -> object:
         instance: object = spec.cls()
         if isinstance(instance, AbstractAsyncContextManager):
             await self._instances.enter_async_context(instance)
         return instance
+
+    @property
+    def calls(self) -> int:
+        return 0 if self.dispatcher is None else self.dispatcher.calls
 
     @property
     def pending(self) -> int:
@@ -204,8 +265,8 @@ class ServiceBlock(Block):
         if self.dispatcher is not None:
             grace_s = min(_STREAM_GRACE_S, timeout_s / 2)
             self._cutoff = asyncio.get_running_loop().call_later(grace_s, self.dispatcher.cutoff.end)
-        if self._listener is not None:
-            await self._listener.drain(timeout_s)
+        if self.runtime.node:  # The last calls may still store replies.
+            await self.runtime.block(WireBlock).drained.wait()
         await self.replies.drain(max(0.0, deadline - monotonic()))
 
     async def leave(self) -> None:
@@ -214,25 +275,22 @@ class ServiceBlock(Block):
     async def close(self) -> None:
         if self._cutoff is not None:
             self._cutoff.cancel()
-        if self._listener is not None:
-            await self._listener.close()
         await self.replies.close()
         await self._instances.aclose()
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:
         if self.dispatcher is not None:
             for target, each in self.dispatcher.statistics.items():
-                yield ("method", target.rpartition(".")[0], target), each.reading(each.pending)
+                yield (CALLS.name, target.rpartition(".")[0], target), each.reading(each.pending)
         names = {member.address: member.name for member in self.runtime.block(MembershipBlock).members}
         for client, plans in self._plans:
             for router in plans.parts(Router):
                 for address, reading in router.readings():
                     # Another app's nodes have no names here.
                     if address in names or client.provider is not None:
-                        yield ("peer", client.service.name, names.get(address, address)), reading
+                        yield (PEER_CALLS.name, client.service.name, names.get(address, address)), reading
 
     def queues(self) -> Iterable[Usage]:
-        yield from queues_of(self._listener)
         if self.dispatcher is not None:
             for name, limiter in self.dispatcher.limiters.items():
                 yield from limiter.usage("server", name)
@@ -243,14 +301,8 @@ class ServiceBlock(Block):
     def collect(self) -> Iterable[Family]:
         if self.dispatcher is not None:
             yield from self.dispatcher.collect()
-        yield self.metrics.events.family()
+        yield self._events.counter.family()
         yield self.replies.events.family()
-
-    def status(self) -> Mapping[str, Any]:
-        """Return how many calls the node has answered (`calls`) and is answering now (`pending`)."""
-        if self.dispatcher is None:
-            return {}
-        return {"calls": self.dispatcher.calls, "pending": self.pending}
 
 
 def _with_zone(balancer: Balancer | None, zone: str) -> Balancer | None:

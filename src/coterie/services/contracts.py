@@ -1,4 +1,4 @@
-"""What an app offers to other apps, and what it asks of them. `coterie.services.exports` enforces it."""
+"""What an app offers to other apps, and what it asks of them. `exports` enforces it."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Protocol
 import msgspec
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.kernel.declarations import checked_name
-from coterie._core.kernel.membership import Endpoint
-from coterie._core.ports.wire import Handlers
+from coterie.lowlevel import checked_name
 
-__all__ = ["VERSION", "Export", "Gatekeeper", "Provider", "Route"]
+from .directory import Endpoint
+
+__all__ = ["VERSION", "Export", "Provider", "Route"]
 
 VERSION = r"[0-9]{1,6}\.[0-9]{1,6}"
 
@@ -52,14 +52,6 @@ class Route(Protocol):
 
     def endpoints(self, service: str) -> Sequence[Endpoint]:
         """Return where `service` is answered."""
-        ...
-
-
-class Gatekeeper(Protocol):
-    """Decides what callers from other apps may do on this node."""
-
-    def guarded(self, handlers: Handlers) -> Handlers:
-        """Return handlers that pass on to `handlers` only what is allowed."""
         ...
 
 

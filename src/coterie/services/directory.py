@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 import msgspec
 
-from coterie._core.kernel.members import Member
-from coterie._core.kernel.membership.membership import Membership
+from coterie.lowlevel import Announcement, Member, Membership, MemberState
 
-__all__ = ["Endpoint", "MemberDirectory"]
+__all__ = ["OFFER", "Endpoint", "Offer", "ServiceDirectory"]
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """What a node tells the others about its services."""
+
+    services: tuple[str, ...] = ()
+    methods: int = 0
+    """A fingerprint of their methods and parameters."""
+    release: str = ""
+    weight: float = 1.0
+
+
+OFFER: Announcement[Offer] = Announcement("services", Offer, Offer())
 
 
 class Endpoint(msgspec.Struct, frozen=True):
@@ -24,40 +36,39 @@ class Endpoint(msgspec.Struct, frozen=True):
     """Whether other nodes take it for dead: then it is called last."""
 
 
-class MemberDirectory:
+class ServiceDirectory:
     """The members that take calls, by service.
 
     The Store says which nodes are members. That other nodes take one of them for dead is only a hint.
     """
 
-    def __init__(self, membership: Membership) -> None:
+    def __init__(self, membership: Membership, suspected: Callable[[], Collection[str]] = tuple) -> None:
         self._membership = membership
+        self._suspected = suspected
         self._serving: Mapping[str, Sequence[Endpoint]] | None = None
-        self.on_suspicion: list[Callable[[str], None]] = []
-        """Each is called with the id of a node that has just become suspected."""
-        self.suspected: frozenset[str] = frozenset()
 
     @property
     def serving(self) -> Mapping[str, Sequence[Endpoint]]:
         """The nodes that take calls, by service: another object whenever anything changes."""
         if self._serving is None:
-            self._serving = {
-                service: tuple(
-                    Endpoint(each.id, each.address, each.zone, each.weight, each.id in self.suspected)
-                    for each in members
+            found: dict[str, list[Endpoint]] = {}
+            for member, offer in self._offers():
+                endpoint = Endpoint(
+                    member.id, member.address, member.zone, offer.weight, member.id in self._suspected()
                 )
-                for service, members in self._membership.view.serving().items()
-            }
+                for service in offer.services:
+                    found.setdefault(service, []).append(endpoint)
+            self._serving = {service: tuple(endpoints) for service, endpoints in found.items()}
         return self._serving
 
-    def suspect(self, ids: frozenset[str]) -> None:
-        """Mark the nodes with these ids, and no others, as suspected."""
-        if ids != self.suspected:
-            new, self.suspected = ids - self.suspected, ids
-            self.refresh()
-            for id_ in sorted(new):
-                for notify in self.on_suspicion:
-                    notify(id_)
+    def members(self, service: str) -> Sequence[Member]:
+        """Return the members that take calls to `service`, ordered by id."""
+        return [member for member, offer in self._offers() if service in offer.services]
+
+    def _offers(self) -> Iterator[tuple[Member, Offer]]:
+        for _, member in sorted(self._membership.view.members.items()):
+            if member.state is MemberState.SERVING and member.address:
+                yield member, OFFER.of(member)
 
     def refresh(self) -> None:
         """Read the view of the cluster again at the next use: many changes may come before that."""
@@ -66,10 +77,6 @@ class MemberDirectory:
     def endpoints(self, service: str) -> Sequence[Endpoint]:
         """Return the nodes that take calls to `service`."""
         return self.serving.get(service, ())
-
-    def members(self, service: str) -> Sequence[Member]:
-        """Return the members that take calls to `service`, ordered by id."""
-        return self._membership.view.serving().get(service, ())
 
     async def wait_changed(self) -> None:
         """Return at the next change of the view."""

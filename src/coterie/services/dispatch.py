@@ -9,30 +9,52 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import astuple, replace
 
-from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, NotFound, Outcome, Overloaded, RemoteError, most_similar
-from coterie._core.kernel import Execution, Operations, PolicyEvent, PolicyEventKind
-from coterie._core.kernel.executions import OUTAGES, called_without_effects, is_cancelled, is_panic
-from coterie._core.kernel.sessions.calls import answer, answer_stream
-from coterie.replicated.merged.session import Session, Sessions, check_claims
-from coterie._core.kernel.synchronous import as_async
-from coterie._core.kernel.telemetry import Family
-from coterie._core.kernel.telemetry.failures import Failures
-from coterie._core.kernel.telemetry.logs import describe, logged_as
-from coterie._core.kernel.telemetry.tracing import is_tracing, traced_items
-from coterie._core.ports.annotations import signature_of
-from coterie._core.ports.bindings import Bindings
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.codec import UNREADABLE, Buffer
-from coterie._core.ports.context import CURRENT, Call, Metadata
-from coterie._core.ports.wire import Failure, Handlers, Request
-from .resilience import Limiter, Priority
-from coterie._core.ports.stepping import within
-from coterie._core.kernel.outcomes import Redirect, StreamCutoff, correct_outcome, count_outage, log_undeclared, too_late
-from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    NotFound,
+    Outcome,
+    Overloaded,
+    RemoteError,
+)
+from coterie.lowlevel import (
+    CURRENT,
+    OUTAGES,
+    UNREADABLE,
+    Bindings,
+    Buffer,
+    Call,
+    Clock,
+    ErrorRegistry,
+    Execution,
+    Failure,
+    Failures,
+    Family,
+    Handlers,
+    Metadata,
+    Operations,
+    Request,
+    as_async,
+    called_without_effects,
+    correct_outcome,
+    describe_error,
+    is_cancelled,
+    is_panic,
+    is_tracing,
+    logged_as,
+    most_similar,
+    signature_of,
+    within,
+)
+
+from .outcomes import Redirect, StreamCutoff, count_outage, log_undeclared, too_late
 from .replies import Replies
+from .resilience import Limiter, Listener, Priority
+from .resilience.events import PolicyEvent, PolicyEventKind
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import FAULTS, MethodStatistics, call_families
-from .tracing import server_span, traced_answer
+from .tracing import server_span, traced_answer, traced_items
 
 __all__ = ["Dispatcher", "Hosted", "Receiver"]
 
@@ -93,7 +115,7 @@ class Dispatcher:
 
     `instances` has the instance of each hosted service by name; `bindings` is what the handles find
     in `current()` while a method runs. Latencies are measured with `clock`, or with the loop's time,
-    which uvloop keeps in milliseconds. `answers` are those to the questions of other nodes.
+    which uvloop keeps in milliseconds. `listener` learns of the calls that are shed.
     `receivers` answer the methods with these targets, in place of the instances. `failures` learns of
     the calls that fail by the service's fault.
     """
@@ -110,7 +132,7 @@ class Dispatcher:
         replies: Replies | None = None,
         operations: Operations | None = None,
         admission: Admission | None = None,
-        answers: Mapping[str, Callable[[bytes], Awaitable[bytes]]] | None = None,
+        listener: Listener = lambda _event: None,
         receivers: Mapping[str, Receiver] | None = None,
         failures: Failures | None = None,
     ) -> None:
@@ -120,8 +142,7 @@ class Dispatcher:
         self._replies = replies
         self._failures = failures
         self._operations = operations or Operations()
-        self._sessions = bindings.get(Sessions) is not None
-        self._answers = {} if answers is None else answers
+        self._listener = listener
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
         self._receivers = receivers or {}
@@ -178,8 +199,6 @@ class Dispatcher:
         if the limits do not admit the call.
         """
         CURRENT.set(here)
-        if here.session is not None:
-            await check_claims(here)
         if hosted.limiters and limited:
             return await self._run_limited(hosted, arguments, here, finish)
         statistics, time = hosted.statistics, self._time
@@ -247,7 +266,7 @@ class Dispatcher:
         """Tell the doctor of a call that has failed by the service's fault."""
         if self._failures is not None:
             target, outage = hosted.spec.target, isinstance(error, OUTAGES)
-            self._failures.add("method", target, hosted.statistics, describe(error), outage=outage)
+            self._failures.add("method", target, hosted.statistics, describe_error(error), outage=outage)
             if outage:
                 count_outage(error, target, here)
 
@@ -277,8 +296,6 @@ class Dispatcher:
                 replace(sent, caller=None),
                 called_without_effects(hosted.spec.target),
             )
-        if here.session is not None:
-            await check_claims(here)
         statistics = hosted.statistics
         began = self._time()
         statistics.began += 1
@@ -323,14 +340,13 @@ class Dispatcher:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Session | None = None,
     ) -> Any:
         """Call a hosted method with typed arguments (either Struct of `method`) and return its result.
 
         Raises what the method raises, and `DeadlineExceeded` after `timeout_s`.
         """
         until = self._loop_time() + timeout_s
-        here = Call(self._node, self._bindings, until, metadata, session=session)
+        here = Call(self._node, self._bindings, until, metadata)
         if (receiver := self._receivers.get(method.target)) is not None:
             work = receiver.forward(method, astuple(arguments), here)
         else:
@@ -344,37 +360,20 @@ class Dispatcher:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Session | None = None,
     ) -> AsyncIterator[Any]:
         """Call a hosted streaming method with typed arguments and iterate over its items."""
         until = self._loop_time() + timeout_s
-        here = Call(self._node, self._bindings, until, metadata, session=session)
+        here = Call(self._node, self._bindings, until, metadata)
         return self.iterate(self._methods[method.target], astuple(arguments), here, _unchanged, until=until)
 
     # The wire calls the two below for every request, each in a context of its own, and enforces the deadline.
 
     def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
-        target = request.target
-        if target not in self._unary and self._resolve(target, streaming=False) is None:
-            return self._answer_question(target, request.body)
-        hosted, arguments = self.accept(target, request.body)
+        hosted, arguments = self.accept(request.target, request.body)
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
         if is_tracing():
-            work = traced_answer(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
-        else:
-            work = self.run(hosted, arguments, here, hosted.encode)
-        if self._in_session(here):
-            return answer(here, work, self._failure)
-        return work
-
-    def _in_session(self, here: Call) -> bool:
-        """A node without causal maps still passes on the session of its caller."""
-        return self._sessions or (here.metadata is not None and here.metadata.causal is not None)
-
-    async def _answer_question(self, target: str, body: bytes) -> bytes:
-        if target not in self._answers:
-            raise self._unknown(target, streaming=False)
-        return await self._answers[target](body)
+            return traced_answer(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
+        return self.run(hosted, arguments, here, hosted.encode)
 
     def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
         hosted, arguments = self.accept(request.target, request.body, streaming=True)
@@ -382,8 +381,6 @@ class Dispatcher:
         items = self.iterate(hosted, arguments, here, hosted.encode, until=None)
         if is_tracing():
             items = traced_items(items, server_span(hosted.spec, here))
-        if self._in_session(here):
-            return answer_stream(here, items, self._failure)
         return items
 
     def method(self, target: str) -> MethodSpec | None:
@@ -447,7 +444,7 @@ class Dispatcher:
                 error.retry_after_s = _COME_BACK_S
             hosted.statistics.refused(error.code)
             if isinstance(error, Overloaded):
-                self._operations.event(PolicyEvent(PolicyEventKind.SHED, hosted.spec.target))
+                self._listener(PolicyEvent(PolicyEventKind.SHED, hosted.spec.target))
             raise
 
     async def _run_once(self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, sent: Metadata) -> Any:

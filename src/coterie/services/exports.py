@@ -15,20 +15,38 @@ from typing import Any, cast
 
 import msgspec
 
-from . import ServiceBlock
-from .contracts import VERSION, Export, Gatekeeper, Provider, Route
-from .declarations import ServiceDeclarations
-from coterie._core.kernel.outcomes import withheld
-from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
-from coterie._core.kernel import Block, Channels, Runtime
-from coterie._core.kernel.membership import Endpoint, MemberDirectory
-from coterie._core.kernel.membership.membership import Membership
-from coterie._core.kernel.telemetry.tracing import carrier_in
-from coterie._core.ports.codec import UNREADABLE
-from coterie._core.ports.context import Metadata, Principal
-from coterie._core.ports.wire import Channel, Failure, Handlers, Request
-from coterie.access.permissions import Permissions
-from coterie._core.security.pki.credentials import NodeCredentials
+from coterie import Principal
+from coterie.errors import (
+    InvalidArgument,
+    InvalidConfiguration,
+    NotFound,
+    Outcome,
+    PermissionDenied,
+    RemoteError,
+)
+from coterie.lowlevel import (
+    UNREADABLE,
+    Channel,
+    Channels,
+    Extension,
+    Failure,
+    Handlers,
+    Membership,
+    Metadata,
+    NodeCredentials,
+    Request,
+    Runtime,
+    WireBlock,
+    carrier_in,
+    context_of,
+    withheld,
+)
+
+from .catalog import services_of
+from .contracts import VERSION, Export, Provider, Route
+from .directory import Endpoint, ServiceDirectory
+from .dispatch import Dispatcher
+from .settings import ServiceSettings
 
 __all__ = ["ExportBlock"]
 
@@ -39,29 +57,30 @@ _NOT_ISOLATED = "without certificates, an app that can call the exports has full
 _log = logging.getLogger("coterie.security")
 
 
-class ExportBlock(Block):
+class ExportBlock(Extension):
     """Runs if the app exports a service or calls an export, or if its nodes accept further `tls_peers`."""
 
     name = "exports"
+    order = 32
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self._credentials = credentials = cast("NodeCredentials | None", runtime.ports.credentials)
         self._isolated = credentials is not None and not credentials.from_key
         self._routes: list[_Route] = []
-        for client in cast("ServiceDeclarations", runtime.app).tuned:
+        for client in services_of(runtime.app).tuned:
             if client.provider is not None:
                 route = _Route(runtime, client.service.name, client.provider)
                 runtime.bindings[Route, client] = route
                 self._routes.append(route)
-        runtime.bindings[Gatekeeper] = self
-
-    def guarded(self, handlers: Handlers) -> Handlers:
-        """Return handlers that let other apps call only what is exported."""
-        return _Guard(self.runtime, self._credentials, handlers).handlers()
 
     async def open(self) -> None:
+        if self.runtime.node:
+            wire = self.runtime.block(WireBlock)
+            wire.guard = lambda handlers: _Guard(self.runtime, self._credentials, handlers).handlers()
         if (credentials := self._credentials) is not None:
+            peers = self.runtime.config.of(ServiceSettings).tls_peers.replace(",", " ").split()
+            credentials.peers = (*credentials.peers, *peers)
             providers = [(each, _identity_of(each.provider, credentials)) for each in self._routes]
             # Only the app that we mean may answer at an address, so that no peer can pose as another.
             credentials.expect(
@@ -95,7 +114,7 @@ def _identity_of(provider: Provider, credentials: NodeCredentials) -> str:
         return f"{domain[0]}app/{provider.app}/node/*"
     raise InvalidConfiguration(
         f"{credentials.identity} is not a SPIFFE ID, so the identity of the app {provider.app} is unknown",
-        hint="name the one in its certificates: app.client(..., identity=...)",
+        hint="name the one in its certificates: client(app, ..., identity=...)",
     )
 
 
@@ -111,9 +130,8 @@ class _Guard:
         self._apps = domain and re.compile(rf"{re.escape(domain[0])}app/([^/]+)/node/")
         self._app = runtime.app.name
         self._exports = runtime.app.declared(Export)
-        self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
         self._inner = inner
-        self._services = runtime.block(ServiceBlock)
+        self._runtime = runtime
 
     def handlers(self) -> Handlers:
         return msgspec.structs.replace(
@@ -165,7 +183,7 @@ class _Guard:
                 return False
             raise PermissionDenied(
                 f"{request.identity} may only call the services that {self._app} exports",
-                hint=f"use app.client(..., app={self._app!r}, version=...), or add it to tls_members",
+                hint=f"use client(app, ..., app={self._app!r}, version=...), or add it to tls_members",
             )
         caller, provider, version, target = parts.groups()
         who = self._principal(request.identity, caller)
@@ -177,23 +195,24 @@ class _Guard:
             raise _not_here(
                 f"{provider} exports {export.name} {' and '.join(export.versions)}, not {version}"
             )
-        self._permissions.check(who, "call", method)
-        if (dispatcher := self._services.dispatcher) is not None and (spec := dispatcher.method(method)):
+        authorizer = self._runtime.app.authorizer
+        if reason := authorizer.admit(who, "call", method):
+            raise authorizer.denial(self._runtime.audit, who, "call", method, reason)
+        if (dispatcher := self._runtime.bindings.get(Dispatcher)) is not None and (
+            spec := dispatcher.method(method)
+        ):
             try:
                 spec.arguments_json.screen.msgpack(request.body)
             except UNREADABLE as error:
                 raise InvalidArgument(f"{self._app} refuses the arguments: {error}") from None
         metadata = request.metadata or Metadata()
         request.target = target
-        # A request id is free text that would appear in this app's logs. A session belongs to one app.
+        # A request id is free text that would appear in this app's logs.
         request.metadata = msgspec.structs.replace(
             metadata,
-            principal=who,
-            request_id=None,
-            causal=None,
+            context=context_of(carrier_in((metadata.context or {}).items()), who),
             callers=(),
             caller=None,
-            trace=carrier_in((metadata.trace or {}).items()),
         )
         return True
 
@@ -228,7 +247,7 @@ class _Route(Channels):
         return channel
 
     def _refresh(self, _event: object) -> None:
-        self.serving = MemberDirectory(self._members).serving
+        self.serving = ServiceDirectory(self._members).serving
         self.retain(each.address for each in self._members.view.members.values())
 
     async def open(self) -> None:

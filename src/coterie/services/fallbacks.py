@@ -14,16 +14,24 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome
-from coterie._core.kernel import Listener, PolicyEvent, PolicyEventKind, checked_function
-from coterie._core.kernel.executions import OUTAGES, digest_of, recorded
-from coterie._core.ports.annotations import signature_of
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.codec import UNENCODABLE
-from coterie._core.ports.context import Call
-from coterie._core.ports.ranges import DAY_S, Range
+from coterie.lowlevel import (
+    DAY_S,
+    OUTAGES,
+    UNENCODABLE,
+    Call,
+    Clock,
+    Range,
+    checked_function,
+    describe_with,
+    digest_of,
+    recorded,
+    signature_of,
+)
+
 from .binding import ServiceBinding
-from .client import ClientMethod, client_method, describe_with, send_call
+from .clients import ClientMethod, client_method, send_call
 from .recording import Standby, call_in_scope
+from .resilience.events import Listener, PolicyEvent, PolicyEventKind
 
 __all__ = ["Fallbacks", "fallback", "falls_back", "last_good"]
 

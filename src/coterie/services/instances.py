@@ -6,10 +6,11 @@ from collections.abc import AsyncGenerator, Sequence
 
 import msgspec
 
-from coterie._core.kernel.membership import MemberDirectory
-from coterie._core.ports.context import current
+from coterie.lowlevel import current
 
-__all__ = ["Instance", "Instances"]
+from .directory import ServiceDirectory
+
+__all__ = ["Instance", "ServiceInstances"]
 
 
 class Instance(msgspec.Struct, frozen=True):
@@ -24,8 +25,8 @@ class Instance(msgspec.Struct, frozen=True):
     """The base URL of its HTTP gateway, or empty."""
 
 
-class Instances:
-    """The nodes that take calls to one service, as far as this node knows. From `app.instances(Service)`.
+class ServiceInstances:
+    """The nodes that take calls to one service, as far as this node knows. See `Instances`.
 
     While the Store does not answer, nothing changes here.
     """
@@ -53,5 +54,5 @@ class Instances:
                 await _directory().wait_changed()
 
 
-def _directory() -> MemberDirectory:
-    return current().bindings[MemberDirectory]
+def _directory() -> ServiceDirectory:
+    return current().bindings[ServiceDirectory]

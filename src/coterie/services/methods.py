@@ -6,7 +6,7 @@ import inspect
 from typing import Any, TypeVar, get_args, get_origin
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports.annotations import with_types
+from coterie.lowlevel import with_types
 
 __all__ = ["method_of", "substituted", "typevars_of"]
 

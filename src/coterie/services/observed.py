@@ -6,8 +6,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Any
 
-from coterie._core.kernel import Operations
-from coterie._core.ports.context import CURRENT, Call
+from coterie.lowlevel import CURRENT, Call, Operations
+
 from .binding import ServiceBinding
 from .dispatch import Dispatcher, Hosted
 from .quorums import Quorum

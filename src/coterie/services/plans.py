@@ -6,10 +6,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
+from coterie import Retry
 from coterie.errors import DeadlineExceeded, Outcome
-from coterie._core.ports.ranges import Range
-from .resilience import Balancer, Gcra, Limiter, Listener, Policy, PolicyEvent, PolicyEventKind, Retry, RetryBudget, Throttle
-from coterie._core.kernel.outcomes import too_late
+from coterie.lowlevel import Range
+
+from .outcomes import too_late
+from .resilience import (
+    Balancer,
+    Gcra,
+    Limiter,
+    Listener,
+    Policy,
+    PolicyEvent,
+    PolicyEventKind,
+    RetryBudget,
+    Throttle,
+)
 from .routing import Router
 from .spec import MethodSpec, ServiceSpec
 
@@ -117,7 +129,7 @@ class Plans:
         plan.tell = partial(_tell, self._listener, method.target)
         plan.tells_attempts = self._attempts
         if policy.retry is not None:
-            budget = policy.retry.budget
+            budget = policy.retry_budget
             plan.budget = self._share(budget, lambda: RetryBudget(budget))
         if policy.rate is not None or policy.limit is not None:
             plan.throttle = self._throttle(policy, plan)

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports.ranges import DAY_S, Range
+from coterie.lowlevel import DAY_S, Range
+
 from .resilience import Policy
 from .spec import MethodSpec, ServiceSpec
 
@@ -43,7 +44,7 @@ def cacheable(*, max_age_s: int) -> Callable[[F], F]:
     """Let a method answer `GET /Service/method?name=value`, and HTTP caches keep its result for `max_age_s`.
 
     Within a GET, the method and all that it calls may only read. Caches may share the answer only if the
-    request has no credential and no session. Coterie itself keeps nothing: each call that reaches it is run.
+    request has no credential. Coterie itself keeps nothing: each call that reaches it is run.
 
     The method must take only scalars, and must neither be a stream nor keep its replies (`@idempotent`).
     """

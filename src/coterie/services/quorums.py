@@ -12,10 +12,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
 
-from coterie.errors import Conflict, CoterieError, DeadlineExceeded, InvalidArgument, Outcome, Unavailable, outcome_of
-from coterie._core.ports.background import cancel_and_wait
-from coterie._core.ports.codec import canonical
-from coterie._core.ports.wire import Failure
+from coterie.errors import (
+    Conflict,
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    Outcome,
+    Unavailable,
+    outcome_of,
+)
+from coterie.lowlevel import Failure, cancel_and_wait, canonical
+
 from .remote import Pending, Remote, is_answer
 from .routing import Peer
 from .spec import MethodSpec

@@ -14,12 +14,28 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.errors import CoterieError, Diverged, Outcome, Parked
-from coterie._core.kernel import NodeConfig
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.executions import Ask, Execution, Intent, NoEffects, RecordedStep, current_scope, digest_of, diverged, is_outage, recorded, recording
-from coterie._core.ports.context import Call, Caller, Metadata, current
-from coterie._core.ports.wire import Failure
+from coterie.lowlevel import (
+    Ask,
+    Call,
+    Caller,
+    ClusterClock,
+    Execution,
+    Failure,
+    Intent,
+    Metadata,
+    NoEffects,
+    RecordedStep,
+    current,
+    current_scope,
+    digest_of,
+    diverged,
+    is_outage,
+    recorded,
+    recording,
+)
+
 from .binding import ServiceBinding
+from .settings import ServiceSettings
 from .spec import MethodSpec
 
 __all__ = ["Standby", "call_in_scope", "stream_in_scope"]
@@ -122,7 +138,7 @@ async def _now() -> float:
 
 async def _check_remembered(method: MethodSpec, began: float) -> None:
     """Raise `Diverged` if the callee may have forgotten a call that an earlier attempt has sent."""
-    if await _now() - began > (kept_s := current().bindings[NodeConfig].replies_s):
+    if await _now() - began > (kept_s := current().bindings[ServiceSettings].replies_s):
         raise Diverged(
             f"an earlier attempt has called {method.target} more than {kept_s:g} s ago, and got no final "
             "reply. Its idempotency key has expired since, so the call could take effect twice",

@@ -12,17 +12,31 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from coterie.errors import CoterieError, DeadlineExceeded, NotFound, Outcome, Overloaded, RemoteError, Unavailable, outcome_of
-from coterie._core.kernel import Channels, PolicyEventKind
-from coterie._core.kernel.membership import Endpoint
-from coterie.replicated.merged.session import Session
-from coterie._core.ports.codec import UNENCODABLE, fields_with_defaults
-from coterie._core.ports.context import Metadata
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.wire import Failure
+from coterie.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    NotFound,
+    Outcome,
+    Overloaded,
+    RemoteError,
+    Unavailable,
+    outcome_of,
+)
+from coterie.lowlevel import (
+    UNENCODABLE,
+    Channels,
+    Entropy,
+    ErrorRegistry,
+    Failure,
+    Metadata,
+    fields_with_defaults,
+)
+
+from .directory import Endpoint
 from .plans import MethodPlan
-from coterie._core.kernel.error_registry import ErrorRegistry
 from .rescue import with_rescue
+from .resilience.events import PolicyEventKind
+from .resilience.retry import next_attempt
 from .routing import Peer, Router
 from .spec import MethodSpec, names_in, with_names
 
@@ -66,7 +80,6 @@ class Pending(msgspec.Struct, eq=False):
     """For the balancer."""
     values: tuple[Any, ...] = ()
     """The arguments, as long as the call may be made again without fields that have their default."""
-    session: Session | None = None
     unreachable: str = ""
     """Why the last attempt reached no node."""
     attempt: int = 1
@@ -167,7 +180,7 @@ class Remote:
             plan.tell(PolicyEventKind.ATTEMPT, target=peer.address, attempt=call.attempt)
         load.pending += 1
         try:
-            channel = self._channels.within(call.session, peer.address)
+            channel = self._channels[peer.address]
             reply = await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
         except BaseException as error:
             self.note_failure(plan, peer, error, began, timeout_s)
@@ -274,7 +287,8 @@ class Remote:
         plan = call.plan
         if plan.retry is None:
             return None
-        pause_s = plan.retry.decide(
+        pause_s = next_attempt(
+            plan.retry,
             error,
             call.attempt,
             idempotent=plan.idempotent,

@@ -12,9 +12,9 @@ A call that finds CLAIMED waits, and one that finds KEPT gets the reply. A calle
 the method: its reply is for the next call.
 
 If a node dies, or a method runs out of time, a duplicate runs the method again. What the method has changed
-through handles is not changed a second time: see `coterie._core.kernel.executions`. Everything else that it did,
-such as a call to another API, may happen twice. An error that says `not_applied` is not kept as a reply: the
-next call runs the method.
+through handles is not changed a second time: see docs/effects-once.md. Everything else that it
+did, such as a call to another API, may happen twice. An error that says `not_applied` is not kept as a reply:
+the next call runs the method.
 """
 
 from __future__ import annotations
@@ -30,24 +30,47 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from coterie.errors import Conflict, CorruptData, CoterieError, KeyReused, LeaseLost, Outcome, TooLarge, Unavailable
-from coterie._core.kernel import Execution, Journal, Retention
-from coterie._core.kernel.claims import Claim, LeasedClaim
-from coterie._core.kernel.commits import fitting
-from coterie._core.kernel.membership import Membership
-from coterie._core.kernel.node_lease import NodeLeases
-from coterie._core.kernel.telemetry import Counter
-from coterie._core.ports.background import Background, cancel_and_wait, ignore_error
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.codec import UNREADABLE, PayloadHook
-from coterie._core.ports.context import CURRENT, Caller, current, load_session, save_session
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.store import Check, Commit, Put, Store
-from coterie._core.ports.wire import Failure
+from coterie.errors import (
+    Conflict,
+    CorruptData,
+    CoterieError,
+    KeyReused,
+    LeaseLost,
+    Outcome,
+    TooLarge,
+    Unavailable,
+)
+from coterie.lowlevel import (
+    CURRENT,
+    UNREADABLE,
+    Background,
+    Caller,
+    Check,
+    Claim,
+    Clock,
+    Commit,
+    Counter,
+    Entropy,
+    ErrorRegistry,
+    Execution,
+    Failure,
+    Journal,
+    LeasedClaim,
+    Membership,
+    NodeLeases,
+    PayloadHook,
+    Put,
+    Retention,
+    Store,
+    cancel_and_wait,
+    current,
+    fitting,
+    ignore_error,
+    within,
+)
+
+from .outcomes import too_late
 from .resilience.keys import check_key
-from coterie._core.ports.stepping import within
-from coterie._core.kernel.outcomes import too_late
-from coterie._core.kernel.error_registry import ErrorRegistry
 from .spec import MethodSpec
 
 __all__ = ["Replies", "is_retained"]
@@ -65,8 +88,6 @@ class _KeyRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     reply: bytes | None = None
     failure: tuple[str, str, str, str, bytes] | None = None
     """Code, message, hint, outcome and detail of a declared error."""
-    seen: str = ""
-    """The causal context at the end of the call, for those who get the reply again."""
     member: str = ""
     """The id of the node that has the claim; empty if it was not a member of the cluster."""
 
@@ -221,7 +242,7 @@ class Replies:
             raise
         else:
             own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.key[len(self._prefix) :]}/")
-            final = replace(taken, reply=reply, seen=save_session(), member="")
+            final = replace(taken, reply=reply, member="")
             await self._keep(claim, final, sorted(execution.pages.keys) if own else ())
             return reply
         finally:
@@ -230,7 +251,7 @@ class Replies:
     def _failed(self, taken: _KeyRecord, error: BaseException) -> _KeyRecord:
         sent = self._errors.to_failure(error)
         failure = (sent.code, sent.message, sent.hint, sent.outcome.value, sent.detail)
-        return _KeyRecord(taken.digest, taken.claim, None, failure, save_session())
+        return _KeyRecord(taken.digest, taken.claim, None, failure)
 
     async def _settled(self, method: MethodSpec, stored: str, digest: bytes) -> _KeyRecord | None:
         """Wait for the reply of another call; return its record, or None if the claim is gone without one."""
@@ -265,7 +286,6 @@ class Replies:
             await self._store.commit(Commit((), (claim.key,), (claim,)))
 
     def _replayed(self, record: _KeyRecord) -> bytes:
-        load_session(record.seen)
         if record.failure is not None:
             code, message, hint, outcome, detail = record.failure
             raise self._errors.from_failure(

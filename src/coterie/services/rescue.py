@@ -13,7 +13,7 @@ from contextvars import copy_context
 from typing import Any, TypeVar
 
 from coterie.errors import CoterieError, Outcome
-from coterie._core.ports.background import cancel_and_wait
+from coterie.lowlevel import cancel_and_wait
 
 __all__ = ["with_rescue"]
 

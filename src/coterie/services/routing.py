@@ -11,9 +11,19 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 
-from coterie._core.kernel.membership import Endpoint
-from coterie._core.kernel.telemetry import Reading
-from .resilience import Balancer, Breaker, BreakerConfig, BreakerState, Loads, PolicyEventKind, PowerOfTwo, Target
+from coterie.lowlevel import Reading
+
+from .directory import Endpoint
+from .resilience import (
+    Balancer,
+    Breaker,
+    BreakerConfig,
+    BreakerState,
+    Loads,
+    PolicyEventKind,
+    PowerOfTwo,
+    Target,
+)
 from .resilience.balance import Load
 
 __all__ = ["Peer", "Router"]

@@ -14,12 +14,33 @@ from typing import Any, get_args, get_origin, get_type_hints
 import msgspec
 
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
-from coterie._core.kernel.synchronous import is_plain
-from coterie._core.ports.annotations import signature_of, unaliased
-from coterie._core.ports.codec import ENCODER, UNENCODABLE, UNREADABLE, Buffer, Codec, Find, canonical_digest, codec_for, decodable, encoder_for, field_finder, fields_of, is_immutable, loss_check, parts, received_hook, refuse_loss, type_name
+from coterie.lowlevel import (
+    ENCODER,
+    UNENCODABLE,
+    UNREADABLE,
+    Buffer,
+    Codec,
+    Find,
+    canonical_digest,
+    codec_for,
+    decodable,
+    encoder_for,
+    field_finder,
+    fields_of,
+    is_immutable,
+    is_plain,
+    loss_check,
+    parts,
+    received_hook,
+    refuse_loss,
+    signature_of,
+    type_name,
+    unaliased,
+)
+
+from .methods import method_of, substituted, typevars_of
 from .resilience import AdaptiveLimitConfig, Policy, Priority, QueueConfig
 from .resilience.limit import check_limit
-from .methods import method_of, substituted, typevars_of
 
 __all__ = [
     "Admission",
@@ -395,7 +416,7 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
     if streaming and hasattr(function, "__coterie_admission__"):
         raise InvalidConfiguration(
             f"{where} is a stream, and streams have no limit",
-            hint="take @limit off it; @app.service(limit=...) does not count streams either",
+            hint="take @limit off it; @service(app, limit=...) does not count streams either",
         )
     parameters = _parameters(where, function, hints)
     returns = _result_type(where, unaliased(hints.get("return", Any)), streaming=streaming)

@@ -4,11 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from coterie._core import errors
-from coterie._core.kernel.telemetry import Family, Meter, Reading, counters, gauges
+from coterie import errors
+from coterie.lowlevel import Family, Meter, Reading, WorkKind, counters, gauges
+
 from .resilience import Limiter
 
-__all__ = ["FAULTS", "MethodStatistics", "call_families"]
+__all__ = ["CALLS", "FAULTS", "PEER_CALLS", "MethodStatistics", "call_families"]
+
+CALLS: WorkKind = WorkKind(
+    name="method",
+    title="Calls",
+    labels=("service", "method"),
+    count=("coterie_calls_total", "Calls that the node has answered or refused."),
+    errors=("coterie_call_errors_total", "Calls that failed by the service's fault."),
+    duration=("coterie_call_duration_seconds", "How long methods took to answer."),
+)
+PEER_CALLS: WorkKind = WorkKind(
+    name="peer",
+    labels=("service", "peer"),
+    count=("coterie_peer_calls_total", "Attempts to call another node."),
+    errors=("coterie_peer_errors_total", "Attempts that failed by that node's fault."),
+    duration=("coterie_peer_duration_seconds", "How long attempts took; no buckets."),
+    buckets_s=(),  # Only the mean, because the number of these series grows with the square of the nodes.
+)
 
 FAULTS = {"internal"} | {
     error.code
@@ -37,7 +55,7 @@ class MethodStatistics(Meter):
     errors: int
 
     def __init__(self) -> None:
-        super().__init__("method")
+        super().__init__(CALLS)
         self.began: int = 0
         """How many calls were answered or are being answered."""
         self.failures: dict[str, int] = {}

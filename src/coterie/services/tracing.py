@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import TypeVar
 
 from msgspec.structs import replace
 
-from coterie._core.kernel.telemetry.tracing import Attributes, Span, child_span, resumed_span, traced_items
-from coterie._core.ports.context import CURRENT, Call, Metadata
-from coterie._core.kernel.outcomes import Redirect
+from coterie.lowlevel import CURRENT, Attributes, Call, Metadata, Span, child_span, resumed_span
+
+from .outcomes import Redirect
 from .spec import MethodSpec
 
-__all__ = ["server_span", "traced_answer", "traced_call", "traced_stream"]
+__all__ = ["server_span", "traced_answer", "traced_call", "traced_items", "traced_stream"]
 
 T = TypeVar("T")
 
@@ -28,7 +29,7 @@ def _name(method: MethodSpec) -> str:
 def _client_span(method: MethodSpec, here: Call, *, local: bool) -> tuple[Span, Call]:
     """Start the caller's span, and return `here` with its context. A call in process has only this span."""
     span = child_span(_name(method), "internal" if local else "client", _attributes(method))
-    return span, replace(here, metadata=replace(here.metadata or Metadata(), trace=span.carrier))
+    return span, replace(here, metadata=(here.metadata or Metadata()).with_trace(span.carrier))
 
 
 async def traced_call(
@@ -57,10 +58,29 @@ def server_span(method: MethodSpec, here: Call) -> Span:
     sent, attributes = here.metadata or Metadata(), _attributes(method)
     if sent.retry:
         attributes = {**attributes, "coterie.attempt": sent.retry + 1}
-    return resumed_span(sent.trace, _name(method), "server", attributes, expected=(Redirect,))
+    return resumed_span(sent.context, _name(method), "server", attributes, expected=(Redirect,))
 
 
 async def traced_answer(answer: Callable[[], Awaitable[T]], method: MethodSpec, here: Call) -> T:
     """Answer a call that has come over the wire, within a span."""
     with server_span(method, here):
         return await answer()
+
+
+async def traced_items(items: AsyncGenerator[T, None], span: Span) -> AsyncGenerator[T, None]:
+    """Yield `items` within one span. It is current while an item is made, but not while the reader has it."""
+    failure = None
+    try:
+        async with aclosing(items):
+            while True:
+                with span.current():
+                    try:
+                        item = await anext(items)
+                    except StopAsyncIteration:
+                        return
+                yield item
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        span.end(failure)

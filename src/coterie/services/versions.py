@@ -5,13 +5,11 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 
+from coterie import Principal
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.members import MemberState
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.questions import Question
-from coterie.access.rules import ANYONE, MEMBERS
-from coterie._core.ports.codec.descriptions import fingerprint
+from coterie.lowlevel import MembershipBlock, MemberState, Question, Runtime, fingerprint
+
+from .directory import OFFER, Offer
 from .spec import ServiceSpec
 
 __all__ = ["offer_methods", "refer_to_other_versions"]
@@ -23,18 +21,15 @@ For an anonymous caller, only the methods count that anyone may call.
 """
 
 
-def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> None:
-    """Let other nodes see whether this one's methods differ from theirs, and ask it about them."""
+def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> int:
+    """Let other nodes ask this one about its methods, and return their fingerprint."""
     methods = {
         f"/{service.name}/{method.name}": method.arguments_json
         for service in services.values()
         for method in service.methods.values()
     }
-    public = {
-        "/" + "/".join(target.rsplit(".", 1))
-        for (action, target), rule in runtime.app.rules.items()
-        if action == "call" and ANYONE in rule.who and MEMBERS not in rule.who
-    }
+    anonymous, authorizer = Principal("anonymous", ""), runtime.app.authorizer
+    public = {path for path in methods if not authorizer.admit(anonymous, "call", path[1:].replace("/", "."))}
 
     def reads(call: tuple[str, bytes | None, bool]) -> bool:
         path, body, is_anonymous = call
@@ -49,26 +44,25 @@ def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> None
 
     _READS.answer(runtime, reads)
     described = sorted((path, path in public, fingerprint(each.info)) for path, each in methods.items())
-    runtime.block(MembershipBlock).methods = zlib.crc32(repr(described).encode())
+    return zlib.crc32(repr(described).encode())
 
 
 async def refer_to_other_versions(
-    runtime: Runtime | None, path: str, body: bytes | None = None, *, is_anonymous: bool = False
+    runtime: Runtime, path: str, body: bytes | None = None, *, is_anonymous: bool = False
 ) -> None:
     """Raise `Unavailable`, not applied, if another version of this program could answer the call.
 
     It asks one node of each other version, so usually none. Nodes that share no service with this one run
     another part of the app, and a client that tries again would not reach them.
     """
-    if runtime is None:
-        return
-    membership = runtime.block(MembershipBlock)
+    offers = {each: OFFER.of(each) for each in runtime.block(MembershipBlock).members}
+    own = next((offer for member, offer in offers.items() if member.id == runtime.id), Offer())
     versions = {
-        member.methods: member
-        for member in membership.members
+        offer.methods: member
+        for member, offer in offers.items()
         if member.state is MemberState.SERVING
-        and member.methods != membership.methods
-        and not set(member.services).isdisjoint(runtime.services)
+        and offer.methods != own.methods
+        and not set(offer.services).isdisjoint(own.services)
     }
     answers = await _READS.ask_all(runtime, (path, body, is_anonymous), members=versions.values())
     if any(answers.answered.values()):

@@ -14,11 +14,10 @@ from typing import Any, Self, cast
 
 from msgspec.structs import asdict
 
-from coterie._core.engines.memory.network import MemoryNetwork
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
 from coterie._core.kernel import read_all
+from coterie._core.kernel.runtime import Block
 from coterie._core.kernel.settings.config import DEFAULT_URL
-from coterie._core.kernel.synchronous import forms, on_own_loop
+from coterie._core.kernel.synchronous import on_own_loop
 from coterie._core.node import App, Node, NodeConfig, Ports
 from coterie._core.node.blocks import blocks_of
 from coterie._core.node.engines import open_engine
@@ -28,9 +27,14 @@ from coterie._core.ports import Clock, Durability, Engine, Log, Store
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.work.tables.block import TablesBlock
 from coterie._core.work.workflows import Workflow
 from coterie._core.work.workflows.records import read_head
-from .idle import pending_outboxes, work_left
+from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
+
+from . import forms
+from .extensions import settings_for
+from .memory.network import MemoryNetwork
 
 __all__ = ["Cluster"]
 
@@ -151,7 +155,7 @@ class Cluster:
         until, quiet = self._clock.monotonic() + timeout_s, 0
         while quiet < 2:  # Work may move from one place to another while they are looked at.
             with self.on(self.nodes[0]):
-                left = [each async for each in work_left(self.nodes[0].runtime)]
+                left = await self._unfinished(Block)
             if left and self._clock.monotonic() > until:
                 raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
             quiet = 0 if left else quiet + 1
@@ -168,11 +172,20 @@ class Cluster:
         """
         until = self._clock.monotonic() + timeout_s
         with self.on(self.nodes[0]):
-            while left := await pending_outboxes(self.nodes[0].runtime):
+            while left := await self._unfinished(TablesBlock):
                 if self._clock.monotonic() > until:
                     raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
                 await asyncio.sleep(_POLL_S)
             return await _arguments_of_runs(task)
+
+    async def _unfinished(self, kind: type[Block]) -> list[str]:
+        """Return the work that the blocks of this kind have left, as the first node sees it."""
+        blocks = [block for block in self.nodes[0].runtime.blocks if isinstance(block, kind)]
+        return [work for block in blocks for work in await block.unfinished()]
+
+    @property
+    def _works_offline(self) -> bool:
+        return any(extension.works_offline for extension in self.app.extensions)
 
     async def _open_engine(self) -> None:
         url = self._url
@@ -192,19 +205,20 @@ class Cluster:
                 stack.push_async_callback(node.close)
             self.nodes.clear()
 
-    async def add(self, *, zone: str = "", weight: float = 1.0, queues: str = "") -> Node:
+    async def add(self, *, zone: str = "", weight: float | None = None, queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the settings of these names."""
         self._started += 1
         name, data = f"{self.app.name}-{self._started}", NodeConfig().data
-        if "replication" in self.app.features:  # Each node has a disk of its own.
+        if self._works_offline:  # Each node has a disk of its own.
             data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
         http = "127.0.0.1:0" if self._edge_maps else "off"
-        config = NodeConfig(name=name, zone=zone, weight=weight, queues=queues, data=data, http=http)
-        return await self._start(replace(config, workers=self._workers))
+        extensions = settings_for(self.app, weight=weight, edge_maps=self._edge_maps)
+        config = NodeConfig(name=name, zone=zone, queues=queues, data=data, http=http)
+        return await self._start(replace(config, workers=self._workers, extensions=extensions))
 
     async def restart(self, node: Node) -> Node:
         """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
-        if node.config.edge:
+        if node in self._edges:
             return await self._start_edge(node.config)
         return await self._start(
             replace(node.config, http=node.http_address.removeprefix("http://") or "off")
@@ -216,8 +230,9 @@ class Cluster:
             raise InvalidConfiguration("this cluster serves no edges", hint='Cluster(app, edge_maps="hours")')
         urls = ",".join(node.http_address.replace("http", "ws", 1) for node in self.nodes)
         data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
+        extensions = settings_for(self.app, edge=urls, sync=sync)
         return await self._start_edge(
-            NodeConfig(name=name, edge=urls, sync=sync, data=data, http="off", lease_s=self._lease_s)
+            NodeConfig(name=name, data=data, http="off", lease_s=self._lease_s, extensions=extensions)
         )
 
     async def _start_edge(self, config: NodeConfig) -> Node:
@@ -250,7 +265,7 @@ class Cluster:
             raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
         name, store = config.name, await serve_moved(self._engine.store, self.app.name)
         log = await serve_moved_log(self._engine.log, store, self.app.name)
-        if log is not None and "replication" in self.app.features:
+        if log is not None and self._works_offline:
             log = cast("Log", _LinkedLog(log, partial(self.network.is_cut, name, "log")))
         ports = Ports(
             clock=self._clock,
@@ -260,7 +275,7 @@ class Cluster:
             wire=self.network.wire(name),
             engines=(self._engine,),
         )
-        config = replace(config, listen="memory:0", edge_maps=self._edge_maps, lease_s=self._lease_s)
+        config = replace(config, listen="memory:0", lease_s=self._lease_s)
         node = Node(self.app, config, ports=ports)
         token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
         try:
@@ -293,4 +308,3 @@ class Cluster:
             bindings = first.call.bindings.copy()
             bindings[Node, self.app] = first  # So `app.asgi()` starts no node of its own.
             self._call.node, self._call.bindings = first.name, bindings
-            self._call.session = self._call.session or first.call.session

@@ -13,13 +13,13 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 import msgspec
 
-from coterie.errors import InvalidConfiguration, NotRunning
 from coterie._core.gateway.request import ASGIApp
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.ports.annotations import signature_of
 from coterie._core.ports.ranges import Range
+from coterie.errors import InvalidConfiguration, NotRunning
 
-__all__ = ["OutsideSystem", "Promise", "TrialDeclarations", "Workload"]
+__all__ = ["Declared", "OutsideSystem", "Promise", "Simulation", "Workload"]
 
 W = TypeVar("W", bound=Callable[..., object])
 A = TypeVar("A", bound=ASGIApp | Callable[[], ASGIApp])
@@ -46,7 +46,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 class Promise(msgspec.Struct, frozen=True, kw_only=True):
     """Something that must hold: `function` returns false, or asserts, when it does not.
 
-    For `app.eventually`, `within_s` is how long after the last fault it may take to become true.
+    For `Simulation.eventually`, `within_s` is how long after the last fault it may take to become true.
     """
 
     name: str
@@ -61,11 +61,10 @@ class OutsideSystem(msgspec.Struct, frozen=True, kw_only=True):
     ports: tuple[int, ...]
 
 
-class TrialDeclarations(Declarations):
-    """The methods of an app that say how `coterie sim` tries it."""
+class Declared:
+    """All that `Simulation` has declared for one app. It is `app.state(Declared)`."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
+    def __init__(self) -> None:
         self.workloads: list[Workload] = []
         self.invariants: list[Promise] = []
         """What `always` declares."""
@@ -81,6 +80,22 @@ class TrialDeclarations(Declarations):
         self.schema: Callable[[str], object] | None = None
         """What `simulated_database` declares."""
 
+
+class Simulation:
+    """Declares how `coterie sim` tries `app`: its clients, its promises and the systems around it.
+
+        sim = Simulation(app)
+
+        @sim.workload(clients=3)
+        async def customer() -> None: ...
+
+    The declarations belong to the app, so each module of a program may make its own `Simulation(app)`.
+    None of them has an effect in a normal run.
+    """
+
+    def __init__(self, app: Declarations) -> None:
+        self._declared = app.state(Declared)
+
     def simulated_database(self, function: S) -> S:
         """Declare what creates the program's tables and first rows for `coterie sim`.
 
@@ -89,14 +104,15 @@ class TrialDeclarations(Declarations):
         """
         if _required(function) != 1:
             raise InvalidConfiguration(
-                f"{_name(function)!r} of app.simulated_database must be a function of one argument, the URL"
+                f"{_name(function)!r} of Simulation.simulated_database "
+                "must be a function of one argument, the URL"
             )
-        if self.schema is not None:
+        if self._declared.schema is not None:
             raise InvalidConfiguration(
-                f"{_name(self.schema)!r} creates the simulated database already",
+                f"{_name(self._declared.schema)!r} creates the simulated database already",
                 hint=f"let it call {_name(function)!r}",
             )
-        self.schema = function
+        self._declared.schema = function
         return function
 
     @overload
@@ -113,7 +129,7 @@ class TrialDeclarations(Declarations):
         """
 
         def declare(function: W) -> W:
-            self.workloads.append(_workload(function, clients=clients, pause_s=pause_s))
+            self._declared.workloads.append(_workload(function, clients=clients, pause_s=pause_s))
             return function
 
         return declare if function is None else declare(function)
@@ -125,7 +141,7 @@ class TrialDeclarations(Declarations):
         broken by returning false or by an `assert`. It must not write. It is called between operations
         while faults happen, and at the end.
         """
-        self.invariants.append(_promise("always", function))
+        self._declared.invariants.append(_promise("always", function))
         return function
 
     @overload
@@ -136,7 +152,7 @@ class TrialDeclarations(Declarations):
         """Declare what must become true within `within_s` after the last fault; otherwise as `always`."""
 
         def declare(function: F) -> F:
-            self.goals.append(_promise("eventually", function, within_s=within_s))
+            self._declared.goals.append(_promise("eventually", function, within_s=within_s))
             return function
 
         return declare if function is None else declare(function)
@@ -146,7 +162,7 @@ class TrialDeclarations(Declarations):
 
         It is written as for `always`, and is looked at every few seconds and at the end.
         """
-        self.occasions.append(_promise("sometimes", function))
+        self._declared.occasions.append(_promise("sometimes", function))
         return function
 
     def expected_error(self, cls: E) -> E:
@@ -157,8 +173,10 @@ class TrialDeclarations(Declarations):
         """
         given: object = cls
         if not (isinstance(given, type) and issubclass(given, Exception)):
-            raise InvalidConfiguration(f"app.expected_error takes a subclass of Exception, not {cls!r}")
-        self.expected_errors.append(cls)
+            raise InvalidConfiguration(
+                f"Simulation.expected_error takes a subclass of Exception, not {cls!r}"
+            )
+        self._declared.expected_errors.append(cls)
         return cls
 
     def outside(self, host: str) -> Callable[[A], A]:
@@ -169,9 +187,9 @@ class TrialDeclarations(Declarations):
         refused or delayed, and answers get lost. Promises see its global variables as it has changed them.
         """
         found = re.fullmatch(r"(?!localhost\b)([a-z][a-z0-9.-]*)(?::(\d{1,5}))?", host.lower())
-        if found is None or found[1] in self.stand_ins:
+        if found is None or found[1] in self._declared.stand_ins:
             raise InvalidConfiguration(
-                f"app.outside cannot stand in for {host!r}",
+                f"Simulation.outside cannot stand in for {host!r}",
                 hint='name each host once, as "api.example.com" or "billing:8080"; not a URL, nor localhost',
             )
 
@@ -182,7 +200,7 @@ class TrialDeclarations(Declarations):
                     f"the stand-in for {host} must be an ASGI app, or a `def` that returns one"
                 )
             make = (lambda: given) if _required(served) else given
-            self.stand_ins[found[1]] = OutsideSystem(
+            self._declared.stand_ins[found[1]] = OutsideSystem(
                 make=make, ports=(int(found[2]),) if found[2] else (80, 443)
             )
             return served
@@ -195,16 +213,18 @@ class TrialDeclarations(Declarations):
         It may be called before the stand-in's answer arrives, or late, or twice. It is called again while it
         raises an error that a workload may meet. Raises `NotRunning` outside of a stand-in.
         """
-        if self.webhook_sender is None:
-            raise NotRunning("only a stand-in of @app.outside sends webhooks, and only in `coterie sim`")
-        self.webhook_sender(partial(function, *args, **kwargs))
+        if self._declared.webhook_sender is None:
+            raise NotRunning(
+                "only a stand-in of Simulation.outside sends webhooks, and only in `coterie sim`"
+            )
+        self._declared.webhook_sender(partial(function, *args, **kwargs))
 
 
 def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
     """Return `function` as a workload; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
     if not callable(function):
-        raise InvalidConfiguration(f"a workload is a function, not {name}", hint="@app.workload(clients=3)")
+        raise InvalidConfiguration(f"a workload is a function, not {name}", hint="@sim.workload(clients=3)")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidConfiguration(f"the workload {name!r} is a generator", hint="leave out its `yield`")
     Range(1, 100).whole(f"clients of the workload {name!r}", clients)
@@ -223,8 +243,8 @@ def _promise(kind: str, function: Any, *, within_s: float = 0.0) -> Promise:
     """Return `function` as a promise; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
     if not callable(function) or _required(function):
-        raise InvalidConfiguration(f"{name!r} of app.{kind} must be a function without arguments")
-    Range(0, 3600).number(f"within_s of {name!r} in app.{kind}", within_s)
+        raise InvalidConfiguration(f"{name!r} of Simulation.{kind} must be a function without arguments")
+    Range(0, 3600).number(f"within_s of {name!r} in Simulation.{kind}", within_s)
     return Promise(name=name, function=function, within_s=within_s)
 
 

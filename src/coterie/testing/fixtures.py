@@ -10,9 +10,10 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from coterie.errors import InvalidConfiguration
 from coterie._core.node import App
 from coterie._core.ports.threads import aside
+from coterie.errors import InvalidConfiguration
+
 from .cluster import Cluster
 
 __all__ = ["cluster_fixture"]

@@ -1,4 +1,4 @@
-"""What the pages of the simulator and of `coterie verify` have in common."""
+"""The frame and the styles of the simulator's HTML pages."""
 
 from __future__ import annotations
 

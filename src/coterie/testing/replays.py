@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from coterie.errors import InvalidArgument, Outcome
 from coterie._core.kernel import StepRecord
 from coterie._core.kernel.executions import Variables
 from coterie._core.node import App
-from coterie._core.work.workflows import Head, Runs, Status
+from coterie._core.work.workflows import Head, Runs, Status, Workflow
 from coterie._core.work.workflows.history import read_run
 from coterie._core.work.workflows.records import Cause, Detail, encode, read_detail
 from coterie._core.work.workflows.replay import replay
+from coterie.errors import InvalidArgument, Outcome
 
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
 
@@ -200,7 +200,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
         patches=run.patches,
         cause=_cause(run.error),
     )
-    return replay(app.workflows, app.errors, head, records).problem
+    return replay(app.declared(Workflow), app.errors, head, records).problem
 
 
 async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:

@@ -10,7 +10,6 @@ from typing import Any, NoReturn, TypeVar, TypeVarTuple, cast
 
 import msgspec
 
-from coterie.errors import Conflict, CoterieError, InvalidArgument
 from coterie._core.kernel import read_all
 from coterie._core.kernel.membership import MembershipBlock
 from coterie._core.node import App
@@ -19,11 +18,12 @@ from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.store import Commit
 from coterie._core.ports.system import SystemClock
 from coterie._core.state.strong.deadlines import without_deadline
-from coterie.two_phase.coordinator import prefix_of
 from coterie._core.work.workflows import Runner, Runs, Signal, Status, Workflow
 from coterie._core.work.workflows.history import Filter, find_runs
 from coterie._core.work.workflows.options import Options
 from coterie._core.work.workflows.updates import Update
+from coterie.errors import Conflict, CoterieError, InvalidArgument
+
 from .cluster import Cluster
 
 __all__ = ["run_workflow"]
@@ -153,7 +153,7 @@ class _Trial(Cluster):
     def _store_of(self, name: str, store: Store) -> Store:
         if self._mortal is not None:
             return store
-        prefixes = (f"{self.app.name}/workflow/", prefix_of(self.app.name))
+        prefixes = (f"{self.app.name}/workflow/", f"{self.app.name}/two-phase/")
         self._mortal = _MortalStore(store, prefixes, self._last, before=self._before)
         return self._mortal
 

@@ -7,22 +7,19 @@ from typing import TypeVar
 
 import msgspec
 
-from coterie.errors import NotFound
-from .coordinator import Coordinator, GlobalTransaction
-from coterie._core.cli.generator import Program, command
-from coterie._core.cli.output import Row, echo, pick, print_json, print_rows
+from coterie.lowlevel import OutputRow, Program, command, echo, pick, print_json, print_rows
 
-__all__ = ["forget", "list_transactions"]
+from .coordinator import Coordinator, GlobalTransaction
+
+__all__ = ["GROUPS", "forget", "list_transactions"]
 
 
 T = TypeVar("T")
 
+GROUPS = {"data in-doubt": "Show the transactions over several databases that have yet to end."}
+
 
 def _run(program: Program, body: Callable[[Coordinator], Awaitable[T]]) -> T:
-    if not program.app.databases:
-        raise NotFound(
-            f"the app {program.app.name!r} declares no other databases", hint="app.database declares one"
-        )
     return program.run(lambda runtime: body(runtime.bindings[Coordinator]))
 
 
@@ -54,7 +51,7 @@ def list_transactions(program: Program) -> None:
         )
 
 
-def _row(id_: str, record: GlobalTransaction) -> Row:
+def _row(id_: str, record: GlobalTransaction) -> OutputRow:
     decision = {None: "is not decided", True: "commits", False: "rolls back"}[record.commit]
     state = (record.error, "red") if record.error else (decision, "yellow")
     return {
@@ -66,9 +63,9 @@ def _row(id_: str, record: GlobalTransaction) -> Row:
     }
 
 
-@command("data in-doubt forget")
+@command("data in-doubt forget", acts=True)
 def forget(program: Program, id: str) -> None:  # noqa: A002 - the log line names it so
-    """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data first.
+    """Forget the transaction ID, which somebody had ended by hand in one database. Repair the data first.
 
     Examples:
         coterie data in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV

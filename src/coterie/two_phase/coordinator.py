@@ -22,22 +22,41 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import NoReturn, TypeAlias
+from functools import partial
+from typing import NoReturn
 
 import msgspec
 
-from coterie.errors import Conflict, CoterieError, HeuristicOutcome, InvalidConfiguration, NotFound, Outcome, Overloaded, Unavailable, outcome_of
-from coterie._core.kernel import Runtime, checked_name, read_all
-from coterie._core.kernel.commits import joined
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.table import Table
-from coterie._core.ports import Participant
-from coterie._core.ports.background import Background, wait_at_most
-from coterie._core.ports.participant import Branch, is_host
-from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Put
-from coterie._core.state.strong.fencing import unapplied
+from coterie.errors import (
+    Conflict,
+    CoterieError,
+    HeuristicOutcome,
+    InvalidConfiguration,
+    NotFound,
+    Outcome,
+    Overloaded,
+    Unavailable,
+    outcome_of,
+)
+from coterie.lowlevel import (
+    ABSENT,
+    Background,
+    Branch,
+    Draft,
+    Entry,
+    MembershipBlock,
+    Participant,
+    Runtime,
+    Step,
+    Table,
+    is_host,
+    joined,
+    read_all,
+    unapplied,
+    wait_at_most,
+)
 
-__all__ = ["Coordinator", "Database", "Decision", "GlobalTransaction", "prefix_of"]
+__all__ = ["Coordinator", "GlobalTransaction", "prefix_of", "variable_of"]
 
 _log = logging.getLogger("coterie.state")
 
@@ -45,22 +64,6 @@ _POLL_S = 5.0
 """How often a node looks for transactions that nobody works on."""
 _CALLER_S = 60.0
 """For how long a program that is no node may take from its first record to the decision."""
-
-
-class Database:
-    """A database, declared by an app, that commits together with the app's state."""
-
-    def __init__(self, name: str, url: str) -> None:
-        self.name: str = checked_name("a database", name)
-        self.url: str = url
-
-    def __repr__(self) -> str:
-        return f"<database {self.name}>"
-
-    @property
-    def variable(self) -> str:
-        """The environment variable with its URL, if the program does not name one."""
-        return f"COTERIE_DATABASE_{self.name.upper().replace('-', '_')}"
 
 
 class GlobalTransaction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -81,16 +84,9 @@ class GlobalTransaction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     """Why it cannot end by itself."""
 
 
-class Decision(msgspec.Struct, frozen=True):
-    """What the app's own commit must write and demand, so that it decides a transaction."""
-
-    id: str
-    put: Put
-    check: Check
-
-
-Write: TypeAlias = Callable[[Decision | None], Awaitable[object]]
-"""Makes the app's own commit, which decides a transaction; None if there is nothing to decide."""
+def variable_of(database: str) -> str:
+    """Return the environment variable with the URL of a database."""
+    return f"COTERIE_DATABASE_{database.upper().replace('-', '_')}"
 
 
 def prefix_of(app: str) -> str:
@@ -119,9 +115,9 @@ class Coordinator:
         """How many transactions had not ended everywhere when this node last looked."""
         self._closed = False
 
-    async def begin(self, database: Database) -> Branch:
+    async def begin(self, database: str) -> Branch:
         """Begin a transaction in another database."""
-        return await self._participant(database.name).begin()
+        return await self._participant(database).begin()
 
     def _participant(self, name: str) -> Participant:
         try:
@@ -129,30 +125,30 @@ class Coordinator:
         except KeyError:
             raise InvalidConfiguration(
                 f"the app {self._runtime.app.name!r} declares no database {name!r} here, or it has no URL",
-                hint=f"set {Database(name, '').variable}, or give the URL to app.database",
+                hint=f"set {variable_of(name)}, or give the URL to Database(app, name, url)",
             ) from None
 
     async def commit(
         self,
         name: str,
         branches: Mapping[str, Branch],
-        unchanged: Commit,
-        write: Write,
-        write_within: Callable[[Branch], Awaitable[object]],
+        draft: Draft,
+        step: Step,
+        result: bytes | None,
     ) -> None:
-        """Commit `branches` together with what `write` commits to the Store, which checks `unchanged`.
+        """Commit `branches` together with `draft`, which commits to the Store as `step`, with its `result`.
 
         Returns once all databases have committed. If an error says that nothing was applied, all of them
-        have rolled back, or will do so by themselves. `write_within` makes the same commit in a branch.
+        have rolled back, or will do so by themselves.
         """
         numbers = {database: await branch.number() for database, branch in branches.items()}
         numbers = {database: number for database, number in numbers.items() if number}
         if not numbers:  # What was only read needs no agreement.
-            await write(None)
+            await draft.commit(step, result)
             return
         first, *others = (branches[database] for database in numbers)
         if not others and await unapplied(is_host(self._store, first)):
-            await write_within(first)
+            await draft.commit_within(step, result, first)
             return
         runtime, id_ = self._runtime, self._runtime.ports.entropy.identifier()
         record = GlobalTransaction(
@@ -164,7 +160,7 @@ class Coordinator:
         )
         self._active.add(id_)
         try:
-            await self._decide(id_, record, branches, unchanged, write)
+            await self._decide(id_, record, branches, draft, partial(draft.commit, step, result))
             try:
                 await self._end(id_)
             except (Overloaded, Unavailable) as error:
@@ -180,21 +176,23 @@ class Coordinator:
         id_: str,
         record: GlobalTransaction,
         branches: Mapping[str, Branch],
-        unchanged: Commit,
-        write: Write,
+        draft: Draft,
+        commit: Callable[[str], Awaitable[object]],
     ) -> None:
-        """Let all databases prepare, and commit to the Store. If that fails, roll all of them back."""
+        """Let all databases prepare, and then `commit` the draft. If that fails, roll all of them back."""
         try:
             # A transaction that has already lost a race fails here, and need not prepare.
             version = await self._store.commit(
-                joined(self._records.put(id_, record, expect=ABSENT), unchanged)
+                joined(self._records.put(id_, record, expect=ABSENT), draft.unchanged())
             )
             preparing = (branches[each].prepare(self._name(id_, each)) for each in record.branches)
             for failure in await asyncio.gather(*preparing, return_exceptions=True):
                 if failure is not None:
                     raise failure
-            decided = self._records.put(id_, msgspec.structs.replace(record, commit=True), expect=version)
-            await write(Decision(id_, decided.puts[0], decided.checks[0]))
+            [decision] = self._records.put(id_, msgspec.structs.replace(record, commit=True)).puts
+            draft.put(decision.key, decision.value)
+            draft.expected[decision.key] = version
+            await commit(id_)
         except Exception as error:
             try:
                 committed = await self._end(id_)
@@ -232,33 +230,33 @@ class Coordinator:
         if not self._closed:
             self._background.run(f"the end of the transaction {id_}", end)
 
-    async def conclude(self, global_id: str) -> bool | None:
-        """See `GlobalTransactions`."""
+    async def conclude(self, pending: str) -> bool | None:
+        """End the transaction with the id `pending` in all databases. See `PendingCommits`."""
         while True:
-            if (row := await self._records.get(global_id)) is None:
+            if (row := await self._records.get(pending)) is None:
                 return None
             record = row.value
             if record.commit is not None:
                 break
             refused = msgspec.structs.replace(record, commit=False)
             with suppress(Conflict):
-                await self._store.commit(self._records.put(global_id, refused, expect=row.version))
+                await self._store.commit(self._records.put(pending, refused, expect=row.version))
         if not record.error:
             ends = (
-                self._participant(database).end(self._name(global_id, database), number, commit=record.commit)
+                self._participant(database).end(self._name(pending, database), number, commit=record.commit)
                 for database, number in record.branches.items()
             )
             ended = dict(zip(record.branches, await asyncio.gather(*ends), strict=True))
             if set(ended.values()) == {record.commit}:
-                await self._store.commit(self._records.delete(global_id))
+                await self._store.commit(self._records.delete(pending))
                 return record.commit
             record = msgspec.structs.replace(record, error=_complaint(record, ended))
             with suppress(Conflict):  # Somebody else has found the same.
-                await self._store.commit(self._records.put(global_id, record, expect=row.version))
-            _log.error("the transaction %s of %s: %s", global_id, record.name, record.error)
+                await self._store.commit(self._records.put(pending, record, expect=row.version))
+            _log.error("the transaction %s of %s: %s", pending, record.name, record.error)
         raise HeuristicOutcome(
-            f"the transaction {global_id} of {record.name}: {record.error}",
-            hint=f"repair the data by hand, then: coterie data in-doubt forget TARGET {global_id}",
+            f"the transaction {pending} of {record.name}: {record.error}",
+            hint=f"repair the data by hand, then: coterie data in-doubt forget TARGET {pending}",
         )
 
     def _name(self, id_: str, database: str) -> str:

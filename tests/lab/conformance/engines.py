@@ -11,16 +11,16 @@ from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 from lab.conformance import LogFixture, StoreFixture, WireFixture, log_fixture, store_fixture
-from lab.servers.registry import SERVERS
+from lab.servers.registry import DRIVERS
 from servers import fresh_name, pooler, shared
 
-from coterie._core.engines import configurations
-from coterie._core.engines.memory.network import MemoryNetwork
+from coterie._core.engines import configurations, find_engine
 from coterie._core.engines.tcp import TcpWire
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
 from coterie._core.ports.store import Commit
 from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie.testing.memory.network import MemoryNetwork
 
 T = TypeVar("T")
 StoreFactory = Callable[[Path], AbstractAsyncContextManager[StoreFixture]]
@@ -190,9 +190,11 @@ def each_server(factory: Callable[[Callable[[Path], str]], T], port: type) -> di
     """Return a factory for each server of the laboratory whose engine offers the port."""
     return {
         server: factory(lambda _directory, server=server: server_url(server))
-        for server, (engine, _driver) in SERVERS.items()
+        for server, driver in DRIVERS.items()
         if any(
-            isinstance(each, port) for guarantees in configurations(engine).values() for each in guarantees
+            isinstance(each, port)
+            for guarantees in configurations(find_engine(driver.scheme)).values()
+            for each in guarantees
         )
     }
 

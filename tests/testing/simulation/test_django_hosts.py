@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from coterie.testing import Simulation
-
 pytestmark = pytest.mark.slow
 
 FILES = {
@@ -41,6 +39,7 @@ import socket
 import coterie.django
 from django.contrib.auth.models import User
 from django.test import Client
+from coterie.testing import Simulation
 from plugin.signals import visited
 from .models import Post
 
@@ -86,7 +85,7 @@ def test_hosts_share_no_cache_signal_or_model(tmp_path: Path) -> None:
 
 
 def test_the_command_that_repeats_a_failure_names_the_settings(tmp_path: Path) -> None:
-    failing = "from coterie.django import app\Simulation(napp).workload(lambda: 1 / 0)"
+    failing = "from coterie import django, testing\ntesting.Simulation(django.app).workload(lambda: 1 / 0)"
     database = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "blog.sqlite3"}}
     settings = f'INSTALLED_APPS = ["coterie.django", "blog"]\nDATABASES = {database}'
     ended = simulate(

@@ -157,14 +157,14 @@ def sim(folder: Path, server: tuple[str, int], when: str, *before: str) -> subpr
 def test_a_program_that_connects_at_import_is_refused(tmp_path: Path, server: tuple[str, int]) -> None:
     ended = sim(tmp_path, server, "import")
     assert ended.returncode == 1
-    assert "orders.py:9 in <module>" in ended.stdout + ended.stderr
+    assert "orders.py:11 in <module>" in ended.stdout + ended.stderr
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="it poses as i686, for which there is no filter")
 @pytest.mark.servers("postgres")
 def test_the_report_says_that_there_was_no_seal(tmp_path: Path, server: tuple[str, int]) -> None:
     ended = sim(tmp_path, server, "import", "linux32")
-    assert "orders.py:9 in <module>" in ended.stdout + ended.stderr
+    assert "orders.py:11 in <module>" in ended.stdout + ended.stderr
     assert json.loads(sim(tmp_path, server, "never", "linux32").stdout)["sealed"] is False
 
 

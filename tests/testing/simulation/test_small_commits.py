@@ -23,10 +23,9 @@ from coterie import App, Retry, step
 from coterie._core.engines.memory import store as memory
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.node import opening
 from coterie._core.ports.log import Record
-from coterie._core.ports.queue import Message
-from coterie._core.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit
+from coterie._core.ports.queue import QueueMessage
+from coterie._core.ports.store import ChangeBatch, Commit, Put, StoreGuarantees, validate_commit
 from coterie._core.ports.system import SystemClock
 from coterie._core.state.coordination.inspection import force_release
 from coterie._core.work.workflows.history import fork
@@ -44,13 +43,13 @@ NUMBERS = list(range(MANY))
 class Snapshots(MemoryWatch):
     """Reads everything after a change, and takes a while to deliver it."""
 
-    _read: Batch | None = None
+    _read: ChangeBatch | None = None
 
-    def offer(self, batch: Batch) -> None:
+    def offer(self, batch: ChangeBatch) -> None:
         self._needs_snapshot = True
         self.wake()
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         self._read = self._read or await super().__anext__()
         await asyncio.sleep(0.02)
         batch, self._read = self._read, None
@@ -100,7 +99,7 @@ async def test_events_views_and_a_move_to_another_engine() -> None:
         await old.stop(0)
         await asyncio.sleep(5)
         new = MemoryEngine(clock=SystemClock())
-        await move("small", old, new)
+        await move(app, old, new)
     assert sorted(values(events)) == sorted(NUMBERS * 2)
     async with node(new, app):
         assert {item.key: item.value async for item in sums.scan()} == {str(n): 2 * n for n in NUMBERS}
@@ -180,12 +179,12 @@ async def test_messages_of_a_queue_that_come_twice(monkeypatch: pytest.MonkeyPat
     class Broker:
         check = send = acknowledge = pause = release = close = staticmethod(await_nothing)
 
-        async def receive(self, prefetch: int) -> list[Message]:
+        async def receive(self, prefetch: int) -> list[QueueMessage]:
             await until(lambda: waiting, 900)
             return [waiting.pop() for _ in waiting[:prefetch]]
 
-    waiting = [Message(Record(b"%d" % number), str(number)) for number in NUMBERS * 2]
-    monkeypatch.setattr(opening, "open_topics", lambda *_, **__: {"jobs": Broker()})
+    waiting = [QueueMessage(Record(b"%d" % number), str(number)) for number in NUMBERS * 2]
+    monkeypatch.setattr("coterie.events.block._open_external", lambda *_: Broker())
     app, handled = App("small"), list[int]()
 
     @Topic(app, "jobs", int, at="amqp://broker.invalid/jobs").subscribe(group="all", concurrency=100)
@@ -223,7 +222,7 @@ async def test_a_call_that_reads_much_and_a_move_of_large_values() -> None:
         await old.stop(0)
         await asyncio.sleep(5)
         new = MemoryEngine(clock=SystemClock())
-        await move("small", old, new)
+        await move(app, old, new)
     async with node(new, app):
         assert await files.get("d") == noise(250_000)
 

@@ -102,7 +102,7 @@ async def test_every_block_keeps_the_default_that_the_writer_had(kind: str, late
 async def test_an_older_version_runs_a_reminder_unless_a_new_parameter_is_set() -> None:
     old, new, called = App("till"), App("till"), list[str]()
 
-    @new.actor(name="Cart")
+    @actor(new, name="Cart")
     class New(Actor[None]):
         async def add(self) -> None:
             self.remind(self._check, "default", after_s=60, name="a")
@@ -110,7 +110,7 @@ async def test_an_older_version_runs_a_reminder_unless_a_new_parameter_is_set() 
 
         async def _check(self, text: str, count: int = 1) -> None: ...
 
-    @old.actor(name="Cart")
+    @actor(old, name="Cart")
     class Old(Actor[None]):
         async def add(self) -> None: ...
 
@@ -118,7 +118,7 @@ async def test_an_older_version_runs_a_reminder_unless_a_new_parameter_is_set() 
             called.append(text)
 
     async with Cluster(new, nodes=1) as cluster:
-        await new.client(New).for_key("a").add()
+        await client(new, New).for_key("a").add()
         await deploy(cluster, old)
         await asyncio.sleep(130)
     assert called == ["default"]

@@ -31,7 +31,7 @@ def note(hour: Hour) -> None:
 
 
 async def fill(user: str) -> bool:
-    assert_type(await hours.update(user, note), Hour)
+    assert_type((await hours.update(user, note)).value, Hour)
     await carts.update(user, lambda cart: cart.add("apple", "pear"))
     await carts.update(user, lambda cart: cart.add(1))  # wrong
     await carts.update(user, note)  # wrong

@@ -9,12 +9,15 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from coterie import App, Handle, Item, Lease, Retry, Tick, Transaction, step
-from coterie._core.kernel.synchronous.forms import BlockingCluster, BlockingHandle, BlockingStoredSchedule
+from coterie._core.kernel.synchronous import Synchronous
+from coterie._core.kernel.synchronous.forms import BlockingHandle, BlockingStoredSchedule
 from coterie.actors import Actor, actor
 from coterie.events import Event, Topic
-from coterie.replicated import EventualMap, PNCounter
-from coterie.services import client, service
+from coterie.ledger import Ledger, Receipt
+from coterie.replicated import CausalMap, EventualMap, LargeMap, PNCounter
+from coterie.services import RateLimit, client, service
 from coterie.testing import Cluster
+from coterie.testing.forms import BlockingCluster
 
 
 @dataclass
@@ -189,6 +192,19 @@ def state() -> None:
         assert_type(lease, Lease)
     stock.sync.put("tea", "many")  # wrong
     sold.sync.publish(1)  # wrong
+
+
+class Printer(Synchronous):
+    async def print(self, text: str) -> None: ...
+
+
+def extensions(ledger: Ledger[str], limit: RateLimit, printer: Printer) -> None:
+    assert_type(ledger.sync.prove(1), Receipt)
+    assert_type(CausalMap(app, "seen", PNCounter).sync.delete("tea"), str)
+    assert_type(LargeMap(app, "all", PNCounter).sync.get("tea"), PNCounter)
+    assert_type(count.sync.lag(), int)
+    printer.sync.print("a handle of another package has no stub, but can be used")
+    limit.sync.acquire(units="many")  # wrong
 
 
 def clients() -> None:

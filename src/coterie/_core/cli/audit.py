@@ -6,7 +6,7 @@ import logging
 import os
 import pwd
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,14 +17,16 @@ __all__ = ["audited"]
 
 _SHOWN = {
     *("name", "method", "key", "prefix", "run", "paths", "id", "ids", "group", "roles", "number", "node"),
-    *("levels", "lifetime_s", "file", "path", "tick", "reminder"),
+    *("levels", "lifetime_s", "file", "path", "tick"),
 }
 """The arguments that a line shows. Values and URLs are left out, since they may hold secrets."""
 
 
 @contextmanager
-def audited(words: str, app: str, arguments: Mapping[str, Any], log_format: str) -> Iterator[None]:
-    """Log the command `words` with its outcome when the block ends."""
+def audited(
+    words: str, app: str, arguments: Mapping[str, Any], log_format: str, also: Collection[str] = ()
+) -> Iterator[None]:
+    """Log the command `words` with its outcome when the block ends. It shows the arguments `also`."""
     failure: BaseException | None = None
     try:
         yield
@@ -34,7 +36,9 @@ def audited(words: str, app: str, arguments: Mapping[str, Any], log_format: str)
     finally:
         if not arguments.get("dry_run"):
             shown = (
-                f"{name}={_text(value)}" for name, value in arguments.items() if value and name in _SHOWN
+                f"{name}={_text(value)}"
+                for name, value in arguments.items()
+                if value and name in {*_SHOWN, *also}
             )
             log_line(_logger(log_format), _operator(), words, " ".join((app, *shown)), outcome_of(failure))
 

@@ -43,8 +43,9 @@ class Board:
         elif self._live is not None:
             self._live.update(self._table(running=True))
         else:
-            shown = ("http", "grpc", "message", "hint", "reason") if event != "given up" else ()
+            shown = ("http", "message", "hint", "reason") if event != "given up" else ()
             more = "  ".join(str(facts[key]) for key in shown if facts.get(key))
+            more = "  ".join((more, *facts.get("addresses", {}).values()))
             echo(f"{child.name} (pid {child.pid}) {event}  {more}".rstrip())
         if facts.get("console") and not self._console_shown and all(each.url for each in self._children):
             self._console_shown = True

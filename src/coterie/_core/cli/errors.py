@@ -14,7 +14,7 @@ from ..gateway.admin.logs import For, errors, log_levels, set_log_level
 from ..gateway.admin.registry import Cli
 from ..kernel.telemetry.logs import ErrorGroup
 from .generator import Program, Via, command
-from .output import Row, echo, moment, note, pick, print_json, print_rows, span, visible
+from .output import OutputRow, echo, moment, note, pick, print_json, print_rows, span, visible
 
 __all__ = ["log_level", "recent_errors"]
 
@@ -61,7 +61,7 @@ def recent_errors(
         echo(f"No errors in the last {span(since)}.")
 
 
-def _row(group: ErrorGroup) -> Row:
+def _row(group: ErrorGroup) -> OutputRow:
     nodes = list(group.nodes) if len(group.nodes) < 3 else f"{len(group.nodes)} nodes"
     last = f"{span(time.time() - group.last)} ago"
     return {**pick(group, "id count"), "last": last, "nodes": nodes, **pick(group, "where message")}
@@ -95,7 +95,7 @@ def log_level(program: Program, levels: str = "", *, for_s: For = 900, node: str
     Examples:
         coterie logs level shop:app
         coterie logs level shop:app info
-        coterie logs level shop:app coterie.topics=debug,shop=info --node shop-2 --for 5m
+        coterie logs level shop:app coterie.workflows=debug,shop=info --node shop-2 --for 5m
         coterie logs level shop:app reset
     """
     if node and not levels:

@@ -26,13 +26,13 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import click
 import msgspec
 
-from ..errors import CoterieError, InvalidArgument
+from ..errors import CoterieError, InvalidArgument, InvalidConfiguration
 from ..gateway.admin.registry import (
     PROGRESS,
     Cli,
+    Columns,
     Endpoint,
     Parameter,
-    Table,
     endpoint_of,
     parameters_of,
 )
@@ -42,6 +42,7 @@ from ..node import App, NodeConfig
 from ..node.settings import Setting
 from . import options
 from .audit import audited
+from .extensions import installed_extensions
 from .options import Command, load, no_node, read_json, seconds, with_nodes, with_runtime
 from .output import echo, note, pick, print_json, print_rows, visible
 
@@ -205,7 +206,7 @@ def generate(
     )
 
 
-def print_result(table: Table, result: Any) -> None:
+def print_result(table: Columns, result: Any) -> None:
     """Print a result as the registry describes it, and name the nodes that are missing from it."""
     rows = getattr(result, table.of) if table.of else result
     print_rows((pick(row, table.columns) for row in rows), table.empty)
@@ -254,6 +255,7 @@ def _build(
     own = [_parameter(each, *helps.get(each.flag, ("", ""))) for each in parameters_of(declaration)]
     own += extra
 
+    shown = [each.name for each in parameters_of(declaration) if each.cli.audited]
     loads = next(iter(get_type_hints(run).values())) is Program
 
     def callback(*, json_: bool = False, **given: Any) -> None:
@@ -263,9 +265,19 @@ def _build(
         target, arguments = given.pop("target"), {str(each.name): given.pop(str(each.name)) for each in own}
         program = Program(json_, target, *load(target, given))
         with (
-            audited(words, program.app.name, arguments, program.config.log_format) if acts else nullcontext()
+            audited(words, program.app.name, arguments, program.config.log_format, shown)
+            if acts
+            else nullcontext()
         ):
-            run(program, **arguments)
+            try:
+                run(program, **arguments)
+            except LookupError:  # `Runtime.block` raises it if the extension of the command does not run.
+                unused = set(installed_extensions()) - set(program.app.extensions)
+                if not any(declaration.__module__ in each.commands for each in unused):
+                    raise
+                raise InvalidConfiguration(
+                    f"`coterie {words}` belongs to an extension that the app does not use"
+                ) from None
 
     examples = options.epilog(*map(str.strip, sections.get("Examples", "").splitlines()))
     params = [click.Argument(["target"]), *own] if loads else own

@@ -35,9 +35,6 @@ program = "tasks.py"
 
 # `coterie config` shows all settings. Without an engine, the data is in SQLite, in .coterie/.
 # engine = "postgresql://localhost/{name}"
-
-[gateway.workflows]  # The tasks that clients can start over HTTP.
-greet = []
 """
 
 _TEST = """\

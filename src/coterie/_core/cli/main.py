@@ -16,7 +16,7 @@ from .options import Group
 from .output import fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
 
-__all__ = ["EXIT_CODES", "main"]
+__all__ = ["EXIT_CODES", "main", "run_group"]
 
 EXIT_CODES = {
     0: "done",
@@ -51,7 +51,7 @@ class _Root(Group):
         return [name for names in self._sections(ctx).values() for name in names]
 
     def _sections(self, ctx: click.Context) -> dict[str, list[str]]:
-        """Return the names of the commands by the title of their section. Only the program's extensions count."""
+        """Return the names of the commands by section. Only the program's own extensions count."""
         own = _operators(())
         return {
             "Develop": [*_MODULES, *(name for name in installed_commands() if " " not in name)],
@@ -111,11 +111,15 @@ def _cli() -> None:
 
 def main(arguments: Sequence[str] | None = None, *, target: str = "") -> None:
     """Run the command line and exit with one of `EXIT_CODES`. `target` fills in the argument TARGET."""
-    words = list(sys.argv[1:] if arguments is None else arguments)
+    run_group(_cli, "coterie", list(sys.argv[1:] if arguments is None else arguments), target)
+
+
+def run_group(group: click.Group, name: str, words: list[str], target: str = "") -> None:
+    """Run the command of `group` that `words` name, print its error if it fails, and exit accordingly."""
     as_json = "--json" in words
     tolerate_console()
     try:
-        _cli.main(words, prog_name="coterie", standalone_mode=False, obj=target)
+        group.main(words, prog_name=name, standalone_mode=False, obj=target)
     except click.exceptions.Exit as error:
         sys.exit(error.exit_code)
     except click.Abort:

@@ -129,7 +129,7 @@ class Command(click.Command):
     """
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *ctx.meta.get(f"{_ADDED} {ctx.command_path}", ())]
+        return [*super().get_params(ctx), *ctx.meta.get(f"{_ADDED} {id(self)}", ())]
 
     def _options_of_extensions(self, ctx: click.Context, args: list[str]) -> list[click.Option]:
         """Return the options for the settings of extensions. They are looked for only if `args` need them."""
@@ -137,17 +137,18 @@ class Command(click.Command):
         unknown = {word.partition("=")[0] for word in args if word.startswith("-")} - flags
         if not unknown or OPTIONS["cluster_key"].flag not in flags:
             return []
-        extensions = program_extensions(ctx)
-        if not unknown <= {"-h", "--help"}:  # `resolve` explains an option that the program does not have.
-            extensions = (*(extensions or ()), *installed_extensions())
+        found = all_options(program_extensions(ctx) or ())
+        if not unknown <= {"-h", "--help", *(each.flag for each in found.values())}:
+            for extension in installed_extensions():  # `resolve` explains that the program does not use it.
+                found = all_options([extension]) | found
         runs_nodes = OPTIONS["listen"].flag in flags
-        options = (each for each in all_options(extensions or ()).values() if each.name not in OPTIONS)
+        options = (each for each in found.values() if each.name not in OPTIONS)
         return [
             click.Option([each.flag], **_traits(each)) for each in options if runs_nodes or each.for_clients
         ]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[f"{_ADDED} {ctx.command_path}"] = self._options_of_extensions(ctx, args)
+        ctx.meta[f"{_ADDED} {id(self)}"] = self._options_of_extensions(ctx, args)
         arguments = [each for each in self.params if isinstance(each, click.Argument)]
         if arguments and arguments[0].name == "target" and not ctx.resilient_parsing:
             found, extra, order = self.make_parser(ctx).parse_args(list(args))

@@ -22,15 +22,15 @@ from rich.text import Text
 
 from ..errors import CoterieError, InvalidArgument, Outcome, RemoteError
 from ..gateway.admin.text import moment, span
-from ..node import App
+from ..node.app import App
 from .program import ProgramError
 
 __all__ = [
     "Cell",
-    "Row",
+    "OutputRow",
     "advise",
+    "as_declared",
     "console",
-    "declared",
     "echo",
     "fail",
     "forget_reader",
@@ -53,7 +53,7 @@ __all__ = [
 
 Cell: TypeAlias = tuple[str, str] | str
 """A text, perhaps with its style."""
-Row: TypeAlias = Mapping[str, object]
+OutputRow: TypeAlias = Mapping[str, object]
 """The values of a row by the names of their columns: see `print_rows`."""
 
 _STATES = {
@@ -170,7 +170,7 @@ def pick(value: object, names: str) -> dict[str, object]:
     return {name: getattr(value, name) for name in names.split()}
 
 
-def print_rows(rows: Iterable[Row], empty: str = "") -> None:
+def print_rows(rows: Iterable[OutputRow], empty: str = "") -> None:
     """Print values as a table for people, or the sentence `empty` if there are no rows.
 
     The name of a column says how to read its numbers: `took_s` is a duration and `calls_per_s` a rate. Any
@@ -249,7 +249,13 @@ def _print_plain(lines: list[list[str]]) -> None:
         _print("  ".join(padded).rstrip())
 
 
-def declared(app: App, error: Exception) -> Declared | None:
+class Declared(CoterieError):
+    """An exception of the program, which it declared with `@app.error`."""
+
+    name = ""
+
+
+def as_declared(app: App, error: Exception) -> Declared | None:
     """Return an exception that the program declares as an error of the command line, or None."""
     found = app.errors.find(error)
     if found is None:
@@ -260,12 +266,6 @@ def declared(app: App, error: Exception) -> Declared | None:
         told = Declared(str(error))
     told.name = found[0]
     return told
-
-
-class Declared(CoterieError):
-    """An exception of the program, which it declared with `@app.error`."""
-
-    name = ""
 
 
 def usage_error(error: click.ClickException) -> InvalidArgument:

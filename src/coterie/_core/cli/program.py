@@ -14,7 +14,7 @@ from ..errors import CoterieError, Outcome
 __all__ = ["ProgramError", "program_error"]
 
 # Frames of these lead from the command to the program. What the program itself calls is kept.
-_OURS = (Path(__file__).resolve().parents[1], Path(click.__file__).resolve().parent)
+_OURS = (Path(__file__).resolve().parents[2], Path(click.__file__).resolve().parent)
 _PYTHON = Path(os.__file__).resolve().parent
 
 

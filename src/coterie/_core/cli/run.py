@@ -94,7 +94,7 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
         if not drain.is_set():
             addresses = {
                 "http": node.http_address,
-                **node.runtime.addresses,
+                "addresses": node.runtime.addresses,
                 "wire": node.wire_address,
                 "console": node.console_address,
             }

@@ -12,7 +12,7 @@ from msgspec import Meta
 from ..gateway.admin.schedules import ScheduleSummary, TickSummary, find_schedule, schedules
 from ..kernel import Runtime
 from .generator import Program, command
-from .output import Row, echo, moment, pick, print_json, print_rows, span
+from .output import OutputRow, echo, moment, pick, print_json, print_rows, span
 
 __all__ = ["backfill", "list_schedules"]
 
@@ -76,8 +76,8 @@ def backfill(program: Program, name: str, *, since: datetime, until: datetime) -
     program.report(f"{name} has a run for each of these {ticks} ticks", schedule=name, ticks=ticks)
 
 
-def _row(schedule: ScheduleSummary, now: float) -> Row:
-    last: Row = {"last_run": "never", "took_s": None, "node": None, "outcome": None}
+def _row(schedule: ScheduleSummary, now: float) -> OutputRow:
+    last: OutputRow = {"last_run": "never", "took_s": None, "node": None, "outcome": None}
     for run in schedule.history:
         if run.took_s is not None:
             last = {"last_run": run.started, **pick(run, "took_s node"), "outcome": _outcome(run)}
@@ -117,7 +117,7 @@ def _show_history(found: list[ScheduleSummary], now: float) -> None:
     print_rows({"schedule": each.name, **_tick(run, now)} for each in found for run in each.history)
 
 
-def _tick(run: TickSummary, now: float) -> Row:
+def _tick(run: TickSummary, now: float) -> OutputRow:
     row = {**pick(run, "tick started"), "took": _took(run, now), **pick(run, "node attempt tries")}
     if run.started is None:
         row |= {"attempt": None, "tries": None}

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from ..node import App, NodeConfig, NodeStatus
 from .generator import Program, command
 from .options import connected, no_node, run_async
-from .output import Row, advise, echo, print_json, print_rows, span
+from .output import OutputRow, advise, echo, print_json, print_rows, span
 
 __all__ = ["block_lines", "show_status"]
 
@@ -42,7 +42,7 @@ async def _ask(app: App, config: NodeConfig) -> list[NodeStatus]:
         return await connection.status()
 
 
-def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> Row:
+def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> OutputRow:
     member, facts = status.member, status.facts
     up_s = max(0.0, time.time() - member.started)
     return {

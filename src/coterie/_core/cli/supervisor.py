@@ -236,7 +236,9 @@ class Supervisor:
                 child.state = event["event"]
                 child.url = event.get("http", child.url)
                 child.was_ready = child.was_ready or child.state == "ready"
-                facts = {key: event[key] for key in ("id", "http", "grpc", "wire", "console") if key in event}
+                facts = {
+                    key: event[key] for key in ("id", "http", "addresses", "wire", "console") if key in event
+                }
                 self._show(child, child.state, **facts)
 
 

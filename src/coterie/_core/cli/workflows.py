@@ -33,7 +33,7 @@ from ..kernel import Runtime
 from ..work.workflows import Status
 from ..work.workflows.workflow import Workflow
 from .generator import Generated, Program, command, view
-from .output import Row, advise, echo, json_line, moment, pick, print_json, print_rows, visible
+from .output import OutputRow, advise, echo, json_line, moment, pick, print_json, print_rows, visible
 from .workflow_timeline import lines
 
 __all__ = [
@@ -136,7 +136,7 @@ def _what_to_do(target: str, runs: list[RunSummary], *, has_nodes: bool) -> Iter
         yield click.style(f"  coterie run {target}", fg="cyan")
 
 
-def _row(run: RunSummary, *, with_arguments: bool) -> Row:
+def _row(run: RunSummary, *, with_arguments: bool) -> OutputRow:
     row = pick(run, "run status node started took_s attempts" + " arguments" * with_arguments)
     return row | {"due": None if run.signals else run.due, "note": run.note}
 

@@ -28,7 +28,7 @@ __all__ = [
     "find_storage",
     "keeps_events",
     "keeps_state",
-    "load",
+    "load_reference",
 ]
 
 _BUILT_IN = ("sqlite", "memory", "postgres")
@@ -72,7 +72,7 @@ def find_storage(url: str) -> EngineDescriptor:
     return engine
 
 
-def load(engine: EngineDescriptor, reference: str) -> Any:
+def load_reference(engine: EngineDescriptor, reference: str) -> Any:
     """Import what a reference of the engine's descriptor names.
 
     Raises `InvalidConfiguration` when a module is missing, with what to install.
@@ -88,7 +88,7 @@ def load(engine: EngineDescriptor, reference: str) -> Any:
 
 def configurations(engine: EngineDescriptor) -> Mapping[str, Guarantees]:
     """Return what the engine guarantees in each of its configurations, the strongest first."""
-    return load(engine, engine.guarantees) if engine.guarantees else {}
+    return load_reference(engine, engine.guarantees) if engine.guarantees else {}
 
 
 def keeps_state(engine: EngineDescriptor) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import abstractmethod
+from collections.abc import Callable
 from typing import cast
 
 from ..errors import Overloaded
@@ -31,9 +32,13 @@ def too_many_connections() -> Overloaded:
 class Connections:
     """What all connections of a server share: limits, counters, and the app."""
 
-    def __init__(self, config: GatewayConfig, app: ASGIApp) -> None:
+    def __init__(
+        self, config: GatewayConfig, app: ASGIApp, takes_websocket: Callable[[str], bool] = lambda _: False
+    ) -> None:
         self.config: GatewayConfig = config
         self.app: ASGIApp = app
+        self.takes_websocket: Callable[[str], bool] = takes_websocket
+        """Returns whether a path takes WebSockets. At other paths, a request for an upgrade is ignored."""
         self.open: set[Accepted] = set()
         self.silent: SilentConnections[Accepted] = SilentConnections()
         self.excess: dict[Accepted, None] = {}

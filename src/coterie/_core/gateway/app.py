@@ -113,6 +113,11 @@ class Gateway:
         """The paths that it serves, without prefixes."""
         return [path for path in self._routes if path not in self._prefixes]
 
+    def takes_websocket(self, path: str) -> bool:
+        """Return whether the route for `path` takes WebSockets."""
+        route = self._routes.get(self._match(path))
+        return route is not None and route.websocket
+
     def _match(self, path: str) -> str:
         """Return the key of the route for `path`, or an empty string. Clients cannot make up a key."""
         if path in self._routes:
@@ -187,7 +192,7 @@ class Gateway:
 
     async def _answer(self, exchange: Exchange, route: Route | None) -> None:
         check_head(exchange.scope, exchange.headers, self.config.max_head_bytes)
-        is_websocket = exchange.websocket and route is not None and route.websocket
+        is_websocket = exchange.websocket and self.takes_websocket(exchange.path)
         # Health checks are always answered. Otherwise a node would be restarted for being busy.
         if exchange.path not in OPEN_PATHS and not is_websocket:
             self._admit(exchange.guard)

@@ -14,7 +14,7 @@ from multidict import CIMultiDict
 
 from .exchange import OWN_SERVER, WITHOUT_BODY
 from .handler import invalid
-from .request import Message, Scope
+from .request import AsgiMessage, Scope
 
 __all__ = ["HttpCall"]
 
@@ -45,11 +45,11 @@ class HttpCall:
         self._request = request
         self._writable = writable
         self._must_close = must_close
-        self._start: Message = {}
+        self._start: AsgiMessage = {}
         self._more_body = True
         self._awaits_permission = request.headers.get("expect", "").lower() == "100-continue"
 
-    async def receive(self) -> Message:
+    async def receive(self) -> AsgiMessage:
         if not self._more_body or self.finished.is_set():
             await self.finished.wait()
             return {"type": "http.disconnect"}
@@ -64,7 +64,7 @@ class HttpCall:
         self._more_body = not content.at_eof()
         return {"type": "http.request", "body": body, "more_body": self._more_body}
 
-    async def send(self, message: Message) -> None:
+    async def send(self, message: AsgiMessage) -> None:
         if message["type"] == "http.response.start":
             self._start = message  # By the rules of ASGI it is sent with the first part of the body.
             return

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import InvalidConfiguration, PermissionDenied
 from ..kernel import Runtime
-from ..kernel.authorization import denial
 from ..kernel.outcomes import withheld
 from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
@@ -30,7 +29,7 @@ ANONYMOUS = Principal("anonymous", "")
 
 
 class AuthenticatingAccess(Access):
-    """Access by the app's `Authorizer`. Only the node's own token stands for the app, which may do everything."""
+    """Access by the app's `Authorizer`. Only the node's own token stands for the app itself."""
 
     def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
         super().__init__(config, runtime, mounted=mounted)
@@ -108,7 +107,7 @@ class AuthenticatingAccess(Access):
         who = exchange.principal
         if who is None or not (reason := self._authorizer.admit(who, action, target)):
             return
-        error = denial(self.audit, who, action, target, reason)
+        error = self._authorizer.denial(self.audit, who, action, target, reason)
         if who is not ANONYMOUS:
             raise error
         if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):

@@ -103,7 +103,8 @@ class HttpConnection(Accepted):
         self._check()
         if not self._handler.connected:
             return None
-        kind = WebSocketCall if wants_websocket(request) else HttpCall
+        is_websocket = wants_websocket(request) and self.shared.takes_websocket(request.path)
+        kind = WebSocketCall if is_websocket else HttpCall
         try:
             call = kind(request, self.writable, self._must_close)
         except HttpError as error:

@@ -20,6 +20,7 @@ __all__ = [
     "PEER",
     "WITHOUT_BODY",
     "Exchange",
+    "StreamFormat",
     "WebSocketExchange",
 ]
 

@@ -15,7 +15,7 @@ from ..ports.engine import Engine
 from ..ports.entropy import Entropy
 from ..ports.log import Log
 from ..ports.store import Store
-from .admin.checks import Check, Finding
+from .admin.checks import DoctorCheck, Finding
 from .admin.diagnosis import Facts
 from .app import Gateway, Route
 from .server import Listener
@@ -54,7 +54,7 @@ class Extension(Block):
     console: ClassVar[Path | None] = None
     """The folder with its pages for the console. See docs/extending.md."""
 
-    checks: ClassVar[Mapping[str, Check]] = {}
+    checks: ClassVar[Mapping[str, DoctorCheck]] = {}
     """What the doctor knows about each kind of its `findings`."""
 
     @classmethod

@@ -14,7 +14,7 @@ from typing import cast
 from ..errors import InvalidConfiguration
 from ..ports.background import cancel_and_wait
 from ..ports.repeats import Repeats
-from ..ports.tls import strict
+from ..ports.tls import strict_tls
 from .config import GatewayConfig
 from .floods import SilentConnections, host_of
 
@@ -55,7 +55,7 @@ class Https(asyncio.Protocol):
         return []
 
     def _load(self) -> ssl.SSLContext:
-        config, context = self._config, strict(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        config, context = self._config, strict_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         if self._alpn:
             context.set_alpn_protocols(self._alpn)
         try:

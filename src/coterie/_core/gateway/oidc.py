@@ -17,7 +17,7 @@ from joserfc.jwk import JWKRegistry, Key, KeySet, RSAKey
 from ..errors import Outcome, PermissionDenied, Unavailable
 from ..ports import Clock
 from ..ports.context import Principal
-from ..ports.tls import strict
+from ..ports.tls import strict_tls
 from .config import OidcConfig, is_secure_url
 
 __all__ = ["Issuer"]
@@ -58,7 +58,7 @@ class Issuer:
         self._fetched = self._next_fetch = -math.inf
         self._fetching = asyncio.Lock()
         self._metadata: dict[str, Any] = {}
-        self._tls = strict(ssl.create_default_context())
+        self._tls = strict_tls(ssl.create_default_context())
         self._verified: dict[bytes, tuple[Principal, float]] = {}
 
     async def authenticate(self, token: str) -> tuple[Principal, float]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from http import HTTPStatus
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -107,6 +107,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     instance: str | None = None
     """The identifier under which the node logged an internal error."""
     errors: tuple[ArgumentFault, ...] = ()
+    fields: dict[str, Any] | None = None
+    """The fields of a declared error that is a dataclass."""
 
 
 class HttpError(CoterieError):
@@ -146,7 +148,12 @@ def problem_of(
     found = declared.find(error)
     if found is not None:
         name, status = found
-        return _for_proxies(_declared_problem(error, name, status), error)
+        problem = _declared_problem(error, name, status)
+        if (fields := declared.fields_as_json(error)) is not None:
+            problem = msgspec.structs.replace(
+                problem, fields=msgspec.json.decode(fields, type=dict[str, msgspec.Raw])
+            )
+        return _for_proxies(problem, error)
     if not isinstance(error, CoterieError):
         return None
     nearest = next((cls for cls in type(error).__mro__ if cls in STATUSES), None)

@@ -10,9 +10,9 @@ from .problems import HttpError
 
 __all__ = [
     "ASGIApp",
+    "AsgiMessage",
     "Disconnected",
     "Headers",
-    "Message",
     "Receive",
     "Scope",
     "Send",
@@ -22,9 +22,9 @@ __all__ = [
 ]
 
 Scope = MutableMapping[str, Any]
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
+AsgiMessage = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[AsgiMessage]]
+Send = Callable[[AsgiMessage], Awaitable[None]]
 ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 Headers = dict[bytes, bytes]
 

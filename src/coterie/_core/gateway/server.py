@@ -50,7 +50,7 @@ class Listener(ABC):
     def __init__(self, gateway: Gateway, config: GatewayConfig) -> None:
         self.gateway: Gateway = gateway
         self._config = config
-        self._shared = Connections(config, gateway)
+        self._shared = Connections(config, gateway, gateway.takes_websocket)
         self._bound: tuple[str, int] | None = None
         self._server: asyncio.Server | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -141,7 +141,7 @@ class Listener(ABC):
         self.gateway.cancel_all()
         tasks = tuple(self._shared.tasks)
         if tasks:
-            # Wait for those answers, but not for a service that ignores its cancellation.
+            # Wait for those answers, but not for a handler that ignores its cancellation.
             await asyncio.wait(tasks, timeout=_TICK_S)
         for connection in self._connections():
             connection.close_idle()

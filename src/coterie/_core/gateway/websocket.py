@@ -10,7 +10,7 @@ from aiohttp import WSMsgType, web
 
 from .asgi import HttpCall
 from .handler import invalid
-from .request import Message
+from .request import AsgiMessage
 
 __all__ = ["WebSocketCall", "wants_websocket"]
 
@@ -50,7 +50,7 @@ class WebSocketCall(HttpCall):
                 return
         raise invalid("it is not a WebSocket handshake")
 
-    async def receive(self) -> Message:
+    async def receive(self) -> AsgiMessage:
         if self._more_body:
             self._more_body = False
             return {"type": "websocket.connect"}
@@ -66,7 +66,7 @@ class WebSocketCall(HttpCall):
                     await self._socket.pong(message.data)
         return {"type": "websocket.disconnect"}
 
-    async def send(self, message: Message) -> None:
+    async def send(self, message: AsgiMessage) -> None:
         kind = message["type"].removeprefix("websocket.")
         if kind.startswith("http."):
             await super().send({**message, "type": kind})

@@ -18,7 +18,6 @@ __all__ = [
     "Authorizer",
     "acting_as",
     "default_authorizer",
-    "denial",
     "principal",
 ]
 
@@ -67,6 +66,9 @@ class Authorizer:
     is_restrictive: bool = True
     """If false, hot paths such as the read of a map skip `check`. The default authorizer sets it to false."""
 
+    hint: str | None = None
+    """The hint of each `PermissionDenied`."""
+
     @property
     def roles(self) -> Collection[str]:
         """The names of the roles that an API key or a login link may carry."""
@@ -99,9 +101,18 @@ class Authorizer:
         /,
     ) -> None:
         """Raise `PermissionDenied` if `check` denies the action in `call`, by default the current one."""
-        if self.is_restrictive and (call := call or CURRENT.get(None)) and (who := call.principal):
-            if reason := self.check(who, action, target, key, arguments):
-                raise denial(call.bindings.get(AuditLogger), who, action, target, reason)
+        if not self.is_restrictive or (call := call or CURRENT.get(None)) is None or call.principal is None:
+            return
+        if reason := self.check(call.principal, action, target, key, arguments):
+            raise self.denial(call.bindings.get(AuditLogger), call.principal, action, target, reason)
+
+    def denial(
+        self, audit: AuditLogger | None, who: Principal, action: str, target: str, reason: str
+    ) -> PermissionDenied:
+        """Log a denial, and return the error to raise."""
+        if audit is not None:
+            audit.denial(str(who), action, target, reason)
+        return PermissionDenied(f"{who} may not {action} {target}: {reason}", hint=self.hint)
 
 
 def default_authorizer() -> Authorizer:
@@ -109,15 +120,6 @@ def default_authorizer() -> Authorizer:
     authorizer = Authorizer()
     authorizer.is_restrictive = False
     return authorizer
-
-
-def denial(
-    audit: AuditLogger | None, who: Principal, action: str, target: str, reason: str
-) -> PermissionDenied:
-    """Log a denial, and return the error to raise."""
-    if audit is not None:
-        audit.denial(str(who), action, target, reason)
-    return PermissionDenied(f"{who} may not {action} {target}: {reason}")
 
 
 def _call() -> Call:

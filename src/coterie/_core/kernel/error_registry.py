@@ -77,6 +77,27 @@ class ErrorRegistry:
         declared = self._lookup(type(error))
         return None if declared is None else (declared.name, declared.status)
 
+    def fields_as_json(self, error: BaseException) -> bytes | None:
+        """Return the fields of a declared error that is a dataclass; None if that is not possible."""
+        declared = self._lookup(type(error))
+        if declared is None or (codec := declared.fields) is None:
+            return None
+        try:
+            values = {each.name: getattr(error, each.name) for each in msgspec.structs.fields(codec.type)}
+            return codec.encode_json(codec.type(**values))
+        except UNENCODABLE:
+            return None
+
+    def from_json(self, name: str, fields: bytes) -> Exception | None:
+        """Return the declared error that `fields_as_json` has described, or None if this version cannot."""
+        declared = self._by_name.get(name)
+        if declared is None or declared.fields is None:
+            return None
+        try:
+            return declared.cls(**msgspec.structs.asdict(declared.fields.decode_json(fields)))
+        except Exception:  # noqa: BLE001 - the program's own code runs here
+            return None
+
     def declares(self, name: str) -> bool:
         """Return whether an exception is declared under this name."""
         return name in self._by_name

@@ -10,6 +10,7 @@ import msgspec
 
 from .questions import Question
 from .runtime import Block, Runtime
+from .settings.config import NodeConfig, Settings, options_of
 from .telemetry import Family, counter
 from .telemetry.log_output import LogHandler
 from .telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
@@ -60,8 +61,11 @@ class LogBlock(Block):
         self._timer: asyncio.TimerHandle | None = None
         self._until: float | None = None
         add_context()
-        for name in ("cluster_key", "http_token", "edge_token"):
-            conceal(*runtime.config.lines(name))
+        parts: tuple[NodeConfig | Settings, ...] = (runtime.config, *runtime.config.extensions)
+        for settings in parts:
+            for name, option in options_of(type(settings)).items():
+                if option.secret:
+                    conceal(*getattr(settings, name).splitlines())
         ERRORS.answer(runtime, self._errors)
         SET_LEVELS.answer(runtime, self._change)
         LEVELS.answer(runtime, lambda _: self._levels())

@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from ..ports.store import Batch, Change
+from ..ports.store import Change, ChangeBatch
 from .runtime import Runtime
 
 __all__ = ["Announcement", "Event", "EventKind", "Member", "MemberState", "View", "members_of"]
@@ -107,7 +107,7 @@ class View(msgspec.Struct):
     prefix: str
     members: dict[str, Member] = msgspec.field(default_factory=dict)
 
-    def apply(self, batch: Batch) -> list[Event]:
+    def apply(self, batch: ChangeBatch) -> list[Event]:
         """Update the view from `batch`, and return what has changed."""
         events: list[Event] = []
         if batch.snapshot:

@@ -41,7 +41,10 @@ class Answers(Generic[A]):
 
 
 class Question(Generic[Q, A]):
-    """A request with a body of the type `Q` and an answer of the type `A`: `Question[None, str]("ping")`."""
+    """A request with a body of the type `Q` and an answer of the type `A`.
+
+    For example: `PING = Question[None, str]("ping")`.
+    """
 
     __orig_class__: object
     """Python sets it to the class with its type arguments."""

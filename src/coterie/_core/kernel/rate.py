@@ -12,7 +12,7 @@ import msgspec
 
 from ..ports.ranges import DAY_S, Range, check_fields
 
-__all__ = ["Rate", "grant"]
+__all__ = ["Rate", "grant_units"]
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +35,7 @@ _AHEAD_S = 60.0
 """A due time beyond the burst and this much was written by a node whose clock was wrong. It is ignored."""
 
 
-def grant(rate: Rate, due: float, now: float, *, least: int, most: int) -> tuple[int, float, float]:
+def grant_units(rate: Rate, due: float, now: float, *, least: int, most: int) -> tuple[int, float, float]:
     """Take `least` to `most` units, as GCRA does, where `due` is the time at which the next one is due.
 
     Returns how many were taken, the new `due`, and, if none was taken, in how many seconds `least` can be

@@ -7,12 +7,12 @@ from contextlib import aclosing
 from typing import NoReturn
 
 from ..errors import Outcome, Unavailable
-from ..ports.store import Batch, Entry, Store
+from ..ports.store import ChangeBatch, Entry, Store
 
 __all__ = ["follow", "pages", "read_all"]
 
 
-async def follow(store: Store, prefix: str, apply: Callable[[Batch], object]) -> NoReturn:
+async def follow(store: Store, prefix: str, apply: Callable[[ChangeBatch], object]) -> NoReturn:
     """Pass each batch of a watch of `prefix` to `apply`; raise `Unavailable` when the watch ends."""
     async with aclosing(store.watch(prefix)) as batches:
         async for batch in batches:

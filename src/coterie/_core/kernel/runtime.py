@@ -29,7 +29,7 @@ from .operations import Observer, Operations
 from .requirement import Requirement
 from .settings.config import NodeConfig
 from .synchronous import Presence, follow_threads
-from .telemetry import Family, Key, Reading
+from .telemetry import Family, Key, Reading, WorkKind
 from .telemetry.audit import AuditLogger
 from .telemetry.failures import Failures
 
@@ -273,6 +273,8 @@ class Block:
     """Whether a node with this block stays ready for traffic while it cannot reach the engine."""
     serves_without_a_node: ClassVar[bool] = False
     """Whether the methods in brackets are also called in a process that answers HTTP but is not a member."""
+    work: ClassVar[tuple[WorkKind, ...]] = ()
+    """The kinds of work in its `readings`."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
@@ -342,7 +344,7 @@ class Block:
         return {}
 
     async def unfinished(self) -> Iterable[str]:
-        """Return a few words on each piece of work that is under way or due. Tests wait until there is none."""
+        """Name each piece of work that is under way or due. Tests wait until there is none."""
         return ()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, NoReturn
@@ -32,6 +33,8 @@ class WireBlock(Block):
         """What answers a request that is not a question. Set it before this block is prepared."""
         self.guard: Callable[[Handlers], Handlers] = lambda handlers: handlers
         """Wraps all handlers, to decide on each request by the identity of its sender."""
+        self.drained: asyncio.Event = asyncio.Event()
+        """Set once the node has answered the last request that it has accepted."""
         self._listener: Listener | None = None
 
     async def prepare(self) -> None:
@@ -58,6 +61,7 @@ class WireBlock(Block):
     async def drain(self, timeout_s: float) -> None:
         if self._listener is not None:
             await self._listener.drain(timeout_s)
+        self.drained.set()
 
     async def close(self) -> None:
         if self._listener is not None:

@@ -32,7 +32,8 @@ class App(
     """One program: what it declares, without a trace of where it runs.
 
     The declarations are handles. They work in any code that runs on a node of this app, or inside
-    `async with app.connect():`. `payload_codec` transforms the data that the app stores, usually to encrypt it: see `PayloadCodec`.
+    `async with app.connect():`. `payload_codec` transforms the data that the app stores, usually to encrypt
+    it: see `PayloadCodec`.
     """
 
     @property

@@ -94,7 +94,7 @@ class CertificateBlock(TlsBlock):
         return self._problems(offline=offline)
 
     def _problems(self, *, offline: bool) -> Iterator[str]:
-        """A node that is `offline` may have an expired certificate: its own replicas still work."""
+        """A node that is `offline` may have an expired certificate: it needs no peers then."""
         try:
             self.credentials.check(self.credentials.contexts().certificate, dates=not offline)
         except PermissionDenied as error:

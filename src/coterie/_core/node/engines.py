@@ -9,7 +9,7 @@ import socket
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
-from ..engines import engines_that_outlive, find_storage, load
+from ..engines import engines_that_outlive, find_storage, load_reference
 from ..engines.tcp import TcpWire, WireConfig
 from ..errors import InvalidConfiguration, Unsupported
 from ..gateway.extension import Opened
@@ -45,7 +45,7 @@ __all__ = [
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
     """Open the engine at `url`. Raises `InvalidConfiguration` when there is none for its scheme."""
     engine = find_storage(url)
-    opener: OpenEngine = load(engine, engine.open)
+    opener: OpenEngine = load_reference(engine, engine.open)
     return await opener(url, clock=clock, entropy=entropy)
 
 

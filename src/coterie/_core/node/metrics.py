@@ -12,7 +12,6 @@ from ..gateway.admin.facts import DETAIL, SUMMARIES
 from ..kernel import Runtime
 from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
 from ..kernel.telemetry.history import FRAME_S, MetricHistory, Snapshot
-from ..kernel.telemetry.red import red_families
 from ..ports.background import Background
 from ..ports.threads import aside
 from ..ports.usage import Usage, queues_of
@@ -84,8 +83,9 @@ class NodeMetrics:
 
     def collect(self, gateway: Iterable[Family] = ()) -> list[Family]:
         """Return all metrics of the node, including those of a `gateway`."""
-        families = [*red_families(self._readings()), *self._runtime.collect(), *self._own(), *self._engines()]
-        families += gateway
+        readings, kinds = self._readings(), (kind for block in self._runtime.blocks for kind in block.work)
+        families = [family for kind in kinds for family in kind.families(readings)]
+        families += (*self._runtime.collect(), *self._own(), *self._engines(), *gateway)
         if not self._simulated:
             families += process.process_families()
         if self._export is not None:

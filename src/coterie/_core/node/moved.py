@@ -12,7 +12,7 @@ from ..errors import Conflict, Fenced, Outcome, Unavailable
 from ..kernel.versions import format_key, move_key
 from ..ports.codec import record_decoder
 from ..ports.participant import Branch, is_host
-from ..ports.store import ABSENT, Batch, Check, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
+from ..ports.store import ABSENT, ChangeBatch, Check, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
 
 __all__ = ["Ends", "Move", "MovedStore", "read_move", "serve_moved", "stays_behind", "write_move"]
 
@@ -36,8 +36,8 @@ _decode = record_decoder(Move, "a move")
 
 
 def stays_behind(app: str, key: str) -> bool:
-    """Return whether an entry describes this engine or its nodes, so that a copy leaves it out."""
-    return key in {format_key(app), move_key(app)} or key.startswith(f"{app}/replica/")
+    """Return whether an entry describes this engine, so that a copy leaves it out."""
+    return key in {format_key(app), move_key(app)}
 
 
 async def read_move(store: Store, app: str) -> Move | None:
@@ -139,10 +139,10 @@ class _MovedWatch(Watch):
         self._inner = inner
         self._base = base
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         batch = await self._inner.__anext__()
         changes = (replace(change, version=change.version + self._base) for change in batch.changes)
-        return Batch(batch.revision + self._base, tuple(changes), batch.snapshot)
+        return ChangeBatch(batch.revision + self._base, tuple(changes), batch.snapshot)
 
     async def aclose(self) -> None:
         await self._inner.aclose()

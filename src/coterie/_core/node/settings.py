@@ -15,7 +15,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from ..errors import InvalidConfiguration
+from ..errors import InvalidConfiguration, most_similar
 from ..gateway.extension import Extension
 from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
@@ -64,7 +64,7 @@ def configured(app: Extensible, config: NodeConfig) -> NodeConfig:
     for each in config.extensions:
         if type(each) not in settings_of(app.extensions) and each != type(each)():
             raise InvalidConfiguration(
-                f"the settings of [{each.table}] have no effect: the app {app.name!r} does not use their extension",
+                f"the app {app.name!r} does not use the extension of the settings [{each.table}]",
                 hint="remove them, or add the extension with app.use(...)",
             )
     for extension in app.extensions:
@@ -205,8 +205,20 @@ def read_file(
     places = _places(extensions)
     tables = tuple(dict.fromkeys(filter(None, places.values())))
     for key, value in content.items():
-        if key not in tables and (strict or not isinstance(value, dict)):
+        if key in tables:
+            continue
+        if key in places or not isinstance(value, dict):
+            if isinstance(value, dict) and not most_similar(key, tables):
+                raise InvalidConfiguration(
+                    f"{path} has an unknown table [{key}]",
+                    hint="the table of an extension exists only if the program uses it: see app.use",
+                )
             _check_place(key, "", places, tables, path)
+        elif strict:
+            problem = (
+                f"{path} has an unknown table [{key}], or that of an extension which the app does not use"
+            )
+            check_known(key, tables, problem)
     given = {name: dict(_table(content, name, path)) for name in tables}
     found = {key: value for key, value in content.items() if key not in tables}
     for name, table in given.items():

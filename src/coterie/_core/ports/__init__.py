@@ -9,7 +9,7 @@ from .entropy import Entropy
 from .guarantees import Consistency, Durability, Scope
 from .log import Log, LogGuarantees
 from .participant import OpenParticipant, Participant, SqlConnection
-from .queue import Queue
+from .queue import ExternalQueue
 from .store import Store, StoreGuarantees
 from .wire import Wire, WireGuarantees
 
@@ -20,13 +20,13 @@ __all__ = [
     "Engine",
     "EngineDescriptor",
     "Entropy",
+    "ExternalQueue",
     "Log",
     "LogGuarantees",
     "OpenEngine",
     "OpenParticipant",
     "OpenTopic",
     "Participant",
-    "Queue",
     "Scope",
     "SqlConnection",
     "Store",

@@ -1,7 +1,7 @@
 """Where a handle finds the node it runs on: the context variable `CURRENT`.
 
-Module-level handles, such as tasks and maps, are declarations without state. At each use they ask `bound` what
-the node of the running call has made of them. So several nodes can live in one process, in tests and in
+Module-level handles, such as tasks and maps, are declarations without state. At each use they ask `bound`
+what the node of the running call has made of them. So several nodes can live in one process, in tests and in
 simulation.
 """
 

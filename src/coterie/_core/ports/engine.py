@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import Protocol
 
 import msgspec
@@ -12,7 +11,7 @@ from .clock import Clock
 from .entropy import Entropy
 from .external import ExternalTopic
 from .log import Log, LogGuarantees
-from .queue import Queue
+from .queue import ExternalQueue
 from .store import Store, StoreGuarantees
 from .usage import Connections
 from .wire import WireGuarantees
@@ -92,7 +91,7 @@ class DescribeEngine(Protocol):
 class OpenTopic(Protocol):
     """The function that opens a topic which belongs to programs that know nothing of Coterie."""
 
-    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic | Queue:
+    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic | ExternalQueue:
         """Return the topic that `url` names. It connects when it is first used."""
         ...
 
@@ -124,7 +123,7 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     open_topic: str = ""
     """Reference to the function that opens topics of other programs: an `OpenTopic`. Empty if it has none."""
     open_rows: str = ""
-    """Reference to what opens the rows of large maps: an `OpenRows`. Empty if it has none."""
+    """Reference to what opens its rows: an `OpenRows`. Empty if it has none."""
     cloudevents_prefix: str = "ce-"
     """What the headers with the attributes of a CloudEvent begin with in those topics."""
     guarantees: str = ""
@@ -134,11 +133,6 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """
     requirement: str = ""
     """What to install with pip when a module is missing, such as `coterie[redis]`."""
-    servers: Mapping[str, str] = msgspec.field(default_factory=dict)
-    """References to the drivers with which `lab.servers` starts servers of it, by their names."""
-
-    system: str = ""
-    """Reference to the `System` that `coterie verify` runs, for an engine that has no servers."""
 
     @property
     def schemes(self) -> tuple[str, ...]:

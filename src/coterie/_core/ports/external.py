@@ -12,7 +12,7 @@ Other programs write things that a `Record` has no place for. Engines map them l
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Protocol, runtime_checkable
 
 from .log import Bounds, LogGuarantees, Record, Segment
@@ -21,7 +21,6 @@ __all__ = [
     "ESCAPE",
     "TOMBSTONE",
     "ExternalTopic",
-    "GivenHeaders",
     "GroupMember",
     "HasGroups",
     "Rebalance",
@@ -35,8 +34,6 @@ TOMBSTONE = ("coterie-tombstone", "true")
 """The header of a record without a value, which says that its key was deleted."""
 _BINARY = re.compile(f"{ESCAPE}(?:[0-9a-f]{{2}})+")
 
-GivenHeaders = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
-"""Headers as a publisher gives them. In pairs, a name can be repeated."""
 Rebalance = Callable[[frozenset[int]], Coroutine[None, None, None]]
 """Takes all partitions that a member now has, and returns when it has stopped working on any others."""
 

@@ -1,9 +1,9 @@
 """The `Log` port: durable, partitioned, append-only sequences of records.
 
-Consumer groups, committed offsets, retries and dead letters are not part of it. They are built on the Store,
+Consumer groups, committed offsets and retries are not part of it. They are built on the Store,
 so that they work the same on every engine, and an offset can be committed together with other writes.
 
-`lab.conformance.log` checks the contract:
+A conformance suite (see docs/new-engine.md) checks the contract:
 
 * `append` returns after the records are as durable as `guarantees.durability` says. It appends all records
   or none, in order and next to each other.

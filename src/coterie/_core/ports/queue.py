@@ -1,4 +1,4 @@
-"""The `Queue` port: a queue of another program, whose broker hands each message to one of its consumers.
+"""The `ExternalQueue` port: a queue of another program, whose broker hands each message to one consumer.
 
 Unlike a `Log`, a queue has no offsets and cannot be read again. The contract:
 
@@ -17,10 +17,10 @@ import msgspec
 
 from .log import Record
 
-__all__ = ["Message", "Queue"]
+__all__ = ["ExternalQueue", "QueueMessage"]
 
 
-class Message(msgspec.Struct, frozen=True, gc=False):
+class QueueMessage(msgspec.Struct, frozen=True, gc=False):
     """A record in a queue. Its `id` is the same in every delivery, and empty if the sender gave it none."""
 
     record: Record
@@ -28,7 +28,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
 
 
 @runtime_checkable
-class Queue(Protocol):
+class ExternalQueue(Protocol):
     """One existing queue; see the module for the contract. Only one task at a time receives from it.
 
     It connects when it is first used, and again after an outage. Methods may raise `Unavailable`,
@@ -39,25 +39,25 @@ class Queue(Protocol):
         """Raise `InvalidConfiguration` unless the queue exists."""
         ...
 
-    async def send(self, messages: Sequence[Message]) -> None:
+    async def send(self, messages: Sequence[QueueMessage]) -> None:
         """Add `messages` to the queue. If this fails, some of them may have been added."""
         ...
 
-    async def receive(self, prefetch: int) -> Sequence[Message]:
+    async def receive(self, prefetch: int) -> Sequence[QueueMessage]:
         """Wait for messages, and return 1 to `prefetch` of them. There is no timeout.
 
         The broker may send up to `prefetch` more as soon as these are acknowledged.
         """
         ...
 
-    async def acknowledge(self, *, leave: Collection[Message] = ()) -> None:
+    async def acknowledge(self, *, leave: Collection[QueueMessage] = ()) -> None:
         """Tell the broker to delete all messages that `receive` and `pause` have returned.
 
         Those in `leave` stay unacknowledged, also in later calls.
         """
         ...
 
-    async def pause(self) -> Sequence[Message]:
+    async def pause(self) -> Sequence[QueueMessage]:
         """Stop deliveries until the next `receive`, and return the messages that were already on the way."""
         ...
 

@@ -36,7 +36,7 @@ __all__ = [
     "check_choice",
     "check_fields",
     "check_known",
-    "fields_of",
+    "field_rules",
     "unit_of",
 ]
 
@@ -204,13 +204,13 @@ class Field:
 
 
 @cache
-def fields_of(cls: type) -> Mapping[str, Field]:
+def field_rules(cls: type) -> Mapping[str, Field]:
     """Return the fields of a dataclass, a Struct or a TypedDict, by name."""
     return {name: Field.of(each) for name, each in get_type_hints(cls, include_extras=True).items()}
 
 
 def check_fields(config: object, of: str = "") -> None:
-    """Raise `InvalidConfiguration` for a field that breaks its rule. `of` says whose it is: `a breaker`."""
+    """Raise `InvalidConfiguration` for a field that breaks its rule. `of` says whose it is: `a queue`."""
     cls: type = type(config)
     for name, field in _ruled_fields(cls):
         field.check(f"{name} of {of}" if of else name, getattr(config, name), config)
@@ -219,7 +219,7 @@ def check_fields(config: object, of: str = "") -> None:
 @cache
 def _ruled_fields(cls: type) -> list[tuple[str, Field]]:
     """Return the fields that have a rule. Those that are bounded by others come after them."""
-    ruled = [(name, field) for name, field in fields_of(cls).items() if field.rule is not None]
+    ruled = [(name, field) for name, field in field_rules(cls).items() if field.rule is not None]
     return sorted(ruled, key=lambda each: isinstance(each[1].rule, Range) and each[1].rule.is_relative)
 
 

@@ -13,11 +13,11 @@ There is no single order of all commits, so that commits that share no key can r
 * Commits are strictly serializable: they take effect one after the other, in an order that agrees with
   their checks and with real time.
 
-`lab.conformance.store` checks the contract:
+A conformance suite (see docs/new-engine.md) checks the contract:
 
 * A commit is atomic, and is durable as `guarantees.durability` says before it returns.
 * `get` after an acknowledged commit, by any client, returns that commit's entry or a later one.
-* A failed `Check`, `Range` or `Fence` has no effect: `Conflict` or `Fenced`, outcome `not_applied`.
+* A failed `Check`, `KeyRange` or `Fence` has no effect: `Conflict` or `Fenced`, outcome `not_applied`.
 * The `outcome` of any other error says truthfully whether the call may have been applied.
 * Every call but a watch ends, with its result or with `Unavailable` after the engine's timeout.
 * When a lease ends, its entries are deleted as by a commit, or by several if there are more than
@@ -38,15 +38,15 @@ from .guarantees import Consistency, Durability, Scope
 
 __all__ = [
     "ABSENT",
-    "Batch",
     "Change",
+    "ChangeBatch",
     "Check",
     "Commit",
     "Entry",
     "Fence",
+    "KeyRange",
     "Page",
     "Put",
-    "Range",
     "RemembersFailure",
     "Store",
     "StoreGuarantees",
@@ -92,7 +92,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
 
 
-class Range(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class KeyRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Require that a range of keys has the entries that a `scan` has returned, and no others.
 
     The range is all keys that start with `prefix` and do not come after `last` (empty for no bound). The
@@ -132,7 +132,7 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     deletes: tuple[str, ...] = ()
     checks: tuple[Check, ...] = ()
     fences: tuple[Fence, ...] = ()
-    ranges: tuple[Range, ...] = ()
+    ranges: tuple[KeyRange, ...] = ()
     relaxed: bool = False
 
 
@@ -144,7 +144,7 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     version: int
 
 
-class Batch(msgspec.Struct, frozen=True, gc=False):
+class ChangeBatch(msgspec.Struct, frozen=True, gc=False):
     """The changes of one or more whole commits. `revision` is at least the greatest version among them.
 
     A `snapshot` has every entry under the prefix: all other keys are absent. The first batch of a watch is a
@@ -194,7 +194,7 @@ class Watch(Protocol):
     An engine subclasses it and writes these two methods.
     """
 
-    async def __anext__(self) -> Batch: ...
+    async def __anext__(self) -> ChangeBatch: ...
 
     async def aclose(self) -> None: ...
 

@@ -8,10 +8,10 @@ from typing import Protocol
 
 import msgspec
 
-__all__ = ["Certificate", "Contexts", "Credentials", "strict"]
+__all__ = ["Certificate", "Contexts", "Credentials", "strict_tls"]
 
 
-def strict(context: ssl.SSLContext) -> ssl.SSLContext:
+def strict_tls(context: ssl.SSLContext) -> ssl.SSLContext:
     """Return `context`, which now refuses certificates that break RFC 5280, as is usual from Python 3.13."""
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     return context

@@ -1,8 +1,8 @@
 """The `Wire` port: requests, streams and datagrams between nodes.
 
-A body is one msgpack value. To the wire it is only bytes: the services know its type.
+A body is one msgpack value. To the wire it is only bytes: its sender and receiver know its type.
 
-`lab.conformance.wire` checks the contract:
+A conformance suite (see docs/new-engine.md) checks the contract:
 
 * A request reaches its handler at most once.
 * Each request ends in exactly one way: a reply, a `Failure` that the handler or the peer sent,
@@ -17,9 +17,7 @@ A body is one msgpack value. To the wire it is only bytes: the services know its
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
 import msgspec
@@ -33,7 +31,6 @@ __all__ = [
     "Failure",
     "Handlers",
     "Link",
-    "Links",
     "Listener",
     "Metadata",
     "Request",
@@ -47,7 +44,7 @@ class Failure(Exception):
     """An error on the wire. `code` is that of a `CoterieError`, or the name of a declared error.
 
     `detail` is a msgpack value that the declared error is rebuilt from. Handlers raise it to send it,
-    callers catch it; the services layer turns it into the declared type on both sides. `refused` says that
+    callers catch it; the `ErrorRegistry` turns it into the declared type on both sides. `refused` says that
     the call has reached no method, so that another node may be asked.
     """
 
@@ -85,7 +82,7 @@ class Request(Protocol):
     """A request as its handler gets it."""
 
     target: str
-    """What is called: `Service.method`."""
+    """What is called, such as the name of a `Question`."""
     body: bytes
     deadline: float | None
     """A time on the clock of the event loop, or None for no limit."""
@@ -219,15 +216,3 @@ class Link(Protocol):
     async def send(self, message: bytes, /) -> None: ...
 
     async def receive(self) -> bytes: ...
-
-
-class Links(Protocol):
-    """Carries calls under the same contract, over links that somebody else opens and authenticates."""
-
-    def call(self, link: Link) -> AbstractAsyncContextManager[Channel]:
-        """Return a channel to the other end. It does not connect again."""
-        ...
-
-    def answer(self, link: Link, handlers: Handlers) -> AbstractAsyncContextManager[asyncio.Future[None]]:
-        """Answer the other end's calls within the block. The future is done when the connection is lost."""
-        ...

@@ -1,1 +1,1 @@
-"""Shared state: `strong` maps, `merged` maps and their types (`crdt`), and locks (`coordination`)."""
+"""Shared state: `strong` maps with their transactions, and locks (`coordination`)."""

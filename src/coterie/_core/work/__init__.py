@@ -1,4 +1,4 @@
-"""Work that outlives its node: `workflows`, `schedules` and `actors`.
+"""Work that outlives its node: `workflows`, with tasks, and `schedules`.
 
 `tables` ties such work to the team's own database, and `processes` runs tasks in worker processes.
 """

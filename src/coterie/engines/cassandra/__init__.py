@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from coterie._core.ports.engine import EngineDescriptor
+from coterie.lowlevel import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
 ENGINE = EngineDescriptor(
     name="cassandra",
     aliases=("cassandras",),
+    purpose="it keeps only large maps: give its URL to --rows",
     open_rows="coterie.engines.cassandra.rows:CassandraRows",
     requirement="coterie[cassandra]",
-    servers={"cassandra": "lab.servers.cassandra:Cassandra"},
 )

@@ -14,9 +14,8 @@ from cassandra.cluster import NoHostAvailable
 from cassandra.query import BatchStatement, BatchType
 
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
-from coterie._core.ports.repeats import Repeats
-from coterie._core.ports.rows import Row
-from coterie._core.ports.threads import aside
+from coterie.lowlevel import Repeats, Row, aside
+
 from .config import CassandraConfig
 from .session import Session, open_session
 

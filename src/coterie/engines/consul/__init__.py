@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie._core.ports.engine import EngineDescriptor
+from coterie.lowlevel import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -12,5 +12,4 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.consul.engine:open_engine",
     describe="coterie.engines.consul.engine:describe",
     guarantees="coterie.engines.consul.guarantees:CONFIGURATIONS",
-    servers={"consul": "lab.servers.consul:Consul"},
 )

@@ -10,7 +10,8 @@ from typing import NamedTuple
 import aiohttp
 
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie._core.ports.entropy import Entropy
+from coterie.lowlevel import Entropy
+
 from ..records.small import MembersConfig
 
 __all__ = ["Client", "ConsulConfig", "denied"]

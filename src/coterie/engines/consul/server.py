@@ -9,7 +9,8 @@ from http import HTTPStatus
 import msgspec
 
 from coterie.errors import CorruptData, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie._core.ports.entropy import Entropy
+from coterie.lowlevel import Entropy
+
 from ..records import END, KEY, Plan, Record, Refused
 from ..records.small import escaped, shared_start, unescaped
 from .client import Client, ConsulConfig, denied

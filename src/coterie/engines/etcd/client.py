@@ -11,9 +11,8 @@ import grpc
 import grpc.aio
 
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from coterie._core.ports.background import Background, wait_at_most
-from coterie._core.ports.entropy import Entropy
-from coterie._core.engines.common.shared import engine_closed
+from coterie.lowlevel import Background, Entropy, engine_closed, wait_at_most
+
 from .config import EtcdConfig
 from .messages import RANGE, credentials, first_text, range_request
 from .refusals import FailedCall, failed_call

@@ -11,6 +11,7 @@ import logging
 from collections import deque
 
 from coterie.errors import CoterieError
+
 from .client import Client
 from .messages import RANGE, compact_request, range_request, read_range
 from .refusals import Compacted

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports.engine import mask_url
-from coterie._core.ports.ranges import Form, Timeout
-from coterie._core.engines.common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
+from coterie.lowlevel import Form, Timeout, as_fields, mask_url, options_of, split_url
+
+from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
 
 __all__ = ["EtcdConfig"]
 

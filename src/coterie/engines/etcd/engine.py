@@ -6,14 +6,14 @@ import asyncio
 import os
 from collections.abc import Iterable
 
-from coterie._core.ports.usage import Usage
+from coterie.lowlevel import Usage
 
 # gRPC reads this when it is imported. Without it, it writes to the terminal when this process starts another.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 from coterie.errors import PermissionDenied
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.entropy import Entropy
+from coterie.lowlevel import Clock, Entropy
+
 from .client import Client
 from .compaction import Compactor
 from .config import EtcdConfig

@@ -10,7 +10,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from coterie.errors import Fenced
-from coterie._core.ports.store import Fence
+from coterie.lowlevel import Fence
+
 from .messages import KeyValue, compare_absent, compare_mod, put_op
 
 __all__ = ["Fences"]

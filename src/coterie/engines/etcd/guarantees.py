@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coterie._core.ports.engine import Guarantees
-from coterie._core.ports.guarantees import Consistency, Durability, Scope
-from coterie._core.ports.store import StoreGuarantees
+from coterie import Durability
+from coterie.lowlevel import Consistency, Guarantees, Scope, StoreGuarantees
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 

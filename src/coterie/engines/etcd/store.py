@@ -7,11 +7,18 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from coterie.errors import Conflict, LeaseLost, Outcome, Unavailable
-from coterie._core.ports.store import Commit, Entry, Page, Range, StoreGuarantees
-from coterie._core.ports.usage import Usage
-from coterie._core.engines.common.batching import Batcher
-from coterie._core.engines.common.commits import lease_lost
-from coterie._core.engines.common.store import BaseStore
+from coterie.lowlevel import (
+    BaseStore,
+    Batcher,
+    Commit,
+    Entry,
+    KeyRange,
+    Page,
+    StoreGuarantees,
+    Usage,
+    lease_lost,
+)
+
 from .client import Client
 from .fences import Fences
 from .keys import Keys
@@ -111,7 +118,7 @@ class EtcdStore(BaseStore):
             f"other clients changed the fences of a commit {_MAX_TRIES} times", outcome=Outcome.NOT_APPLIED
         )
 
-    def _compare_range(self, read: Range) -> bytes:
+    def _compare_range(self, read: KeyRange) -> bytes:
         start, end = self._keys.range_of(read.prefix)
         return compare_older(start, self._keys.encode(read.last) + b"\0" if read.last else end, read.revision)
 

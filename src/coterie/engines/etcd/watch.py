@@ -11,8 +11,8 @@ import grpc
 import grpc.aio
 
 from coterie.errors import CoterieError, Unavailable
-from coterie._core.ports.background import cancel_and_wait
-from coterie._core.ports.store import Batch, Change, Watch
+from coterie.lowlevel import Change, ChangeBatch, Watch, cancel_and_wait
+
 from .client import Client
 from .keys import Keys
 from .messages import RANGE, KeyValue, Watched, range_request, read_range, read_watch, watch_request
@@ -43,7 +43,7 @@ class EtcdWatch(Watch):
         self._prefix = prefix
         self._revision: int | None = None
         """The last revision that was put on `_ready`; None before the snapshot."""
-        self._ready: deque[Batch] = deque()
+        self._ready: deque[ChangeBatch] = deque()
         self._error: Exception | None = None
         self._closed = False
         self._changed = asyncio.Event()
@@ -56,7 +56,7 @@ class EtcdWatch(Watch):
             self._task.cancel()
         self._changed.set()
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         while not self._closed:
             self._check()
             if self._ready:
@@ -91,7 +91,7 @@ class EtcdWatch(Watch):
                 return
             await asyncio.sleep(_RETRY_S)
 
-    async def _snapshot(self) -> Batch:
+    async def _snapshot(self) -> ChangeBatch:
         """Return all entries under the prefix, in pages of one revision."""
         start, end = self._keys.range_of(self._prefix)
         revision, changes = 0, []
@@ -101,7 +101,7 @@ class EtcdWatch(Watch):
             revision = revision or found.revision
             changes += [Change(self._keys.decode(kv.key), kv.value, kv.mod_revision) for kv in found.kvs]
             if not found.more:
-                return Batch(revision, tuple(changes), snapshot=True)
+                return ChangeBatch(revision, tuple(changes), snapshot=True)
             start = found.kvs[-1].key + b"\0"
 
     def _begin_again(self) -> None:
@@ -140,17 +140,17 @@ class EtcdWatch(Watch):
             raise Unavailable("the login has expired")
         raise failure.error
 
-    def _batches(self, message: Watched) -> list[Batch]:
+    def _batches(self, message: Watched) -> list[ChangeBatch]:
         # A message holds one or more whole commits, in order.
         return [
-            Batch(revision, tuple(self._change(deleted, kv) for deleted, kv in events))
+            ChangeBatch(revision, tuple(self._change(deleted, kv) for deleted, kv in events))
             for revision, events in groupby(message.events, key=lambda event: event[1].mod_revision)
         ]
 
     def _change(self, deleted: bool, kv: KeyValue) -> Change:
         return Change(self._keys.decode(kv.key), None if deleted else kv.value, kv.mod_revision)
 
-    async def _put(self, batch: Batch) -> None:
+    async def _put(self, batch: ChangeBatch) -> None:
         while len(self._ready) >= _MAX_READY:
             self._room.clear()
             await self._room.wait()

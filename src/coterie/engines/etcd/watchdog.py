@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from coterie._core.ports.background import Background
+from coterie.lowlevel import Background
+
 from .messages import term_of
 
 __all__ = ["Sent", "Watchdog"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie._core.ports.engine import EngineDescriptor
+from coterie.lowlevel import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -14,5 +14,4 @@ ENGINE = EngineDescriptor(
     cloudevents_prefix="ce_",
     guarantees="coterie.engines.kafka.guarantees:CONFIGURATIONS",
     requirement="coterie[kafka]",
-    servers={"kafka": "lab.servers.kafka:Kafka"},
 )

@@ -11,8 +11,8 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Produ
 from msgspec.structs import astuple
 
 from coterie.errors import Outcome, Unavailable
-from coterie._core.ports.external import TOMBSTONE, as_bytes, as_text
-from coterie._core.ports.log import Bounds, Record, Segment, Stored
+from coterie.lowlevel import TOMBSTONE, Bounds, Record, Segment, Stored, as_bytes, as_text
+
 from .config import KafkaConfig, Options
 from .errors import END_OF_PARTITION, translated
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports.ranges import Range
-from coterie._core.engines.common.urls import CERTIFICATES, ClientConfig, Prefix, as_fields, login_of, options_of, servers_of, split_url
+from coterie.lowlevel import Range, as_fields, options_of, split_url
+
+from ..urls import CERTIFICATES, ClientConfig, Prefix, login_of, servers_of
 
 __all__ = ["KafkaConfig", "Options"]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.entropy import Entropy
+from coterie.lowlevel import Clock, Entropy
+
 from .config import KafkaConfig
 from .guarantees import guarantees
 from .log import KafkaLog

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from confluent_kafka import KafkaError
 
-from coterie.errors import AlreadyExists, CoterieError, InvalidArgument, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from coterie.errors import (
+    AlreadyExists,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
+    Outcome,
+    PermissionDenied,
+    TooLarge,
+    Unavailable,
+)
 
 __all__ = ["END_OF_PARTITION", "GONE", "translated"]
 

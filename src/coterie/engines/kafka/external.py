@@ -8,10 +8,8 @@ from collections.abc import Sequence
 from confluent_kafka import murmur2
 
 from coterie.errors import InvalidConfiguration, NotFound
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.external import as_bytes
-from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
-from coterie._core.engines.common.urls import split_url
+from coterie.lowlevel import Bounds, Entropy, LogGuarantees, Record, Segment, as_bytes, split_url
+
 from .config import KafkaConfig
 from .group import KafkaMember
 from .guarantees import guarantees

@@ -12,7 +12,8 @@ from contextlib import closing
 from confluent_kafka import OFFSET_END, Consumer, KafkaException, TopicPartition
 
 from coterie.errors import Outcome, Unavailable
-from coterie._core.ports.external import Rebalance
+from coterie.lowlevel import Rebalance
+
 from .config import KafkaConfig, Options
 from .errors import translated
 

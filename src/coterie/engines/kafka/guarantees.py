@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coterie._core.ports.engine import Guarantees
-from coterie._core.ports.guarantees import Durability, Scope
-from coterie._core.ports.log import LogGuarantees
+from coterie import Durability
+from coterie.lowlevel import Guarantees, LogGuarantees, Scope
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 

@@ -9,10 +9,22 @@ from itertools import accumulate, chain
 from typing import NamedTuple, TypeVar
 
 from coterie.errors import Outcome, TooLarge, Unavailable
-from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, clamp_offset, no_partition, validate_limit, validate_partition, validate_records
-from coterie._core.ports.usage import Usage, queues_of
-from coterie._core.engines.common.batching import Batcher
-from coterie._core.engines.common.log import BaseLog
+from coterie.lowlevel import (
+    BaseLog,
+    Batcher,
+    Bounds,
+    LogGuarantees,
+    Record,
+    Segment,
+    Usage,
+    clamp_offset,
+    no_partition,
+    queues_of,
+    validate_limit,
+    validate_partition,
+    validate_records,
+)
+
 from .clients import MAX_BATCH_BYTES, Appender, Place, Reader
 from .config import KafkaConfig
 from .pool import Pool

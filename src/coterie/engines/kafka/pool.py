@@ -8,9 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, Protocol, TypeVar
 
 from coterie.errors import Overloaded
-from coterie._core.ports.threads import aside
-from coterie._core.ports.usage import Usage
-from coterie._core.engines.common.shared import engine_closed
+from coterie.lowlevel import Usage, aside, engine_closed
 
 __all__ = ["Pool"]
 

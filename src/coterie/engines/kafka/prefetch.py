@@ -19,9 +19,8 @@ from operator import attrgetter
 
 from confluent_kafka import Consumer, Message, TopicPartition
 
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.log import Segment, Stored
-from coterie._core.ports.threads import aside
+from coterie.lowlevel import Segment, Stored, aside, wait_at_most
+
 from .clients import Place, new_consumer, stored_of
 from .config import KafkaConfig
 from .errors import END_OF_PARTITION

@@ -14,8 +14,16 @@ from typing import Any, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType
 
-from coterie.errors import AlreadyExists, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
-from coterie._core.ports.threads import aside
+from coterie.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotFound,
+    Outcome,
+    Unavailable,
+)
+from coterie.lowlevel import aside
+
 from .clients import MAX_BATCH_BYTES, Place
 from .config import KafkaConfig
 from .errors import GONE, translated

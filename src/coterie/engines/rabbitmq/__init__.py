@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from coterie._core.ports.engine import EngineDescriptor
+from coterie.lowlevel import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
 ENGINE = EngineDescriptor(
     name="rabbitmq",
     aliases=("rabbitmqs", "amqp", "amqps"),
+    purpose="to use an existing queue, declare Topic(app, ..., at=URL)",
     open_topic="coterie.engines.rabbitmq.queue:open_topic",
     cloudevents_prefix="cloudEvents_",
     requirement="coterie[rabbitmq]",
-    servers={"rabbitmq": "lab.servers.rabbitmq:RabbitMQ"},
 )

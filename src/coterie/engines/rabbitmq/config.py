@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.engines.common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
+from coterie.lowlevel import as_fields, options_of, split_url
+
+from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
 
 __all__ = ["RabbitConfig"]
 

@@ -9,9 +9,7 @@ from typing import Any
 import msgspec
 from aiormq import spec
 
-from coterie._core.ports.external import as_bytes, as_text
-from coterie._core.ports.log import Record
-from coterie._core.ports.queue import Message
+from coterie.lowlevel import QueueMessage, Record, as_bytes, as_text
 
 __all__ = ["incoming", "outgoing", "shortened"]
 
@@ -34,7 +32,7 @@ def shortened(text: str) -> str:
     return text if len(data) <= _MAX_PROPERTY_BYTES else hashlib.sha256(data).hexdigest()
 
 
-def outgoing(message: Message, key_header: str) -> spec.Basic.Properties:
+def outgoing(message: QueueMessage, key_header: str) -> spec.Basic.Properties:
     """Return the properties with which a message is published."""
     headers: dict[str, Any] = {}
     properties: dict[str, Any] = {}
@@ -51,7 +49,9 @@ def outgoing(message: Message, key_header: str) -> spec.Basic.Properties:
     )
 
 
-def incoming(body: bytes, properties: spec.Basic.Properties, routing_key: str, key_header: str) -> Message:
+def incoming(
+    body: bytes, properties: spec.Basic.Properties, routing_key: str, key_header: str
+) -> QueueMessage:
     """Return a delivered message. Its key is in `key_header`, or is the routing key if that is empty."""
     headers = {name: _text(value) for name, value in (properties.headers or {}).items()}
     key = headers.pop(key_header, "") if key_header else _text(routing_key)
@@ -59,7 +59,7 @@ def incoming(body: bytes, properties: spec.Basic.Properties, routing_key: str, k
         if value := getattr(properties, attribute):
             headers[name] = _text(value)
     headers["amqp-routing-key"] = routing_key
-    return Message(Record(body, key, tuple(headers.items())), properties.message_id or "")
+    return QueueMessage(Record(body, key, tuple(headers.items())), properties.message_id or "")
 
 
 def _text(value: object) -> str:

@@ -14,11 +14,17 @@ from aiormq import exceptions
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.connection import TransportFactory
 
-from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, PermissionDenied, ProtocolError, Unavailable
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.forks import keep_transport_from_children
-from coterie._core.ports.queue import Message
+from coterie.errors import (
+    CoterieError,
+    InvalidConfiguration,
+    Outcome,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    Unavailable,
+)
+from coterie.lowlevel import Entropy, QueueMessage, keep_transport_from_children, wait_at_most
+
 from .config import RabbitConfig
 from .messages import incoming, outgoing, shortened
 
@@ -132,8 +138,8 @@ class AmqpQueue:
         self._confirmed: dict[str, None] = {}
         """The ids that got through in failed calls. A retry skips them, or it would refill a full queue."""
         self._consuming = self._was_cancelled = False
-        self._arrived: list[tuple[int, Message]] = []
-        self._returned: list[tuple[int, Message]] = []
+        self._arrived: list[tuple[int, QueueMessage]] = []
+        self._returned: list[tuple[int, QueueMessage]] = []
         """The messages that the caller has, with their delivery tags. These are valid on one channel only."""
         self._channel: AbstractChannel | None = None
         self._changed = asyncio.Event()
@@ -147,7 +153,7 @@ class AmqpQueue:
         async with self._sender.guarded(Outcome.NOT_APPLIED):
             await channel.queue_declare(self._config.queue, passive=True)
 
-    async def send(self, messages: Sequence[Message]) -> None:
+    async def send(self, messages: Sequence[QueueMessage]) -> None:
         channel = await self._sender.open()
         async with self._sender.guarded():
             sending = [self._publish(channel, each) for each in messages if each.id not in self._confirmed]
@@ -157,7 +163,7 @@ class AmqpQueue:
         for message in messages:
             self._confirmed.pop(message.id, None)
 
-    async def _publish(self, channel: AbstractChannel, message: Message) -> None:
+    async def _publish(self, channel: AbstractChannel, message: QueueMessage) -> None:
         by_key = self._config.exchange and not self._config.key_header and message.record.key
         await channel.basic_publish(
             message.record.value,
@@ -171,7 +177,7 @@ class AmqpQueue:
             if len(self._confirmed) > _MAX_CONFIRMED:
                 del self._confirmed[next(iter(self._confirmed))]
 
-    async def receive(self, prefetch: int) -> Sequence[Message]:
+    async def receive(self, prefetch: int) -> Sequence[QueueMessage]:
         while True:
             self._changed.clear()
             if self._channel is not None and self._channel.is_closed:
@@ -237,12 +243,12 @@ class AmqpQueue:
             self._unreadable = str(closing.exception())
         self._changed.set()
 
-    def _take(self, limit: int) -> list[Message]:
+    def _take(self, limit: int) -> list[QueueMessage]:
         taken, self._arrived = self._arrived[:limit], self._arrived[limit:]
         self._returned += taken
         return [message for _, message in taken]
 
-    async def acknowledge(self, *, leave: Collection[Message] = ()) -> None:
+    async def acknowledge(self, *, leave: Collection[QueueMessage] = ()) -> None:
         returned, self._returned = self._returned, []
         self._holds_some |= bool(leave)
         async with self._receiver.guarded():
@@ -250,7 +256,7 @@ class AmqpQueue:
                 if self._channel is not None and message not in leave:
                     await self._channel.basic_ack(tag)
 
-    async def pause(self) -> Sequence[Message]:
+    async def pause(self) -> Sequence[QueueMessage]:
         if self._channel is not None and self._consuming:
             self._consuming = False
             async with self._receiver.guarded():

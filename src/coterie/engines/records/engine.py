@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
-from coterie._core.ports.usage import Usage
+from coterie.lowlevel import Usage
+
 from .store import BaseRecordStore
 
 __all__ = ["RecordEngine"]

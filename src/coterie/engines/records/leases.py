@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import partial
 
 from coterie.errors import CorruptData, CoterieError, Outcome, Overloaded, Unavailable
-from coterie._core.ports.entropy import Entropy
-from coterie._core.engines.common.commits import lease_lost
+from coterie.lowlevel import Entropy, lease_lost
+
 from .requests import Requests
 from .server import ALIVE, END, LONG, SHORT, Plan, Record, Refused
 

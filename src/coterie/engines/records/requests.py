@@ -8,10 +8,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from coterie.errors import Outcome, Unavailable
-from coterie._core.ports.background import backoff_s
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.usage import Usage
-from coterie._core.engines.common.batching import Batcher
+from coterie.lowlevel import Batcher, Entropy, Usage, backoff_s
+
 from .server import BaseServer, Plan, Record, RecordConfig
 
 __all__ = ["Requests"]

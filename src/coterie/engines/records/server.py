@@ -6,8 +6,9 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from coterie._core.ports.ranges import Timeout
-from coterie._core.engines.common.urls import ClientConfig, Prefix
+from coterie.lowlevel import Timeout
+
+from ..urls import ClientConfig, Prefix
 
 __all__ = [
     "ALIVE",

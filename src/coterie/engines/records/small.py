@@ -6,11 +6,11 @@ import re
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from coterie import Durability
 from coterie.errors import CorruptData, InvalidConfiguration
-from coterie._core.ports.engine import mask_url
-from coterie._core.ports.guarantees import Consistency, Durability, Scope
-from coterie._core.ports.store import StoreGuarantees
-from coterie._core.engines.common.urls import CERTIFICATES, as_fields, login_of, options_of, servers_of, split_url
+from coterie.lowlevel import Consistency, Scope, StoreGuarantees, as_fields, mask_url, options_of, split_url
+
+from ..urls import CERTIFICATES, login_of, servers_of
 from .server import RecordConfig
 
 __all__ = ["MembersConfig", "escaped", "shared_start", "small_store", "unescaped"]

@@ -11,11 +11,19 @@ from contextlib import suppress
 from functools import partial
 
 from coterie.errors import Conflict, CorruptData, Fenced, Outcome, Unavailable
-from coterie._core.ports.background import Background
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.store import Commit, Entry, Fence, Page, StoreGuarantees, Watch
-from coterie._core.engines.common.commits import lease_lost
-from coterie._core.engines.common.store import BaseStore
+from coterie.lowlevel import (
+    Background,
+    BaseStore,
+    Commit,
+    Entropy,
+    Entry,
+    Fence,
+    Page,
+    StoreGuarantees,
+    Watch,
+    lease_lost,
+)
+
 from .leases import Leases, alive_key
 from .requests import Requests
 from .server import (

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 
 from coterie.errors import Unavailable
-from coterie._core.ports.background import cancel_and_wait, ignore_error
-from coterie._core.ports.store import Batch, Change, Watch
+from coterie.lowlevel import Change, ChangeBatch, Watch, cancel_and_wait, ignore_error
+
 from .server import Record
 
 __all__ = ["RescanWatch", "snapshot_of"]
@@ -16,10 +16,10 @@ _States = AsyncGenerator[tuple[list[Record], int], None]
 _RETRY_S = 0.25
 
 
-def snapshot_of(records: list[Record], revision: int) -> Batch:
+def snapshot_of(records: list[Record], revision: int) -> ChangeBatch:
     """Return the result of a scan as the snapshot of a watch."""
     changes = tuple(Change(each.key[1:].decode(), each.value, each.version) for each in records)
-    return Batch(revision, changes, snapshot=True)
+    return ChangeBatch(revision, changes, snapshot=True)
 
 
 class RescanWatch(Watch):
@@ -35,11 +35,11 @@ class RescanWatch(Watch):
         self._check = check
         self._running = running
         self._states: _States | None = None
-        self._reading: asyncio.Task[Batch] | None = None
+        self._reading: asyncio.Task[ChangeBatch] | None = None
         """It outlives a reader that gives up, so that its batch is not lost."""
         self._closed = False
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         while not self._closed:
             self._check()
             if self._reading is None:
@@ -52,7 +52,7 @@ class RescanWatch(Watch):
                 return reading.result()
         raise StopAsyncIteration
 
-    async def _read(self) -> Batch:
+    async def _read(self) -> ChangeBatch:
         while True:
             states, self._states = self._states or self._changing(), None  # An error ends a generator.
             try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie._core.ports.engine import EngineDescriptor
+from coterie.lowlevel import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -12,5 +12,4 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.redis.engine:open_engine",
     guarantees="coterie.engines.redis.guarantees:CONFIGURATIONS",
     requirement="coterie[redis]",
-    servers={"redis": "lab.servers.redis:Redis", "valkey": "lab.servers.redis:Valkey"},
 )

@@ -18,10 +18,8 @@ from redis.backoff import NoBackoff
 from redis.exceptions import NoScriptError, RedisError, ResponseError
 
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
-from coterie._core.ports.background import Background
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.forks import keep_transport_from_children
-from coterie._core.engines.common.shared import engine_closed
+from coterie.lowlevel import Background, Entropy, engine_closed, keep_transport_from_children
+
 from .config import RedisConfig
 from .refusals import connection_error, demoted, refusal
 from .scripts import Script

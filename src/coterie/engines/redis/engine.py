@@ -7,10 +7,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from coterie.errors import CoterieError
-from coterie._core.ports.background import Background
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.usage import Usage
+from coterie.lowlevel import Background, Clock, Entropy, Usage
+
 from .client import Client
 from .config import RedisConfig
 from .follower import Follower

@@ -14,11 +14,8 @@ from redis.asyncio.connection import Connection
 from redis.exceptions import RedisError
 
 from coterie.errors import CoterieError
-from coterie._core.ports.background import Background
-from coterie._core.ports.store import Change
-from coterie._core.engines.common.feed import Feed
-from coterie._core.engines.common.shared import engine_closed
-from coterie._core.engines.common.waiters import Waiters
+from coterie.lowlevel import Background, Change, Feed, Waiters, engine_closed
+
 from .client import connect, disconnect, execute
 from .config import RedisConfig
 from .scripts import SWEEP

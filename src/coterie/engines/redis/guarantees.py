@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coterie._core.ports.engine import Guarantees
-from coterie._core.ports.guarantees import Consistency, Durability, Scope
-from coterie._core.ports.log import LogGuarantees
-from coterie._core.ports.store import StoreGuarantees
+from coterie import Durability
+from coterie.lowlevel import Consistency, Guarantees, LogGuarantees, Scope, StoreGuarantees
 
 __all__ = ["CONFIGURATIONS", "durability_of", "guarantees"]
 

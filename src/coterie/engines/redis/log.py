@@ -8,8 +8,20 @@ from typing import Any
 import msgspec
 
 from coterie.errors import NotFound, TooLarge
-from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, Stored, clamp_offset, no_partition, validate_limit, validate_partition, validate_records
-from coterie._core.engines.common.log import BaseLog
+from coterie.lowlevel import (
+    BaseLog,
+    Bounds,
+    LogGuarantees,
+    Record,
+    Segment,
+    Stored,
+    clamp_offset,
+    no_partition,
+    validate_limit,
+    validate_partition,
+    validate_records,
+)
+
 from . import scripts
 from .client import Client, Word
 from .follower import Follower

@@ -15,7 +15,16 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Overloaded, PermissionDenied, ProtocolError, Unavailable
+from coterie.errors import (
+    CorruptData,
+    CoterieError,
+    InvalidConfiguration,
+    Outcome,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    Unavailable,
+)
 
 __all__ = ["connection_error", "demoted", "refusal"]
 

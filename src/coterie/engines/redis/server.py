@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from redis.asyncio.connection import Connection
 from redis.exceptions import ResponseError
 
+from coterie import Durability
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
-from coterie._core.ports.guarantees import Durability
+
 from .client import execute
 from .config import RedisConfig
 from .guarantees import durability_of

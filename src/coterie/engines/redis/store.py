@@ -6,11 +6,20 @@ import math
 from collections.abc import Iterator
 
 from coterie.errors import Conflict, Fenced, InvalidArgument, LeaseLost
-from coterie._core.ports.background import collect
-from coterie._core.ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
-from coterie._core.engines.common.commits import lease_lost
-from coterie._core.engines.common.feed import Feed, FeedWatch
-from coterie._core.engines.common.store import BaseStore
+from coterie.lowlevel import (
+    BaseStore,
+    Change,
+    ChangeBatch,
+    Commit,
+    Entry,
+    Feed,
+    FeedWatch,
+    Page,
+    StoreGuarantees,
+    collect,
+    lease_lost,
+)
+
 from . import scripts
 from .client import Client, Word
 from .config import RedisConfig
@@ -74,13 +83,13 @@ class RedisStore(BaseStore):
 
     # For the watches.
 
-    async def snapshot(self, prefix: str) -> tuple[int, Batch]:
+    async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Return all entries under `prefix`, read by one script, so that no commit is shown in part."""
         self.check()
         low, high = _range(prefix.encode(), b"")
         revision, _more, rows = await self._run(scripts.SCAN, self._keep, low, high, -1, 0)
         changes = await collect(Change(entry.key, entry.value, entry.version) for entry in _entries(rows))
-        return int(revision), Batch(int(revision), changes, snapshot=True)
+        return int(revision), ChangeBatch(int(revision), changes, snapshot=True)
 
 
 def _range(prefix: bytes, after: bytes) -> tuple[bytes, bytes]:

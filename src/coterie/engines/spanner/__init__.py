@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie._core.ports.engine import EngineDescriptor
+from coterie.lowlevel import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -13,5 +13,4 @@ ENGINE = EngineDescriptor(
     describe="coterie.engines.spanner.engine:describe",
     guarantees="coterie.engines.spanner.guarantees:CONFIGURATIONS",
     requirement="coterie[spanner]",
-    servers={"spanner": "lab.servers.spanner:Spanner"},
 )

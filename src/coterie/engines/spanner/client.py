@@ -18,7 +18,15 @@ from google.api_core.grpc_helpers_async import create_channel
 from google.auth.exceptions import GoogleAuthError
 from google.cloud.spanner_v1 import types
 
-from coterie.errors import CoterieError, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from coterie.errors import (
+    CoterieError,
+    InvalidConfiguration,
+    Outcome,
+    PermissionDenied,
+    TooLarge,
+    Unavailable,
+)
+
 from ..records import Refused
 from .config import SpannerConfig
 

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Self
 
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports.engine import mask_url
+from coterie.lowlevel import as_fields, mask_url, options_of, split_url
+
 from ..records import RecordConfig
-from coterie._core.engines.common.urls import as_fields, options_of, servers_of, split_url
+from ..urls import servers_of
 
 __all__ = ["SpannerConfig"]
 

@@ -8,6 +8,7 @@ from google.cloud.spanner_admin_database_v1 import types
 from google.longrunning.operations_pb2 import GetOperationRequest, Operation
 
 from coterie.errors import Outcome, Unavailable
+
 from .client import Client
 
 __all__ = ["ADMIN", "BY_LEASE", "CHANGES", "RECORDS", "SHARDS", "create_tables"]

@@ -13,9 +13,8 @@ from google.cloud.spanner_v1 import types
 from google.protobuf.struct_pb2 import NULL_VALUE, ListValue, Value
 
 from coterie.errors import TooLarge
-from coterie._core.ports.background import ignore_error
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.store import Change
+from coterie.lowlevel import Change, Entropy, ignore_error
+
 from ..records import KEY, Plan, Record, Refused
 from ..records.server import FORMAT
 from .client import Client, MissingTable, Row

@@ -8,10 +8,8 @@ from itertools import groupby
 from operator import attrgetter
 
 from coterie.errors import CoterieError
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.store import Batch, StoreGuarantees, Watch
-from coterie._core.engines.common.feed import Feed, FeedWatch
+from coterie.lowlevel import ChangeBatch, Entropy, Feed, FeedWatch, StoreGuarantees, Watch, wait_at_most
+
 from ..records import END, KEY
 from ..records.store import BaseRecordStore
 from ..records.watch import snapshot_of
@@ -51,7 +49,7 @@ class SpannerStore(BaseRecordStore):
         self._feed.lose_track()
         await super().close()
 
-    async def snapshot(self, prefix: str) -> tuple[int, Batch]:
+    async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Return all entries under a prefix, with the revision of the read."""
         start = self.start_of(prefix)
         records, now = await self.requests.read(partial(self._spanner.scan, start, start + END, None))

@@ -12,10 +12,9 @@ from dataclasses import dataclass
 from struct import pack, unpack_from
 
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie._core.ports.background import cancel_and_wait
-from coterie._core.ports.entropy import Entropy
+from coterie.lowlevel import Entropy, cancel_and_wait, fail
+
 from ..records.small import MembersConfig
-from coterie._core.engines.common.shared import fail
 from .messages import Code, Op, sized
 
 __all__ = ["MAX_REQUEST_BYTES", "Client", "Connection", "ZooKeeperConfig", "denied"]
@@ -60,7 +59,7 @@ class Connection:
         streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
         notify: Callable[[str | None], None],
     ) -> None:
-        self.is_broken: bool = False
+        self._is_aborted = False
         self._config = config
         self._reader, self._writer = streams
         self._notify = notify
@@ -68,15 +67,20 @@ class Connection:
         self._xid = 0
         self._listening: list[asyncio.Task[None]] = []
 
+    @property
+    def is_broken(self) -> bool:
+        """Whether it has ended. The loop closes the transport a moment before the listener notices."""
+        return self._is_aborted or self._writer.transport.is_closing()
+
     async def begin(self) -> None:
         """Open the session. A member without a quorum hangs up instead."""
-        self._writer.write(sized(pack(">iqiq", 0, 0, _SESSION_MS, 0) + sized(bytes(16)) + b"\0"))
+        self._write(sized(pack(">iqiq", 0, 0, _SESSION_MS, 0) + sized(bytes(16)) + b"\0"))
         version, timeout_ms = unpack_from(">ii", await self._receive())
         if version or timeout_ms <= 0:
             raise ConnectionError("that is no answer of ZooKeeper")
         if self._config.user:
             login = sized("digest") + sized(f"{self._config.user}:{self._config.password}")
-            self._writer.write(sized(pack(">iii", _LOGIN, Op.AUTH, 0) + login))
+            self._write(sized(pack(">iii", _LOGIN, Op.AUTH, 0) + login))
             if unpack_from(">iqi", await self._receive())[2]:
                 raise denied(self._config)
         self._listening.append(asyncio.create_task(self._listen(), name="answers of ZooKeeper"))
@@ -89,7 +93,7 @@ class Connection:
             raise Unavailable("the connection broke", outcome=Outcome.NOT_APPLIED)
         self._xid = self._xid % 2**30 + 1
         future = self._waiting[self._xid] = asyncio.get_running_loop().create_future()
-        self._writer.write(sized(pack(">ii", self._xid, op) + body))
+        self._write(sized(pack(">ii", self._xid, op) + body))
         return future
 
     async def answer(self, sent: asyncio.Future[tuple[int, int, bytes]]) -> tuple[int, bytes]:
@@ -109,17 +113,21 @@ class Connection:
         raise Unavailable(f"ZooKeeper has the error {code}")
 
     def abort(self) -> None:
-        if not self.is_broken:
-            self.is_broken = True
+        if not self._is_aborted:
+            self._is_aborted = True
             self._writer.transport.abort()
             fail(self._waiting.values(), Unavailable("the connection broke"))
             self._notify(None)
 
     async def close(self) -> None:
-        if not self.is_broken:  # The server would otherwise keep the session and its watch for a while.
-            self._writer.write(sized(pack(">ii", 0, Op.CLOSE)))
+        # The server would otherwise keep the session and its watch for a while.
+        self._write(sized(pack(">ii", 0, Op.CLOSE)))
         self.abort()
         await cancel_and_wait(self._listening)
+
+    def _write(self, message: bytes) -> None:
+        if not self.is_broken:  # On a closed transport, uvloop raises `RuntimeError`.
+            self._writer.write(message)
 
     async def _receive(self) -> bytes:
         size = int.from_bytes(await self._reader.readexactly(4))

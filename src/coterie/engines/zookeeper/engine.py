@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.store import StoreGuarantees
+from coterie.lowlevel import Clock, Entropy, StoreGuarantees
+
 from ..records import RecordEngine, RecordStore
 from ..records.requests import Requests
 from .client import ZooKeeperConfig

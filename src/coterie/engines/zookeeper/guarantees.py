@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coterie._core.ports.engine import Guarantees
-from coterie._core.ports.guarantees import Durability
-from coterie._core.ports.store import StoreGuarantees
+from coterie import Durability
+from coterie.lowlevel import Guarantees, StoreGuarantees
+
 from ..records.small import small_store
 
 __all__ = ["CONFIGURATIONS", "guarantees"]

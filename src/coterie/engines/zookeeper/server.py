@@ -13,7 +13,8 @@ from struct import pack
 from typing import cast
 
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
-from coterie._core.ports.entropy import Entropy
+from coterie.lowlevel import Entropy
+
 from ..records import END, KEY, Plan, Record, Refused
 from ..records.server import KINDS
 from ..records.small import escaped, shared_start, unescaped

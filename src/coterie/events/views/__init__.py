@@ -5,18 +5,19 @@
 
 from .coordinator import check_version, coordinator_unit
 from .operators import Source, fold_over, join_over
-from .view import View, ViewStatus, is_group_of_view
+from .view import BaseView, Views, ViewStatus, is_group_of_view
 from .windows import Hopping, Latest, SessionWindow, Sliding, Tumbling
 
 __all__ = [
+    "BaseView",
     "Hopping",
     "Latest",
     "SessionWindow",
     "Sliding",
     "Source",
     "Tumbling",
-    "View",
     "ViewStatus",
+    "Views",
     "check_version",
     "coordinator_unit",
     "fold_over",

@@ -19,17 +19,23 @@ from typing import Any, NoReturn, TypeAlias
 
 from msgspec.structs import replace
 
+from coterie import StrongMap, Transaction
 from coterie.errors import Conflict, InvalidConfiguration
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.executions import is_cancelled, is_outage
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.partitions.groups import Unit
-from coterie._core.kernel.telemetry.logs import unexpected
-from coterie._core.ports import context
-from coterie._core.ports.log import Record
-from coterie._core.state.strong import StrongMap, Transaction, Transactional
-from coterie._core.state.strong.batches import in_batches
+from coterie.lowlevel import (
+    CURRENT,
+    ClusterClock,
+    MembershipBlock,
+    Record,
+    Runtime,
+    Transactional,
+    Unit,
+    in_batches,
+    is_cancelled,
+    is_outage,
+    unexpected,
+)
+from coterie.lowlevel import Call as NodeCall
+
 from ..events import ONLY, encode
 from ..keys import RELAY, Keys
 from ..letters import CALL, letter_of
@@ -38,7 +44,7 @@ from ..progress import read_cursor
 from ..topic import Subscription
 from .operators import Call
 from .tables import CONTROL, Control, Timer, due_of, earlier, versioned
-from .view import CALL_KEYS, CELL_KEYS, View, room_in
+from .view import CALL_KEYS, CELL_KEYS, BaseView, room_in
 from .windows import Activity, Aligned, Position, Window
 
 __all__ = ["check_version", "coordinator_unit"]
@@ -60,12 +66,12 @@ _CALLS_S = 5.0
 _Timers: TypeAlias = Sequence[tuple[str, Timer]]
 
 
-def coordinator_unit(runtime: Runtime, view: View) -> Unit:
+def coordinator_unit(runtime: Runtime, view: BaseView) -> Unit:
     """Return the work that one of the nodes does for a version of a view."""
     return Unit(f"{_unit_prefix(view)}{view.version}", 1, lambda _owner: Coordinator(runtime, view))
 
 
-async def check_version(runtime: Runtime, view: View) -> None:
+async def check_version(runtime: Runtime, view: BaseView) -> None:
     """Raise `InvalidConfiguration` if a version cannot run here, or would replace results by worse ones."""
     window, tables = view.operator.window, view.tables
     if isinstance(window, Aligned):
@@ -91,7 +97,7 @@ async def check_version(runtime: Runtime, view: View) -> None:
             _log.warning("%r is rebuilt although %s: its oldest results will be incomplete", view, lack)
 
 
-async def _lacks_events(view: View, group: Subscription[Any], live: int) -> float | None:
+async def _lacks_events(view: BaseView, group: Subscription[Any], live: int) -> float | None:
     """If `group` cannot get all events that the live version has had, return that one's retention."""
     prefix = versioned(live, f"{group.topic.name}/")
     async for item in view.tables.positions.scan(prefix):
@@ -103,14 +109,14 @@ async def _lacks_events(view: View, group: Subscription[Any], live: int) -> floa
     return None
 
 
-def _unit_prefix(view: View) -> str:
+def _unit_prefix(view: BaseView) -> str:
     return f"{RELAY}/view.{view.name}."
 
 
 class Coordinator:
     """Coordinates one version of a view."""
 
-    def __init__(self, runtime: Runtime, view: View) -> None:
+    def __init__(self, runtime: Runtime, view: BaseView) -> None:
         self._runtime = runtime
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
@@ -137,7 +143,7 @@ class Coordinator:
 
     async def run(self) -> NoReturn:
         """Work until cancelled."""
-        context.CURRENT.set(context.Call(self._runtime.name, self._runtime.bindings))
+        CURRENT.set(NodeCall(self._runtime.name, self._runtime.bindings))
         self._moved.clear()  # An outage does not count as silence.
         window = self._view.operator.window
         while True:
@@ -198,7 +204,7 @@ class Coordinator:
 
     def _running_versions(self) -> set[int]:
         prefix, members = _unit_prefix(self._view), self._runtime.block(MembershipBlock).members
-        units = (unit for member in members for unit in member.subscriptions if unit.startswith(prefix))
+        units = (unit for member in members for unit in member.units if unit.startswith(prefix))
         return {self._view.version, *(int(unit.removeprefix(prefix)) for unit in units)}
 
     async def _change(self, txn: Transaction, before: Control, after: Control) -> None:
@@ -332,7 +338,7 @@ class Coordinator:
         letter = letter_of(record, now, place, 1, error, store=txn.draft.store, **further)
         publisher = (group.dead_letter or group.topic).binding()
         put, outbox = await publisher.stage(letter)
-        txn.draft.events.append((put, partial(publisher.wake, outbox)))
+        txn.draft.outgoing.append((put, partial(publisher.wake, outbox)))
 
     async def _watermark(self, window: Window, due: float) -> float:
         """Return the watermark, or any time before `due` if it has not reached that."""

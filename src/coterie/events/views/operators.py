@@ -16,10 +16,11 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
+from coterie import StrongMap, Transaction
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.state.strong import StrongMap, Transaction
+
 from ..definition import check_plain_functions
-from ..topic import Topic
+from ..topic import BaseTopic
 from .windows import Aligned, Buffering, Latest, SessionWindow, Sliding, Window, window_key
 
 __all__ = ["Call", "Cell", "Input", "Join", "Operator", "SlidingJoin", "Source", "fold_over", "join_over"]
@@ -30,7 +31,7 @@ Then: TypeAlias = Callable[..., Awaitable[None] | None]
 class Source(NamedTuple):
     """A topic that a view reads, and how to find the key and the time of an event, if not the topic's own."""
 
-    topic: Topic[Any]
+    topic: BaseTopic[Any]
     key: Callable[[Any], str] | None
     at: Callable[[Any], datetime] | None
 

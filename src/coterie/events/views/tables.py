@@ -6,10 +6,9 @@ import math
 
 import msgspec
 
-from coterie._core.kernel import Runtime
-from coterie._core.ports.codec import PayloadHook, record_decoder
-from coterie._core.state.strong import StrongMap
-from coterie._core.state.strong.catalog import Catalog
+from coterie import StrongMap
+from coterie.lowlevel import Catalog, PayloadHook, Runtime, record_decoder
+
 from .operators import Buffered, Call, Cell
 from .windows import Position
 

@@ -1,4 +1,4 @@
-"""`View`: applies events to the state of one version of a view or a join.
+"""`BaseView`: applies events to the state of one version of a view or a join.
 
 Each version is a consumer group with its own state. Only the live version writes the map and runs callbacks.
 The others are standbys: they never overtake the live one, so that whichever takes over finds the callbacks
@@ -19,17 +19,23 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from coterie.services.resilience import Retry
+from coterie import Retry, StrongMap, Transaction
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie._core.kernel import checked_name
-from coterie._core.kernel.commits import EXECUTION_KEYS, fitting
-from coterie._core.kernel.executions import is_outage, within_scope
-from coterie._core.ports.codec import PayloadHook
-from coterie._core.ports.log import Record, Stored
-from coterie._core.ports.store import Put, Store
-from coterie._core.state.strong import StrongMap, Transaction
-from coterie._core.state.strong.batches import read_many
-from coterie._core.state.strong.binding import binding_of
+from coterie.lowlevel import (
+    EXECUTION_KEYS,
+    PayloadHook,
+    Put,
+    Record,
+    Store,
+    Stored,
+    binding_of,
+    checked_name,
+    fitting,
+    is_outage,
+    read_many,
+    within_scope,
+)
+
 from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of
 from ..handling import Shorter, Stretch
@@ -49,7 +55,7 @@ from .tables import (
 )
 from .windows import Buffering, LateEvent, Position, timestamp
 
-__all__ = ["View", "ViewStatus", "is_group_of_view", "room_in"]
+__all__ = ["BaseView", "ViewStatus", "Views", "is_group_of_view", "room_in"]
 
 _log = logging.getLogger("coterie.topics")
 
@@ -101,8 +107,8 @@ class _Part(NamedTuple):
     """The timers that they need, and that no earlier part sets."""
 
 
-class View:
-    """What `app.view` and `app.join` declare. It runs on the nodes by itself."""
+class BaseView:
+    """All of a `View` or a `Join` except for the constructor. It runs on the nodes by itself."""
 
     def __init__(
         self,
@@ -394,3 +400,7 @@ class View:
                 "a larger late_s waits longer"
             )
         return event
+
+
+class Views(dict[str, BaseView]):
+    """The views and joins of an app by name, for the modules that cannot import `View`."""

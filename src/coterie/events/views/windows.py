@@ -15,7 +15,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 import msgspec
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.ports.ranges import Range, check_fields
+from coterie.lowlevel import Range, check_fields
 
 __all__ = [
     "Activity",

@@ -10,15 +10,13 @@ from typing import Any
 
 import msgspec
 
+from coterie import App, StrongMap, Workflow, step
 from coterie.errors import AlreadyExists, InvalidConfiguration
 from coterie.events import Topic
-from coterie._core.kernel import checked_name
-from coterie._core.kernel.secrets import key_reader
-from coterie._core.node import App
-from coterie._core.ports.ranges import DAY_S, Range
+from coterie.lowlevel import DAY_S, Range, checked_name
+
 from .. import Checkpoint, Ledger
-from coterie._core.state.strong import StrongMap
-from coterie._core.work.workflows import Workflow, step
+from ..keys import key_reader
 from .logs import ChainLog, Follower
 from .rpc import ADDRESS, Rpc
 from .sending import Call, Mined, Rejected, Sender
@@ -103,7 +101,7 @@ class Ethereum:
                 f"{address!r:.60} is not an address", hint="it is 0x and 40 hexadecimal digits"
             )
         Range(0).whole(f"start of the topic {name!r}", start)
-        topic = self._app.topic(name, ChainLog, key=lambda each: each.address, partitions=1)
+        topic = Topic(self._app, name, ChainLog, key=lambda each: each.address, partitions=1)
         Follower(self._app, self._rpc, topic, address=address, start=start, poll_s=self._poll_s)
         return topic
 

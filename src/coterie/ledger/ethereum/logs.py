@@ -10,13 +10,11 @@ from typing import NoReturn
 
 import msgspec
 
+from coterie import App, Lease, StrongMap, Transaction
 from coterie.errors import CorruptData, InvalidArgument, Overloaded, TooLarge, Unavailable
 from coterie.events import Topic
-from coterie._core.kernel.commits import EXECUTION_KEYS, fitting, piece_bytes
-from coterie._core.node import App
-from coterie._core.state.coordination import Lease
-from coterie._core.state.strong import StrongMap, Transaction
-from coterie._core.state.strong.binding import binding_of
+from coterie.lowlevel import EXECUTION_KEYS, binding_of, declare_map, fitting, piece_bytes
+
 from .rpc import Block, Quantity, Rpc
 
 __all__ = ["ChainLog", "Follower"]
@@ -67,7 +65,7 @@ class Follower:
         self._address = address
         self._start = start
         self._poll_s = poll_s
-        self._cursors = cursors = app.declare("map", StrongMap(f"{topic.name}.cursor", _Cursor))
+        self._cursors = cursors = declare_map(app, StrongMap(f"{topic.name}.cursor", _Cursor))
 
         @app.transactional
         async def publish(
@@ -77,7 +75,7 @@ class Follower:
                 raise Unavailable("another node has moved the cursor")
             txn.put(cursors, _CURSOR, after)
             for each in logs:
-                txn.publish(topic, each)
+                txn.add(topic.event(each))
 
         self._publish = publish
         app.leader(f"follow-{topic.name}")(self._follow)

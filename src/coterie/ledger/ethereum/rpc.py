@@ -10,12 +10,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Annotated, TypeVar
 
-import aiohttp
 import msgspec
 
 from coterie.errors import InvalidConfiguration, Unavailable
-from coterie._core.kernel.telemetry.logs import conceal, redact
-from coterie._core.ports.context import current
+from coterie.lowlevel import conceal, current, redact
 
 __all__ = ["ADDRESS", "Block", "Quantity", "Refused", "Rpc"]
 
@@ -24,7 +22,7 @@ T = TypeVar("T")
 ADDRESS = re.compile(r"0x[0-9a-fA-F]{40}")
 Quantity = Annotated[str, msgspec.Meta(pattern="^0x[0-9a-fA-F]{1,64}$")]
 """A number as the server writes it."""
-_TIMEOUT = aiohttp.ClientTimeout(total=30, connect=5)
+_TIMEOUT_S, _CONNECT_S = 30, 5
 _MAX_ANSWER_BYTES = 64 * 1024 * 1024
 
 
@@ -67,7 +65,10 @@ class Rpc:
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[None]:
         """Keep connections while a node runs. It starts during an outage, but not on another chain."""
-        async with aiohttp.ClientSession(timeout=_TIMEOUT) as http:
+        import aiohttp
+
+        timeout = aiohttp.ClientTimeout(total=_TIMEOUT_S, connect=_CONNECT_S)
+        async with aiohttp.ClientSession(timeout=timeout) as http:
             current().bindings[aiohttp.ClientSession, self] = http
             with suppress(Unavailable):
                 await self._check_url()
@@ -103,6 +104,8 @@ class Rpc:
         self._is_checked = True
 
     async def _ask(self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
+        import aiohttp
+
         http: aiohttp.ClientSession = current().bindings[aiohttp.ClientSession, self]
         request, body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}, bytearray()
         problem = "an answer that cannot be read"

@@ -19,16 +19,11 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 import msgspec
 from msgspec.structs import replace
 
+from coterie import App, Durability, StrongMap, Transaction, Workflow, step
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
-from coterie._core.kernel.executions import Execution
-from coterie._core.kernel.secrets import KeyReader
-from coterie._core.node import App
-from coterie._core.ports import Durability
-from coterie._core.ports.context import current
-from coterie._core.ports.threads import aside
-from coterie._core.state.strong import StrongMap, Transaction
-from coterie._core.work.workflows import Workflow, step
-from coterie._core.work.workflows.steps import step_here
+from coterie.lowlevel import Execution, aside, current, declare_map, step_here
+
+from ..keys import KeyReader
 from .rpc import ADDRESS, Quantity, Refused, Rpc
 
 if TYPE_CHECKING:
@@ -119,10 +114,10 @@ class Sender:
         self._key = key
         self._max_fee = max_fee
         self._poll_s = poll_s
-        self._next: StrongMap[int] = app.declare(
-            "map", StrongMap(f"{name}.nonces", int, durability=Durability.POWER_LOSS)
+        self._next: StrongMap[int] = declare_map(
+            app, StrongMap(f"{name}.nonces", int, durability=Durability.POWER_LOSS)
         )
-        self._holders: StrongMap[str] = app.declare("map", StrongMap(f"{name}.holders", str))
+        self._holders: StrongMap[str] = declare_map(app, StrongMap(f"{name}.holders", str))
         """The run that has each nonce which is not final yet."""
 
         @app.transactional
@@ -296,6 +291,10 @@ def _accounts(keys: tuple[str, ...]) -> list[LocalAccount]:
     limit = sys.getrecursionlimit()
     try:
         from eth_account import Account
+    except ImportError:
+        raise InvalidConfiguration(
+            "sending to Ethereum needs the package eth-account", hint="pip install 'coterie[ethereum]'"
+        ) from None
     finally:
         sys.setrecursionlimit(limit)
     if all(re.fullmatch(r"(0x)?[0-9a-fA-F]{64}", each) for each in keys):

@@ -19,7 +19,8 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
 from coterie.errors import InvalidArgument
-from coterie._core.ports.codec import ENCODER
+from coterie.lowlevel import ENCODER
+
 from . import paths, tree
 from .dots import Dot, VersionVector
 from .entries import Draft, Entries, Entry

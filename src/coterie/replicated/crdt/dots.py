@@ -9,7 +9,7 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
-from coterie._core.ports.codec import ENCODER, record_decoder
+from coterie.lowlevel import ENCODER, record_decoder
 
 __all__ = ["Dot", "Natural", "Positive", "VersionVector"]
 

@@ -15,7 +15,8 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 
 from coterie.errors import CorruptData
-from coterie._core.ports.codec import ENCODER, record_decoder
+from coterie.lowlevel import ENCODER, record_decoder
+
 from . import paths, tree
 from .dots import Dot, Positive, VersionVector
 from .tree import Entry

@@ -21,8 +21,18 @@ from typing import (
 )
 
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
-from coterie._core.ports.annotations import unaliased
-from coterie._core.ports.codec import UNENCODABLE, UNREADABLE, Codec, Portable, codec_for, parts, portable_type, type_name
+from coterie.lowlevel import (
+    UNENCODABLE,
+    UNREADABLE,
+    Codec,
+    Portable,
+    codec_for,
+    parts,
+    portable_type,
+    type_name,
+    unaliased,
+)
+
 from . import paths
 from .dots import Dot
 from .entries import EMPTY, Delta, Draft, Entries, Entry

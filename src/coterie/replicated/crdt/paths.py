@@ -14,7 +14,8 @@ from collections.abc import Callable
 import msgspec
 
 from coterie.errors import CorruptData
-from coterie._core.ports.codec import UNREADABLE, record_decoder
+from coterie.lowlevel import UNREADABLE, record_decoder
+
 from .dots import Dot, Positive
 
 __all__ = ["DOT", "STAMP_BYTES", "TOMBSTONE", "after", "check", "field", "head", "names"]

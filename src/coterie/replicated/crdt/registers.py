@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Generic, TypeVar
 
 from coterie.errors import InvalidArgument
+
 from . import paths
 from .kinds import Kind, Mergeable
 from .paths import STAMP_BYTES

@@ -13,7 +13,8 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 import msgspec
 
 from coterie.errors import InvalidArgument
-from coterie._core.ports.codec import ENCODER, UNENCODABLE, canonical
+from coterie.lowlevel import ENCODER, UNENCODABLE, canonical
+
 from . import paths, tree
 from .kinds import Mergeable
 from .paths import TOMBSTONE

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from coterie._core.ports.codec import fields_of
-from coterie._core.ports.codec.descriptions import LISTS
+from coterie.lowlevel import LISTS, fields_of
+
 from .kinds import Kind
 
 __all__ = ["Shape", "mismatch", "shape_of", "with_fields_of"]

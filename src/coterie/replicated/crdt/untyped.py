@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from coterie.errors import CorruptData
+
 from . import paths
 from .counters import PNCounter, fold, spent_resets, totals
 from .dots import Dot, VersionVector

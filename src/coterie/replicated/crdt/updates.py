@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from coterie._core.ports.codec import ENCODER
+from coterie.lowlevel import ENCODER
+
 from . import paths, tree
 from .counters import PNCounter, is_total, run_of, tombstone
 from .dots import Dot, VersionVector

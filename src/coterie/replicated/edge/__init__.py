@@ -1,5 +1,1 @@
-"""Edge nodes: they keep a copy of some keys, work offline, and sync over one outbound connection."""
-
-from .client import Edge, EdgeStatus, this_edge
-
-__all__ = ["Edge", "EdgeStatus", "this_edge"]
+"""Edge nodes: they keep a copy of some keys, work offline, and only make outbound connections."""

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
-from .registry import EDGES, EdgeRecord, Registry
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.executions import OUTAGES
-from coterie._core.kernel.questions import TIMEOUT_S
 from coterie._core.gateway.admin.registry import query
+from coterie._core.kernel.runtime import Runtime
+from coterie.errors import Unsupported
+
+from .registry import EdgeRecord, known_edges
+from .settings import EdgeSettings
 
 __all__ = ["edges"]
 
@@ -24,16 +23,6 @@ async def edges(runtime: Runtime) -> list[EdgeRecord]:
         coterie maps edges plant.py
         coterie maps edges plant.py --json
     """
-    records, answers = await asyncio.gather(_stored(runtime), EDGES.ask_all(runtime, None))
-    for connected in answers.answered.values():
-        records += connected
-    latest = {(each.name, each.principal): each for each in sorted(records, key=lambda each: each.seen_at)}
-    return [latest[key] for key in sorted(latest)]
-
-
-async def _stored(runtime: Runtime) -> list[EdgeRecord]:
-    try:
-        async with asyncio.timeout(TIMEOUT_S.get()):
-            return await Registry(runtime).records()
-    except (*OUTAGES, TimeoutError):
-        return []
+    if runtime.config.of(EdgeSettings).edge:
+        raise Unsupported("an edge node does not know the other edges", hint="run this in the centre")
+    return await known_edges(runtime)

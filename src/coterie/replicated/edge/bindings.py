@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import closing
 from typing import Any, NoReturn, Self, TypeVar
 
-from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, Outcome, TooLarge, Unavailable, Unsupported
-from coterie._core.kernel import Operations, Runtime
-from coterie._core.kernel.membership import Endpoint
-from coterie._core.ports.context import Metadata
-from coterie._core.ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
-from coterie._core.ports.wire import Failure
+from coterie._core.kernel.operations import Operations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import Commit, Page, StoreGuarantees, validate_commit, validate_key
+from coterie.errors import (
+    CoterieError,
+    InvalidArgument,
+    Outcome,
+    TooLarge,
+    Unavailable,
+    Unsupported,
+)
+from coterie.lowlevel import Entry
+
 from ..crdt import Delta, Dot, Entries
 from ..merged.changes import Mutator
 from ..merged.durable import Durable
@@ -23,7 +30,6 @@ from .client import Edge
 from .disk import Disk, check_syncable
 from .protocol import (
     ENTRY_BYTES,
-    MAX_CALLS,
     MAX_UPDATE_ENTRIES,
     Read,
     Request,
@@ -31,7 +37,7 @@ from .protocol import (
     Write,
 )
 
-__all__ = ["CentreRoute", "CentreStore", "EdgeAccess", "centre_only"]
+__all__ = ["CentreOnly", "CentreStore", "EdgeAccess", "centre_only"]
 
 T = TypeVar("T")
 
@@ -43,7 +49,7 @@ def centre_only(what: str) -> Unsupported:
     """Return the error for what needs the centre's engine. A lock that held on one edge would be a trap."""
     return Unsupported(
         f"an edge node cannot use {what}",
-        hint="write to an eventual map, and let the centre watch it; `this_edge()` tells where code runs",
+        hint="do this in the centre; code on an edge can call a service or write to an eventual map instead",
     )
 
 
@@ -66,6 +72,10 @@ class EdgeAccess:
         self.operations: Operations = runtime.operations
         self.clock: CheckedClock = disk.clock
         self._disk, self._edge = disk, edge
+
+    def after(self, needs: object) -> Self:
+        """Return itself. It then refuses the operation, because an edge syncs no causal map."""
+        return self
 
     def _log(self, mapping: MergedMap[Any], stored: str) -> Durable:
         key, prefixes = stored.partition("/")[2], self._edge.prefixes.get(mapping.name, ())
@@ -121,53 +131,6 @@ class EdgeAccess:
             while (rows := await feed.poll()) is not None:
                 for row in rows:
                     yield row
-
-
-class CentreRoute(CentreOnly):
-    """The directory, the channels and the only channel of a `ServiceBinding` that calls the centre."""
-
-    def __init__(self, edge: Edge, services: Iterable[str]) -> None:
-        super().__init__("the centre's streaming methods")
-        self.serving: Mapping[str, Sequence[Endpoint]] = dict.fromkeys(
-            services, (Endpoint("centre", "centre"),)
-        )
-        self._edge = edge
-        self._room = asyncio.Semaphore(MAX_CALLS)
-
-    async def wait_changed(self) -> None:
-        await asyncio.Event().wait()
-
-    def __getitem__(self, address: str) -> Self:
-        return self
-
-    def within(self, session: object, address: str) -> Self:
-        return self
-
-    async def request(
-        self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
-    ) -> bytes:
-        sent, outcome = metadata or Metadata(), Outcome.NOT_APPLIED
-        if (who := sent.principal) is not None:
-            raise Unsupported(
-                f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
-                hint="if that is what you want, call within `with acting_as(None):`",
-            )
-        told = Metadata(sent.trace, sent.idempotency_key)
-        time = asyncio.get_running_loop().time
-        try:
-            async with asyncio.timeout_at(until := time() + timeout_s), self._room:
-                left_s, outcome = max(until - time(), 0.001), Outcome.UNKNOWN
-                return await self._edge.connection().call(target, body, left_s, told)
-        except TimeoutError:
-            raise DeadlineExceeded(
-                f"the centre did not answer in {timeout_s:.3g} s", outcome=outcome
-            ) from None
-        except Unavailable as error:
-            if error.outcome is Outcome.UNKNOWN:
-                raise
-            # A refusal opens no circuit breaker, which would stay open after the edge has reconnected.
-            hint = "try again later; or run the service on the edge, with --local-services"
-            raise Failure(error.code, error.message, hint=hint, outcome=error.outcome, refused=True) from None
 
 
 class CentreStore(CentreOnly):

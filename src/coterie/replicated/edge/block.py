@@ -9,31 +9,34 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from coterie.services import Receiver, ServiceBlock, ServiceSpec
-from coterie.services.contracts import Route
-from coterie.errors import InvalidConfiguration, Unsupported
-from coterie._core.kernel import Block, Runtime
+from coterie import StrongMap, Tick
 from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.declarations import Startable
-from coterie._core.kernel.executions import OUTAGES
-from coterie._core.kernel.telemetry import Family, gauge
+from coterie._core.kernel.declarations import Inventory, Startable
+from coterie._core.kernel.executions.outages import OUTAGES
+from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.kernel.telemetry.metrics import Family, gauge
 from coterie._core.ports.background import Background
 from coterie._core.ports.context import current
 from coterie._core.state.coordination.block import coordination_of
 from coterie._core.state.coordination.coordination import Coordination
-from ..merged.access import Access
-from ..merged.maps import MergedMap
-from coterie._core.state.strong import StrongMap
 from coterie._core.state.strong.binding import MapBinding
 from coterie._core.state.strong.transactions import Transactional, TransactionBinding
-from coterie.actors.spec import ActorSpec
-from coterie._core.work.schedules import Schedule, Tick
 from coterie._core.work.schedules.runner import ScheduleRunner
+from coterie._core.work.schedules.schedule import Schedule
 from coterie._core.work.workflows.runs import Runs
-from .bindings import CentreRoute, CentreStore, EdgeAccess, centre_only
+from coterie.actors import ActorSpec
+from coterie.errors import InvalidConfiguration, Unsupported
+from coterie.services import ServiceBlock
+from coterie.services.lowlevel import Receiver, Route, services_of
+
+from ..merged.access import Access
+from ..merged.maps import MergedMap
+from .bindings import CentreOnly, CentreStore, EdgeAccess, centre_only
+from .calls import CentreRoute
 from .client import Edge
 from .disk import Disk
 from .protocol import Traffic
+from .settings import EdgeSettings
 from .tls import tls_context
 
 __all__ = ["EdgeBlock"]
@@ -43,12 +46,14 @@ class EdgeBlock(Block):
     """The node's own Store is a private file. It holds the state of schedules and the replies of services."""
 
     name = "edge"
+    order = 25
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.edge: Edge
         self.disk: Disk = Disk(runtime)
         self._opened = False
+        self._route: CentreRoute | None = None
         self._ticking = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._schedules = coordination_of(runtime)
@@ -57,9 +62,13 @@ class EdgeBlock(Block):
         runtime, app, bindings = self.runtime, self.runtime.app, self.runtime.bindings
         self._refuse_the_rest()
         if not runtime.node:
+            # Commands would otherwise take the edge's private file for the app's data.
+            refusing: Any = _NoStore(runtime.ports.store.guarantees)
+            runtime.ports = msgspec.structs.replace(runtime.ports, store=refusing)
             return
-        if runtime.config.edge_ca or runtime.config.edge_certificate:
-            tls_context(runtime.config)
+        settings = runtime.config.of(EdgeSettings)
+        if settings.edge_ca or settings.edge_certificate:
+            tls_context(settings)
         await self.disk.open()
         self.edge = bindings[Edge] = Edge(runtime, self.disk)
         self._opened = True
@@ -72,44 +81,36 @@ class EdgeBlock(Block):
                 declared, store, store.prefix, runtime.ports.entropy, runtime.operations
             )
         self._route_calls()
-        self._refuse_messages()
         self._background.every("maintaining the edge's files", 5, self.disk.storage.maintain)
         await self.edge.start()
 
     def _refuse_the_rest(self) -> None:
         app, bindings = self.runtime.app, self.runtime.bindings
-        bindings.refuse(Coordination, partial(centre_only, "locks or elections"))
+        bindings.refuse(Coordination, partial(centre_only, "locks, elections or stored schedules"))
         bindings.refuse(TransactionBinding, partial(centre_only, "transactions"))
         bindings.refuse(Runs, partial(centre_only, "workflows"))
         where = "" if self.runtime.node else " from another process"
-        for what, declared in app.everything:
+        for what, declared in app.state(Inventory):
             with suppress(TypeError):  # What cannot be hashed is no handle.
                 bindings.refuse(declared, partial(centre_only, f"the {what} {declared.name!r}{where}"))
 
-    def _actors(self) -> list[ServiceSpec]:
-        return [each.service for each in self.runtime.app.declared(ActorSpec).values()]
-
     def _route_calls(self) -> None:
         """Lead the clients of services and actors to the centre."""
-        app = self.runtime.block(ServiceBlock).app
-        local = set(self.runtime.config.local_services.replace(",", " ").split())
-        services = app.services.keys() - {each.name for each in self._actors()}
+        runtime, catalog = self.runtime, services_of(self.runtime.app)
+        local = set(runtime.config.of(EdgeSettings).local_services.replace(",", " ").split())
+        actors = [each.service for each in runtime.app.declared(ActorSpec).values()]
+        services = catalog.services.keys() - {each.name for each in actors}
         if unknown := local - services:
             hint = f"there are: {', '.join(sorted(services)) or 'none'}"
             raise InvalidConfiguration(f"local_services: the app has no service {min(unknown)!r}", hint=hint)
-        route = CentreRoute(self.edge, sorted({*app.services, *app.clients} - local))
-        for name in route.serving:
-            self.runtime.bindings[Route, name] = route
-
-    def _refuse_messages(self) -> None:
-        """Actors live in the centre, so the edge's own callers cannot reach any here."""
-
-        def refuse(*_: object) -> NoReturn:
-            raise Unsupported("an edge node hosts no actors", hint="call the centre instead")
-
-        for actor in self._actors():
-            for method in actor.methods.values():
-                self.runtime.block(ServiceBlock).receive_with(method, Receiver(refuse, refuse))
+        remote = {
+            name: spec for name, spec in (catalog.clients | catalog.services).items() if name not in local
+        }
+        self._route = CentreRoute(runtime, self.edge, remote)
+        for name in remote:
+            runtime.bindings[Route, name] = self._route
+        for method in (method for actor in actors for method in actor.methods.values()):
+            runtime.block(ServiceBlock).receive_with(method, Receiver(_refuse_message, _refuse_message))
 
     async def run(self) -> None:
         for schedule in self.runtime.app.declared(Schedule).values():
@@ -137,6 +138,8 @@ class EdgeBlock(Block):
         await self._background.stop()
         if self._opened:
             await self.edge.sleep()
+        if self._route is not None:
+            await self._route.close()
         await self.disk.storage.close()
 
     def status(self) -> Mapping[str, Any]:
@@ -154,6 +157,17 @@ class EdgeBlock(Block):
         yield gauge(
             "coterie_edge_pending_keys", "Keys with changes that the centre lacks.", status.pending_keys
         )
+
+
+class _NoStore(CentreOnly):
+    def __init__(self, guarantees: object) -> None:
+        super().__init__("the data in the app's engine")
+        self.guarantees = guarantees
+
+
+def _refuse_message(*_: object) -> NoReturn:
+    """Actors live in the centre, so the edge's own callers cannot reach any here."""
+    raise Unsupported("an edge node hosts no actors", hint="call the centre instead")
 
 
 def _at_most_once(schedule: Schedule) -> Schedule:

@@ -8,17 +8,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from coterie import Principal, StrongMap
+from coterie._core.kernel.runtime import Runtime
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.ports.context import Principal
+
 from ..merged.block import ReplicationBlock
 from ..merged.maps import MergedMap
-from coterie._core.state.strong import StrongMap
 from .disk import check_syncable
 from .feeds import Feeds
 from .protocol import Traffic
 from .quotas import Throttle
 from .registry import EdgeRecord, Registry
+from .settings import EdgeSettings
 
 __all__ = ["Centre"]
 
@@ -31,7 +32,8 @@ class Centre:
     def __init__(self, runtime: Runtime) -> None:
         self.runtime: Runtime = runtime
         self.serving: bool = False
-        names, app = runtime.config.edge_maps.replace(",", " ").split(), runtime.app
+        self.settings: EdgeSettings = runtime.config.of(EdgeSettings)
+        names, app = self.settings.edge_maps.replace(",", " ").split(), runtime.app
         declared: dict[str, Any] = {**app.declared(MergedMap), **app.declared(StrongMap)}
         for name in names:
             if name not in declared:

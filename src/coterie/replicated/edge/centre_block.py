@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from coterie.errors import Overloaded
-from coterie._core.kernel import Block, Runtime
-from coterie._core.kernel.telemetry import Family
+from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.kernel.telemetry.metrics import Family
 from coterie._core.ports.background import Background
+from coterie.errors import Overloaded
+
 from .centre import Centre
 from .registry import EDGES
 from .session import EdgeSession
@@ -25,6 +25,7 @@ class CentreBlock(Block):
     """Holds a session for each connected edge, and nothing for the others."""
 
     name = "edges"
+    order = 80  # It serves edges last, and sends them away first.
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
@@ -35,13 +36,14 @@ class CentreBlock(Block):
         EDGES.answer(runtime, lambda _: [each.record for each in self._sessions if each.record.name])
 
     @contextmanager
-    def admit(self, session: EdgeSession, end: Callable[[], None], limit: int) -> Generator[None, None, None]:
-        """Make room for one of at most `limit` edges. `end` is called when the node shuts down."""
+    def admit(self, session: EdgeSession, end: Callable[[], None]) -> Generator[None, None, None]:
+        """Make room for an edge. `end` is called when the node shuts down."""
         who, principal = session.who, session.record.principal
         self.centre.check_serving()
+        limit = self.centre.settings.max_edges
         if len(self._sessions) >= limit:
             raise Overloaded(
-                f"{limit} edges are connected, which is the limit", hint="raise [gateway] max_edges"
+                f"{limit} edges are connected, which is the limit", hint="raise [edges] max_edges"
             )
         if who is not None and self._per_principal[principal] >= MAX_PER_PRINCIPAL:
             raise Overloaded(
@@ -70,15 +72,7 @@ class CentreBlock(Block):
         await self.centre.registry.sweep()
 
     async def retire(self) -> None:
-        """Send the edges to other nodes, except those that wait for calls."""
-        self.centre.serving = False
-        for session, end in self._sessions.items():
-            if not session.calls:
-                end()
-
-    async def drain(self, timeout_s: float) -> None:
-        if calls := [call for each in self._sessions for call in each.calls]:
-            await asyncio.wait(calls, timeout=timeout_s)
+        """Send the edges to other nodes."""
         await self.leave()
 
     async def leave(self) -> None:

@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from coterie.errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
-from coterie.access.rules import Action
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
-from coterie.access.permissions import Permissions
+from coterie.errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
+
 from ..crdt import Entries, Kind, paths
 from ..merged.maps import MAX_KEY_BYTES
 from ..merged.patches import Patch, Spans
@@ -44,10 +44,10 @@ def served(maps: Mapping[str, T], name: str) -> T:
     return maps[name]
 
 
-def admit(action: Action, target: str) -> None:
+def admit(runtime: Runtime, action: str, target: str) -> None:
     """Raise `PermissionDenied` unless a rule opens `target`. The app itself needs no rule."""
-    if (who := current().principal) is not None:
-        current().bindings[Permissions].check(who, action, target)
+    if (who := current().principal) and (reason := runtime.app.authorizer.admit(who, action, target)):
+        raise runtime.app.authorizer.denial(runtime.audit, who, action, target, reason)
 
 
 def check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:

@@ -13,11 +13,14 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from coterie._core.kernel import Runtime
+from coterie import Node
+from coterie._core.engines.tcp.links import TcpLinks
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.background import Background, backoff_s, wait_at_most
 from coterie._core.ports.context import current
-from coterie._core.ports.repeats import Repeats
+from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
+from coterie.lowlevel import Repeats
+
 from ..crdt import VersionVector
 from ..merged.maps import MergedMap
 from .connection import CentreConnection, connect
@@ -35,8 +38,9 @@ from .protocol import (
     Welcome,
     printable,
 )
+from .settings import EdgeSettings
 
-__all__ = ["Edge", "EdgeStatus", "this_edge"]
+__all__ = ["Edge", "EdgeStatus", "edge_of", "this_edge"]
 
 _log = logging.getLogger("coterie.edge")
 _START_S = 2.0
@@ -68,8 +72,15 @@ def this_edge() -> Edge | None:
     return current().bindings.get(Edge)
 
 
+def edge_of(node: Node) -> Edge:
+    """Return the edge that a running node is. Raises `LookupError` if it is a node of the centre."""
+    if (edge := node.call.bindings.get(Edge)) is None:
+        raise LookupError(f"{node.name} is not an edge node")
+    return edge
+
+
 class Edge:
-    """An edge node's link to the centre. Programs get it from `this_edge()`."""
+    """An edge node's link to the centre. Programs get it from `this_edge()`, and tests from `edge_of`."""
 
     def __init__(self, runtime: Runtime, disk: Disk) -> None:
         self.name: str = runtime.config.name or socket.gethostname()[:64]
@@ -188,30 +199,29 @@ class Edge:
         self._progress.clear()
 
     async def _keep_connecting(self) -> None:
-        config, entropy = self._runtime.config, self._runtime.ports.entropy
-        urls = config.edge.split(",")
+        settings, entropy = self._runtime.config.of(EdgeSettings), self._runtime.ports.entropy
+        urls = settings.edge.split(",")
         index = entropy.randbelow(len(urls))
         while True:
             self._wanted.clear()
             try:
                 await self._connect(urls[index % len(urls)])
-                pause_s = config.sync_every_s
+                pause_s = settings.sync_every_s
             except Exception as error:  # noqa: BLE001 - after a senseless answer, try the next URL too
                 index, self._failures = index + 1, self._failures + 1
                 self._report(str(error) if isinstance(error, CoterieError) else repr(error))
-                longest_s = max(min(self._failures / 2, _MAX_PAUSE_S), config.sync_every_s)
+                longest_s = max(min(self._failures / 2, _MAX_PAUSE_S), settings.sync_every_s)
                 pause_s = backoff_s(self._failures // len(urls), first_s=0.1, longest_s=longest_s)
                 pause_s *= 0.5 + 0.5 * entropy.random()  # Edges that lose a node together return one by one.
             await wait_at_most(self._wanted, pause_s)
 
     async def _connect(self, url: str) -> None:
-        config, links = self._runtime.config, self._runtime.ports.links
-        assert links is not None  # noqa: S101 - this is an edge
-        async with connect(links, config, url, self._traffic, self._changed) as connection:
+        settings, links = self._runtime.config.of(EdgeSettings), TcpLinks(self._runtime.ports.entropy)
+        async with connect(links, settings, url, self._traffic, self._changed) as connection:
             try:
                 await self._greet(connection)
                 await self._round(connection)
-                while not config.sync_every_s or self._disk.stopping:
+                while not settings.sync_every_s or self._disk.stopping:
                     await asyncio.sleep(_GATHER_S)
                     await wait_at_most(self._changed, HEARTBEAT_S)
                     await self._round(connection)
@@ -234,6 +244,7 @@ class Edge:
             self._give_up_at = min(self._give_up_at, now + PATIENCE_S)
             raise
         self._connection, self._centre, self._give_up_at = connection, printable(welcome.node, 64), math.inf
+        connection.max_timeout_s = welcome.max_timeout_s
         disk.clock.follow(welcome.time_s, welcome.doubt_s)
         self._refusals.clear()  # This node may have other rules.
         parked, disk.parked = disk.parked, None

@@ -9,11 +9,12 @@ from typing import TypeVar
 
 import msgspec
 
+from coterie._core.engines.tcp.links import TcpLinks
 from coterie._core.kernel.error_registry import ErrorRegistry
-from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
-from coterie._core.kernel import NodeConfig
 from coterie._core.ports.background import cancel_and_wait
-from coterie._core.ports.wire import Channel, Failure, Links, Metadata
+from coterie._core.ports.wire import Channel, Failure
+from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
+
 from ..crdt import EMPTY, Entries, paths
 from ..merged.patches import Patch
 from .copy import Copy
@@ -35,6 +36,7 @@ from .protocol import (
     decode,
 )
 from .ranges import EVERYTHING, Digests
+from .settings import EdgeSettings
 
 __all__ = ["CentreConnection", "connect"]
 
@@ -43,7 +45,7 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def connect(
-    links: Links, config: NodeConfig, url: str, traffic: Traffic, changed: asyncio.Event
+    links: TcpLinks, settings: EdgeSettings, url: str, traffic: Traffic, changed: asyncio.Event
 ) -> AsyncGenerator[CentreConnection, None]:
     """Connect to a centre node. `changed` is set when that has news, and when the connection breaks."""
     from .websocket import dial  # aiohttp takes long to load.
@@ -54,10 +56,13 @@ async def connect(
                 changed.set()
         changed.set()
 
-    async with dial(config, url) as link, links.call(Deflated(link, MAX_REPLY_BYTES, traffic.add)) as channel:
+    async with (
+        dial(settings, url) as link,
+        links.call(Deflated(link, MAX_REPLY_BYTES, traffic.add)) as channel,
+    ):
         listening = asyncio.create_task(listen())
         try:
-            yield CentreConnection(channel)
+            yield CentreConnection(channel, url)
         finally:
             await cancel_and_wait([listening])
 
@@ -65,23 +70,20 @@ async def connect(
 class CentreConnection:
     """The methods raise `Unavailable`, with the true outcome, once the connection is broken."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Channel, url: str) -> None:
+        self.url: str = url
+        self.max_timeout_s: float = SILENCE_S
+        """The longest timeout that the node's gateway accepts for a call, once it has said so."""
         self._channel = channel
         self._turn = asyncio.Lock()
 
-    async def call(
-        self, target: str, body: bytes, timeout_s: float, metadata: Metadata | None = None
-    ) -> bytes:
-        """Send a request as `Channel.request` does. Raises `TooLarge` beyond `MAX_BODY_BYTES`."""
-        if len(body) > MAX_BODY_BYTES:
-            raise TooLarge(f"a request of an edge must have fewer than {MAX_BODY_BYTES:,} bytes")
-        return await self._channel.request(target, body, timeout_s=timeout_s, metadata=metadata)
-
     async def ask(self, request: Request, tp: type[T]) -> T:
         """Return the centre's answer, or raise its error."""
+        if len(body := msgspec.msgpack.encode(request)) > MAX_BODY_BYTES:
+            raise TooLarge(f"a request of an edge must have fewer than {MAX_BODY_BYTES:,} bytes")
         try:
             async with self._turn:
-                answer: T = decode(await self.call(SYNC, msgspec.msgpack.encode(request), SILENCE_S), tp)
+                answer: T = decode(await self._channel.request(SYNC, body, timeout_s=SILENCE_S), tp)
         except Failure as failure:
             raise ErrorRegistry().from_failure(failure) from None
         except DeadlineExceeded as error:

@@ -18,7 +18,8 @@ from itertools import groupby
 
 import msgspec
 
-from coterie._core.ports.codec import record_decoder
+from coterie._core.ports.codec.records import record_decoder
+
 from ..crdt import Entries, VersionVector, unpack
 from ..crdt.counters import missed_resets
 from ..merged.changes import Change

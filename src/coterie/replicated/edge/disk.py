@@ -6,17 +6,19 @@ from typing import Any
 
 import msgspec
 
+from coterie import StrongMap
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.codec.records import record_decoder
 from coterie.errors import InvalidConfiguration, Unsupported
-from coterie._core.kernel import Declarations, Runtime
-from .settings import parse_sync
-from coterie._core.ports.codec import record_decoder
+
 from ..merged.durable import Durable
 from ..merged.maps import MergedMap
 from ..merged.skew import CheckedClock
 from ..merged.storage import Storage
-from coterie._core.state.strong import StrongMap
 from .copy import Copy
 from .protocol import FIRST_WRITER, Park
+from .settings import EdgeSettings, edge_directory, parse_sync
 
 __all__ = ["Disk", "check_syncable", "subscriptions"]
 
@@ -49,8 +51,8 @@ class Disk:
 
     def __init__(self, runtime: Runtime) -> None:
         maps, ports = runtime.app.declared(MergedMap), runtime.ports
-        self._subscribed = subscriptions(runtime.app, runtime.config.sync)
-        directory = runtime.config.edge_directory(runtime.app.name)
+        self._subscribed = subscriptions(runtime.app, runtime.config.of(EdgeSettings).sync)
+        directory = edge_directory(runtime.app.name, runtime.config)
         self.clock: CheckedClock = CheckedClock(ports.clock)
         self.storage: Storage[Durable] = Storage(
             directory, maps, runtime.app.payload_hook, ports.entropy, Durable

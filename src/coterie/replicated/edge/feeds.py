@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 import msgspec
 
 from coterie.errors import Overloaded, ProtocolError
+
 from ..crdt import EMPTY, Entries
 from ..merged.follower import Follower
 from ..merged.logged import Logged

@@ -1,7 +1,7 @@
 """What an edge and a centre node say to each other, over the common wire. No I/O.
 
-Calls of services are as between nodes. The requests below go to the target `SYNC`, one at a time. The stream
-of that name tells the edge when the centre has changes for it.
+The requests below go to the target `SYNC`, one at a time. The stream of that name tells the edge when the
+centre has changes for it. Calls of services do not use this link, but plain HTTP.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from typing import Annotated, Any, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from coterie._core.kernel.telemetry.metrics import Family, counters, gauge
 from coterie.errors import ProtocolError
-from coterie._core.kernel.telemetry import Family, counters, gauge
+
 from ..merged.patches import Patch
 
 __all__ = [
@@ -22,7 +23,6 @@ __all__ = [
     "FIRST_WRITER",
     "HEARTBEAT_S",
     "MAX_BODY_BYTES",
-    "MAX_CALLS",
     "MAX_FOLLOWED",
     "MAX_RANGES",
     "MAX_REPLY_BYTES",
@@ -57,7 +57,7 @@ FIRST_WRITER = 2**62
 """Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 MAX_BODY_BYTES = 3 * 1024 * 1024
-"""The limit of a request, and of the result of a call. A frame also fits the small messages before it."""
+"""The limit of a request. A frame also fits the small messages before it."""
 MAX_REPLY_BYTES = 64 * 1024 * 1024
 BATCH_BYTES = 128 * 1024
 """About how much data one message carries before compression. A broken connection loses at most that."""
@@ -72,8 +72,6 @@ HEARTBEAT_S = 25.0
 """How often an idle edge sends a request. Proxies often close a connection after 30 or 60 silent seconds."""
 SILENCE_S = 60
 """How long an edge waits for an answer."""
-MAX_CALLS = 16
-"""How many calls an edge has under way. Further ones wait."""
 SYNC = "_"
 
 Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
@@ -139,6 +137,8 @@ class Welcome(Message, frozen=True):
     horizons: dict[str, Horizon]
     time_s: Annotated[int, Meta(ge=0, le=2**37)]
     doubt_s: Annotated[int, Meta(ge=0, le=2**37)] = 0
+    max_timeout_s: Annotated[float, Meta(gt=0)] = SILENCE_S
+    """The gateway refuses a call whose `Coterie-Timeout` is above this."""
 
 
 class Ping(Message, frozen=True, tag=0):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 from collections import defaultdict
 from collections.abc import Set
@@ -10,16 +11,19 @@ from typing import TypeVar
 
 import msgspec
 
-from coterie.errors import Conflict, PermissionDenied, Unavailable
-from coterie._core.kernel import Attempts, Runtime
+from coterie import Principal
 from coterie._core.kernel.commits import joined
-from coterie._core.kernel.questions import Question
-from coterie._core.kernel.table import Table
-from coterie._core.ports.context import Principal
+from coterie._core.kernel.contention import Attempts
+from coterie._core.kernel.executions.outages import OUTAGES
+from coterie._core.kernel.questions import TIMEOUT_S, Question
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.store import ABSENT
+from coterie.errors import Conflict, PermissionDenied, Unavailable
+from coterie.lowlevel import Table
+
 from ..merged.messenger import digest_of
 
-__all__ = ["EDGES", "EdgeRecord", "Registry"]
+__all__ = ["EDGES", "EdgeRecord", "Registry", "known_edges"]
 
 T = TypeVar("T")
 
@@ -97,7 +101,7 @@ class Registry:
             if who is not None:
                 _, count, version = await self._counts.get(counter) or (counter, 0, ABSENT)
                 if count >= limit:
-                    hint = "raise [gateway] max_edge_writers in the centre; the edge keeps its changes"
+                    hint = "raise [edges] max_edge_writers in the centre; the edge keeps its changes"
                     raise PermissionDenied(f"{who} has used up its {limit:,} writers", hint=hint)
                 commit = joined(commit, self._counts.put(counter, count + 1, expect=version))
             with suppress(Conflict):
@@ -147,3 +151,20 @@ class Registry:
         for key, record in (await self._seen.all()).items():
             if record.seen_at < self._ports.clock.time() - _FORGET_AFTER_S:
                 await self._store.commit(self._seen.delete(key))
+
+
+async def known_edges(runtime: Runtime) -> list[EdgeRecord]:
+    """Return the latest record of each edge, from the nodes and, if it answers, from the Store."""
+
+    async def stored() -> list[EdgeRecord]:
+        try:
+            async with asyncio.timeout(TIMEOUT_S.get()):
+                return await Registry(runtime).records()
+        except (*OUTAGES, TimeoutError):
+            return []
+
+    records, answers = await asyncio.gather(stored(), EDGES.ask_all(runtime, None))
+    for connected in answers.answered.values():
+        records += connected
+    latest = {(each.name, each.principal): each for each in sorted(records, key=lambda each: each.seen_at)}
+    return [latest[key] for key in sorted(latest)]

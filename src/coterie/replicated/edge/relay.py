@@ -1,25 +1,20 @@
-"""What a centre node does on behalf of an edge: it uses strong maps, and calls services and actors."""
+"""What a centre node does on behalf of an edge: it reads and writes strong maps."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from coterie.services.resilience.keys import check_key
-from coterie.services import ServiceBlock
-from coterie.errors import InvalidArgument, Unsupported
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.telemetry.tracing import carrier_in, resumed_span
-from coterie._core.ports.codec import UNREADABLE, Codec
-from coterie._core.ports.context import Metadata, current
-from coterie._core.ports.store import Entry, Page
-from coterie._core.ports.wire import Request
-from coterie._core.state.strong import StrongMap
+from coterie import StrongMap
+from coterie._core.ports.codec.values import UNREADABLE, Codec
+from coterie._core.ports.store import Page
 from coterie._core.state.strong.binding import binding_of
 from coterie._core.state.strong.deadlines import deadline_of, without_deadline
-from .checks import admit
+from coterie.errors import InvalidArgument, Unsupported
+from coterie.lowlevel import Entry
+
 from .protocol import BATCH_BYTES, Read, Scan, Write
 
-__all__ = ["invoke", "read", "scan", "write"]
+__all__ = ["read", "scan", "write"]
 
 _PAGE_KEYS = 50
 
@@ -33,14 +28,12 @@ async def _plain(mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
 
 async def read(mapping: StrongMap[Any], request: Read) -> Entry | None:
     """Return an entry as it is stored."""
-    admit("read", mapping.name)
     binding = binding_of(mapping)
     return await _plain(mapping, await binding.store.get(binding.locate(request.key)))
 
 
 async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
     """Return a small page: it stays in memory until the edge has read it."""
-    admit("read", mapping.name)
     entries, after, room = list[Entry](), request.after, BATCH_BYTES
     binding = binding_of(mapping)
     stored = binding.locate_prefix(request.prefix)
@@ -57,7 +50,6 @@ async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
 
 async def write(mapping: StrongMap[Any], request: Write) -> int:
     """Write through the map's handle, which checks the type."""
-    admit("write", mapping.name)
     binding, key = binding_of(mapping), request.key
     stored = binding.locate(key, "write")
     if request.value is None:
@@ -75,29 +67,3 @@ def _screen(codec: Codec[Any], data: bytes) -> None:
         codec.screen.msgpack(data)
     except UNREADABLE as error:
         raise InvalidArgument(f"the centre refuses a value: {error}") from None
-
-
-async def invoke(runtime: Runtime, request: Request, timeout_s: float) -> bytes:
-    """Call a method as the gateway does for an HTTP client, and return its encoded result."""
-    target = request.target.partition("(")[0][:200]
-    admit("call", target)
-    dispatcher, sessions = runtime.block(ServiceBlock).dispatcher, runtime.sessions
-    assert dispatcher is not None  # noqa: S101 - the node is running
-    if (known := dispatcher.method(target)) is not None:
-        _screen(known.arguments_json, request.body)
-    hosted, values = dispatcher.accept(request.target, request.body)
-    method = hosted.spec
-    arguments = {each.name: value for each, value in zip(method.parameters, values, strict=True)}
-    sent = request.metadata or Metadata()  # The edge may claim anything in it.
-    span = resumed_span(carrier_in((sent.trace or {}).items()), method.target, "server", {})
-    key = sent.idempotency_key and check_key(sent.idempotency_key)
-    metadata = Metadata(span.carrier, key, principal=current().principal)
-    with span:
-        result = await dispatcher.invoke(
-            method,
-            method.arguments_json.type(**arguments),
-            timeout_s=timeout_s,
-            metadata=metadata,
-            session=sessions.start() if sessions else None,
-        )
-    return method.result.encode(result)

@@ -5,26 +5,25 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from .centre_block import CentreBlock
-from .session import EdgeSession
-from coterie.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.ports.context import Principal
+from coterie import Principal
+from coterie._core.gateway.access import unauthorized
+from coterie._core.gateway.app import Gateway
+from coterie._core.gateway.exchange import NDJSON, Exchange
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.ranges import DAY_S
 from coterie._core.security.api_keys import ApiKeys
-from coterie.access.permissions import Permissions
-from coterie._core.gateway.access import Access, unauthorized
-from coterie._core.gateway.config import GatewayConfig
-from coterie._core.gateway.exchange import NDJSON, Exchange
-from coterie._core.gateway.guard import RequestGuard
-from coterie._core.gateway.request import Receive, Send
+from coterie.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
+
+from .centre_block import CentreBlock
+from .session import EdgeSession
+from .settings import EdgeSettings
 
 __all__ = ["serve_edge"]
 
 
 class _AsgiLink:
-    def __init__(self, receive: Receive, send: Send) -> None:
-        self._receive, self._send = receive, send
+    def __init__(self, exchange: Exchange) -> None:
+        self._receive, self._send = exchange.receive, exchange.send
 
     async def send(self, message: bytes) -> None:
         await self._send({"type": "websocket.send", "bytes": message})
@@ -40,35 +39,25 @@ def _is_device(runtime: Runtime, who: Principal | None) -> bool:
     """Return whether the key of `who` may be renewed. Those of people and of operators' tools must expire."""
     if who is None or who.kind != "service":
         return False
-    return not any(
-        runtime.bindings[Permissions].holds(who, each) for each in ("coterie:console", "coterie:operate")
-    )
+    denied = runtime.app.authorizer.admit
+    return bool(denied(who, "view", "console") and denied(who, "manage", "the cluster"))
 
 
-async def serve_edge(
-    runtime: Runtime | None,
-    access: Access,
-    exchange: Exchange,
-    guard: RequestGuard,
-    receive: Receive,
-    *,
-    config: GatewayConfig,
-) -> None:
-    """Authenticate an edge, and serve it until it leaves or its credential ends. Its key is renewed."""
+async def serve_edge(runtime: Runtime, gateway: Gateway, exchange: Exchange) -> None:
+    """Authorize an edge, and serve it until it leaves or its credential ends. Its key is renewed."""
+    access, config, guard = gateway.access, gateway.config, exchange.guard
     if b"origin" in exchange.headers or b"sec-fetch-site" in exchange.headers:
         access.denied("connect", "as an edge", "the request comes from a web page")
         raise PermissionDenied("only edge nodes connect here, and no web pages")
-    if not await access.check(exchange):
-        return
     access.authorize(exchange, "connect", "as an edge")
-    if runtime is None or not runtime.config.edge_maps:
+    if not runtime.config.of(EdgeSettings).edge_maps:
         raise NotFound(
             "this node serves no edges", hint="start it with --edge-maps and the names of the maps"
         )
     if not exchange.websocket:
         raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
     block, who = runtime.block(CentreBlock), exchange.principal
-    session = EdgeSession(block.centre, who, _AsgiLink(receive, exchange.send), config)
+    session = EdgeSession(block.centre, who, _AsgiLink(exchange), config.max_timeout_s)
 
     async def renew() -> None:
         if exchange.credential and config.api_keys and _is_device(runtime, who):
@@ -86,7 +75,7 @@ async def serve_edge(
 
     await renew()
     guard.answered()  # The session has time limits of its own.
-    with block.admit(session, guard.close, config.max_edges), suppress(OSError):
+    with block.admit(session, guard.close), suppress(OSError):
         guard.keep_checking(check_credential, config.heartbeat_s)
         await exchange.start_stream(NDJSON)
         async with asyncio.timeout(DAY_S):  # A new handshake picks up rotated certificates.

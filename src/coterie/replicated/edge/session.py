@@ -4,21 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import AsyncGenerator, Awaitable, Coroutine
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
-from coterie.services import ServiceBlock
+from coterie import Principal, StrongMap
+from coterie._core.engines.tcp.links import TcpLinks
 from coterie._core.kernel.outcomes import withheld
-from coterie.errors import Conflict, CorruptData, CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Overloaded, PermissionDenied, ProtocolError, RemoteError, TooLarge, Unsupported
-from coterie._core.ports.background import ignore_error
-from coterie._core.ports.context import CURRENT, Call, Metadata, Principal
-from coterie._core.ports.wire import Failure, Handlers, Link, Request
-from coterie._core.security.permission_block import describe
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.wire import Failure, Handlers, Link
+from coterie.errors import (
+    Conflict,
+    CorruptData,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    RemoteError,
+    TooLarge,
+    Unsupported,
+)
+from coterie.lowlevel import Request
+
 from ..crdt import tree
 from ..merged.block import ReplicationBlock
 from ..merged.local import engine_in_time
@@ -33,7 +45,9 @@ from .protocol import SYNC, Changes, Exchange, Hello, Read, Scan, Welcome, Write
 from .quotas import sizes
 from .registry import EdgeRecord
 
-__all__ = ["EdgeSession", "Limits"]
+__all__ = [
+    "EdgeSession",
+]
 
 T = TypeVar("T")
 
@@ -44,35 +58,19 @@ _FRAME_S = 0.0005
 """What the wire may spend on one frame, and on each of its calls that fails. A frame holds up to 1,024."""
 _BYTE_S = 2e-8
 """What the wire may spend on decoding one byte."""
-_MAX_TARGET_BYTES = 2048
-"""A node remembers the targets that it has been called with."""
-_MAX_METADATA_BYTES = 32 * 1024
-"""It is kept while its request waits, and takes twenty times as much once it is decoded."""
+_ONLY_MAPS = "this link carries only maps; an edge calls services over HTTP"
 _DISCARD = "or undo the change with this_edge().discard()"
-
-
-class Limits(Protocol):
-    """The settings of the gateway that apply to edges."""
-
-    @property
-    def max_edge_bytes(self) -> int: ...
-    @property
-    def max_edge_writers(self) -> int: ...
-    @property
-    def max_body_bytes(self) -> int: ...
-    @property
-    def max_timeout_s(self) -> float: ...
 
 
 class EdgeSession:
     """`who` is None for an edge that has the rights of the app itself."""
 
-    def __init__(self, centre: Centre, who: Principal | None, link: Link, limits: Limits) -> None:
+    def __init__(self, centre: Centre, who: Principal | None, link: Link, max_timeout_s: float) -> None:
         self.who: Principal | None = who
-        self.record: EdgeRecord = EdgeRecord("", describe(who), centre.runtime.name, [], 0, 0, 0, "", True)
-        self.calls: set[asyncio.Task[bytes]] = set()
-        """Its calls of services that are running."""
-        self._limits = limits
+        self.record: EdgeRecord = EdgeRecord(
+            "", str(who or "app"), centre.runtime.name, [], 0, 0, 0, "", True
+        )
+        self._limits, self._max_timeout_s = centre.settings, max_timeout_s
         self._centre, self._runtime = centre, centre.runtime
         self._link = Deflated(link, protocol.MAX_REQUEST_BYTES, self._count)
         self._throttle = None if who is None else centre.throttles[who.identity]
@@ -85,10 +83,9 @@ class EdgeSession:
 
     async def serve(self) -> None:
         """Answer requests until the edge leaves, falls silent, or breaks the protocol."""
-        runtime, links = self._runtime, self._runtime.ports.links
-        assert links is not None  # noqa: S101 - this is a centre
+        runtime, links = self._runtime, TcpLinks(self._runtime.ports.entropy)
         handlers = Handlers(request=self._handle, stream=self._nudges, failure=self._shown)
-        token = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(principal=self.who)))
+        token = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata().with_principal(self.who)))
         try:
             with self._subscriptions:
                 async with links.answer(self, handlers) as lost:
@@ -131,7 +128,7 @@ class EdgeSession:
         """Return what an edge may know of an error. An undeclared one may hold secrets."""
         if self._throttle is not None:
             self._throttle.charge(_FRAME_S)
-        failure = self._runtime.block(ServiceBlock).app.errors.to_failure(error)
+        failure = self._runtime.app.errors.to_failure(error)
         if failure.code == RemoteError.code:
             return Failure(failure.code, "an internal error of the centre; its log has the details")
         if instead := withheld(error):
@@ -142,7 +139,7 @@ class EdgeSession:
     async def _nudges(self, request: Request) -> AsyncGenerator[bytes, None]:
         """Yield when the edge is behind, and then not before its next exchange."""
         if request.target != SYNC or request.body or request.metadata:
-            raise Unsupported("an edge cannot call streaming methods")
+            raise Unsupported(_ONLY_MAPS)
         while await self._changed.wait():
             async with self._turn:
                 self._changed.clear()
@@ -152,13 +149,9 @@ class EdgeSession:
                 yield b""
 
     async def _handle(self, request: Request) -> bytes:
-        if len(request.target.encode()) > _MAX_TARGET_BYTES:
-            raise TooLarge(f"the target of a call has more than {_MAX_TARGET_BYTES:,} bytes")
-        if len(msgspec.msgpack.encode(request.metadata)) > _MAX_METADATA_BYTES:
-            raise TooLarge(f"the metadata of a call has more than {_MAX_METADATA_BYTES:,} bytes")
-        return await self._metered(
-            self._sync(request.body) if request.target == SYNC else self._call(request)
-        )
+        if request.target != SYNC or request.metadata:
+            raise Unsupported(_ONLY_MAPS)
+        return await self._metered(self._sync(request.body))
 
     async def _sync(self, body: bytes) -> bytes:
         if self._waiting > 1:  # One may have been cancelled, and not have ended yet.
@@ -201,12 +194,17 @@ class EdgeSession:
                 )
                 return await self._centre.registry.swap_token(request.writer, self.who, old, new)
             case Read():
-                return await relay.read(served(self._centre.strong, request.map), request)
+                return await relay.read(self._strong("read", request.map), request)
             case Scan():
-                return await relay.scan(served(self._centre.strong, request.map), request)
+                return await relay.scan(self._strong("read", request.map), request)
             case Write():
-                return await relay.write(served(self._centre.strong, request.map), request)
+                return await relay.write(self._strong("write", request.map), request)
         return True
+
+    def _strong(self, action: str, name: str) -> StrongMap[Any]:
+        mapping = served(self._centre.strong, name)
+        admit(self._runtime, action, name)
+        return mapping
 
     def _greet(self, hello: Hello) -> Welcome:
         centre, runtime, numbers = self._centre, self._runtime, {}
@@ -214,7 +212,7 @@ class EdgeSession:
             raise InvalidConfiguration(f"the centre runs the app {runtime.app.name!r}, not {hello.app!r}")
         for name, wanted in hello.maps.items():
             mapping = served(centre.merged, name)
-            admit("read", name)
+            admit(runtime, "read", name)
             for prefix in wanted.prefixes:
                 runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
             check_kind(name, mapping.kind.description, wanted.kind)
@@ -237,16 +235,20 @@ class EdgeSession:
         self.remember()
         horizons = {name: centre.feeds(name).horizon() for name in hello.maps}
         if not hello.maps:
-            return Welcome(runtime.name, numbers, horizons, round(runtime.ports.clock.time()))
+            return Welcome(
+                runtime.name, numbers, horizons, round(runtime.ports.clock.time()), 0, self._max_timeout_s
+            )
         clock = runtime.block(ReplicationBlock).messenger.clock
-        return Welcome(runtime.name, numbers, horizons, round(clock.now()), round(clock.doubt_s))
+        return Welcome(
+            runtime.name, numbers, horizons, round(clock.now()), round(clock.doubt_s), self._max_timeout_s
+        )
 
     async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
         if request.fresh:
             async with engine_in_time(feed.follower, has_written=False):
                 await feed.follower.read_to_end()
         if request.spans or request.patches:
-            admit("write", request.map)
+            admit(self._runtime, "write", request.map)
             check_upload(request.patches, request.spans, feed.prefixes, feed.log.seen)
             patches = []
             for count, patch in enumerate(request.patches, 1):
@@ -301,29 +303,5 @@ class EdgeSession:
             if stored + growth > allowed and any(patch.added for patch in patches):
                 raise TooLarge(
                     f"{who} has used up its quota of {limit:,} bytes in the centre",
-                    hint=f"delete old keys in the centre, raise [gateway] max_edge_bytes, {_DISCARD}",
+                    hint=f"delete old keys in the centre, raise [edges] max_edge_bytes, {_DISCARD}",
                 )
-
-    async def _call(self, request: Request) -> bytes:
-        self._check_hello(is_hello=False)
-        self._centre.check_serving()
-        if len(request.body) > (limit := self._limits.max_body_bytes):
-            raise TooLarge(
-                f"the arguments have more than {limit:,} bytes", hint="raise [gateway] max_body_bytes"
-            )
-        loop = asyncio.get_running_loop()
-        timeout_s = min(self._limits.max_timeout_s, (request.deadline or math.inf) - loop.time())
-        if len(self.calls) >= 2 * protocol.MAX_CALLS:
-            raise Overloaded(f"{len(self.calls)} calls of this edge are still running")
-
-        async def invoke() -> bytes:
-            return await self._metered(relay.invoke(self._runtime, request, timeout_s))
-
-        self.calls.add(call := asyncio.create_task(invoke()))
-        call.add_done_callback(self.calls.remove)
-        call.add_done_callback(ignore_error)  # The edge may have left.
-        # A call with a key goes on when it is cancelled, so it has to keep its place.
-        body = await (asyncio.shield(call) if request.metadata and request.metadata.idempotency_key else call)
-        if len(body) > (limit := protocol.MAX_BODY_BYTES):
-            raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)
-        return body

@@ -1,16 +1,94 @@
-"""Parses and checks the settings of edge nodes. No I/O."""
+"""The settings of edge nodes, and of the centre that serves them. No I/O."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, ClassVar
 
+from coterie import NodeConfig
+from coterie._core.kernel.settings.config import setting
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.ranges import DAY_S, Range
 from coterie.errors import InvalidConfiguration
-from coterie._core.ports import mask_url
+from coterie.lowlevel import Settings
 
-__all__ = ["check_centre", "parse_sync"]
+__all__ = ["EdgeSettings", "centre_setting", "check_centre", "edge_directory", "parse_sync"]
 
 _URL = re.compile(r"(wss?)://([\w.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?(/[\w./~%-]*)?", re.ASCII)
 _MAX_PREFIXES = 64
+
+
+_Limit = Annotated[int, Range(1, 2**62)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class EdgeSettings(Settings):
+    """The table `[edges]`."""
+
+    table: ClassVar[str] = "edges"
+
+    edge_maps: str = setting(
+        "", "In the centre: the maps that edges may use, comma-separated. Empty refuses all edges.", "NAMES"
+    )
+    edge: str = setting(
+        "", "Makes this an edge node: the centre's `wss://` URLs, comma-separated.", "URL", for_clients=True
+    )
+    sync: str = setting(
+        "", "The maps that an edge keeps a copy of, separated by commas.", "MAP[=PREFIX]", repeated=True
+    )
+    sync_every_s: Annotated[float, Range(0, 366 * DAY_S)] = setting(
+        0.0, "How long an edge stays disconnected after each sync; 0 to stay connected."
+    )
+    local_services: str = setting(
+        "", "The services that an edge calls on itself, not in the centre; comma-separated.", "NAMES"
+    )
+    edge_token: str = setting("", "The API key or token that an edge sends.", "TOKEN", secret=True)
+    edge_ca: str = setting("", "The roots by which an edge verifies the centre, if not the system's.", "FILE")
+    edge_certificate: str = setting("", "The PEM file with an edge's client certificate and key.", "FILE")
+
+    max_edges: _Limit = 512
+    """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
+    max_edge_bytes: _Limit = 64 * 1024 * 1024
+    """How much of each node's memory the uploads of one edge principal may take, in all eventual maps."""
+    max_edge_writers: _Limit = 10_000
+    """How many writers and edge names one principal may ever register. Each stays in the Store."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        parse_sync(self.sync)
+        if not self.edge and (self.sync or self.sync_every_s or self.local_services):
+            raise InvalidConfiguration(
+                "sync, sync_every_s and local_services apply only to edge nodes", hint="add --edge wss://HOST"
+            )
+        if self.edge and self.edge_maps:
+            raise centre_setting("edge_maps")
+        if self.edge and not re.fullmatch(r"[!-~]*", self.edge_token.partition("\n")[0]):
+            raise InvalidConfiguration("edge_token must be printable ASCII without spaces")
+
+    def node_defaults(self) -> Mapping[str, object]:
+        """An edge opens no port unless it is asked to."""
+        return {"http": "off"} if self.edge else {}
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The HTTP headers with which an edge authenticates itself."""
+        token = self.edge_token.partition("\n")[0]
+        return {"authorization": f"Bearer {token}"} if token else {}
+
+
+def centre_setting(name: str) -> InvalidConfiguration:
+    """Return the error for a setting that an edge must not have."""
+    return InvalidConfiguration(
+        f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"
+    )
+
+
+def edge_directory(app: str, config: NodeConfig) -> Path:
+    """Return where an edge keeps its maps. It shares no file with other nodes in the same folder."""
+    return Path(config.data, f"{app}.edge-{config.name}" if config.name else f"{app}.edge").absolute()
 
 
 def parse_sync(text: str) -> dict[str, list[str]]:

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import ssl
 
+from coterie._core.ports.tls import strict_tls
 from coterie.errors import InvalidConfiguration
-from coterie._core.kernel import NodeConfig
-from coterie._core.ports.tls import strict
+
+from .settings import EdgeSettings
 
 __all__ = ["tls_context"]
 
 
-def tls_context(config: NodeConfig) -> ssl.SSLContext:
+def tls_context(settings: EdgeSettings) -> ssl.SSLContext:
     """Return a context that verifies the centre. Raises `InvalidConfiguration` if a file is unusable."""
     try:
-        context = strict(ssl.create_default_context(cafile=config.edge_ca or None))
-        if config.edge_certificate:
-            context.load_cert_chain(config.edge_certificate, password="")
+        context = strict_tls(ssl.create_default_context(cafile=settings.edge_ca or None))
+        if settings.edge_certificate:
+            context.load_cert_chain(settings.edge_certificate, password="")
     except OSError as error:
         raise InvalidConfiguration(
             f"edge_ca or edge_certificate cannot be loaded: {error}",

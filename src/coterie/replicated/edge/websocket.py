@@ -10,10 +10,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import aiohttp
 import msgspec
 
-from coterie.errors import CoterieError, PermissionDenied, Unavailable
-from coterie._core.kernel import NodeConfig
 from coterie._core.ports.wire import Link
+from coterie.errors import CoterieError, PermissionDenied, Unavailable
+
 from .protocol import MAX_REPLY_BYTES
+from .settings import EdgeSettings
 from .tls import tls_context
 
 __all__ = ["dial"]
@@ -24,12 +25,11 @@ _MAX_PROBLEM_BYTES = 4096
 
 
 @asynccontextmanager
-async def dial(config: NodeConfig, url: str) -> AsyncGenerator[Link, None]:
+async def dial(settings: EdgeSettings, url: str) -> AsyncGenerator[Link, None]:
     """Connect to the gateway at `url`. Raises `PermissionDenied` or `Unavailable`.
 
     Each connection reads the certificates again, so they can be rotated without a restart.
     """
-    token = config.lines("edge_token")[0]
 
     async def handshake(
         request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
@@ -48,9 +48,9 @@ async def dial(config: NodeConfig, url: str) -> AsyncGenerator[Link, None]:
             async with asyncio.timeout(_CONNECT_S):
                 socket = await session.ws_connect(
                     f"{url.rstrip('/')}/edge",
-                    headers={"authorization": f"Bearer {token}"} if token else {},
+                    headers=settings.headers,
                     max_msg_size=MAX_REPLY_BYTES + 1,
-                    ssl=tls_context(config) if url.startswith("wss:") else True,
+                    ssl=tls_context(settings) if url.startswith("wss:") else True,
                     timeout=aiohttp.ClientWSTimeout(ws_close=_CLOSE_S),
                 )
         except (OSError, aiohttp.ClientError) as error:

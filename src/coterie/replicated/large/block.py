@@ -4,15 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 from weakref import WeakValueDictionary
 
-from coterie.errors import Unavailable
-from coterie._core.kernel import Block, Operations, Runtime
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.executions import PLAIN, Ask, Execution, Step
-from coterie._core.ports.background import Background
+from coterie.errors import InvalidConfiguration, Unavailable, Unsupported
+from coterie.lowlevel import (
+    PLAIN,
+    Ask,
+    Background,
+    ClusterClock,
+    Execution,
+    Extension,
+    Operations,
+    Rows,
+    Runtime,
+    Settings,
+    Step,
+    find_engine,
+    load_reference,
+    maps_of,
+    mask_url,
+    setting,
+)
+
 from ..crdt import Delta, Dot, Entries
 from ..merged.access import Access
 from ..merged.changes import Mutator
@@ -20,21 +36,41 @@ from ..merged.local import Written
 from ..merged.outbox import change_once
 from ..merged.schema import check_declaration
 from ..merged.skew import CheckedClock
-from .maps import LargeMap, check_size
+from ..merged.spec import LARGE, MapSpec
+from .limits import check_size
 from .on_rows import OnRows
 from .on_store import OnStore
 
-__all__ = ["LargeMapBlock"]
+__all__ = ["LargeMapBlock", "LargeMapSettings"]
 
 _log = logging.getLogger("coterie.replication")
 
 _CLOCK_S = 60.0
 
 
-class LargeMapBlock(Block):
-    """The binding of large maps. It takes the place of `Access`."""
+@dataclass(frozen=True, kw_only=True)
+class LargeMapSettings(Settings):
+    """The table `[large_maps]`."""
+
+    table: ClassVar[str] = "large_maps"
+
+    rows: str = setting("", "The engine for large maps; by default the store.", url=True, for_clients=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.rows and ":" not in self.rows:
+            raise InvalidConfiguration(
+                f"rows must be a URL, not {mask_url(self.rows)!r}",
+                hint="for instance cassandra://HOST/KEYSPACE",
+            )
+
+
+class LargeMapBlock(Extension):
+    """Runs large maps. It is also their binding, in place of `Access`."""
 
     name = "large maps"
+    order = 15
+    settings: ClassVar[type[LargeMapSettings]] = LargeMapSettings
     has_outbox = True
 
     def __init__(self, runtime: Runtime) -> None:
@@ -42,10 +78,13 @@ class LargeMapBlock(Block):
         ports = runtime.ports
         self.operations: Operations = runtime.operations
         self.clock: CheckedClock = CheckedClock(ports.clock)
+        maps = maps_of(runtime.app).values()
+        self._maps = [each for each in maps if isinstance(each, MapSpec) and each.consistency == LARGE]
+        url = runtime.config.of(LargeMapSettings).rows
+        self._own_rows = _open_rows(url) if url and not ports.rows else None
+        rows = ports.rows or self._own_rows
         self._backend = (
-            OnRows(ports.rows, ports.store, ports.entropy, self.clock.now)
-            if ports.rows
-            else OnStore(ports.store)
+            OnRows(rows, ports.store, ports.entropy, self.clock.now) if rows else OnStore(ports.store)
         )
         self._prefix = f"{runtime.app.name}/large/"
         self._checked: set[str] = set()
@@ -53,19 +92,19 @@ class LargeMapBlock(Block):
         self._background = Background(ports.entropy.random)
 
     async def open(self) -> None:
-        for each in self.runtime.app.declared(LargeMap).values():
+        for each in self._maps:
             self.runtime.bindings[Access, each] = self
             self.runtime.bindings.refuse(each, each.no_transactions)
 
     async def prepare(self) -> None:
         try:
-            for each in self.runtime.app.declared(LargeMap).values():
+            for each in self._maps:
                 await self._check(each)
             await self._backend.read(self._prefix, fresh=False)
         except Unavailable as error:  # The rest of the program need not wait for that.
             _log.warning("large maps do not work yet: %s", error)
 
-    async def _check(self, mapping: LargeMap[Any]) -> None:
+    async def _check(self, mapping: MapSpec[Any]) -> None:
         """Before its first use: a process with other settings must not take the map for empty."""
         if mapping.name not in self._checked:
             await check_declaration(self.runtime, mapping, f"large, in {self._backend.place}", lambda: True)
@@ -79,19 +118,21 @@ class LargeMapBlock(Block):
 
     async def close(self) -> None:
         await self._background.stop()
+        if self._own_rows is not None:
+            await self._own_rows.close()
 
-    async def read(self, mapping: LargeMap[Any], key: str, *, fresh: bool) -> Entries:
+    async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> Entries:
         """Return the entries of a key."""
         await self._check(mapping)
         return await self._backend.read(self._prefix + key, fresh=fresh)
 
-    async def write(self, mapping: LargeMap[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
+    async def write(self, mapping: MapSpec[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
         """Change a key."""
         return await self._write(mapping, key, mutate, PLAIN, durable=durable), None
 
     async def write_once(
         self,
-        mapping: LargeMap[Any],
+        mapping: MapSpec[Any],
         key: str,
         mutate: Mutator,
         execution: Execution,
@@ -108,7 +149,7 @@ class LargeMapBlock(Block):
         return await change_once(execution, ask, mutate, write, finish)
 
     async def _write(
-        self, mapping: LargeMap[Any], key: str, mutate: Mutator, step: Step, *, durable: bool
+        self, mapping: MapSpec[Any], key: str, mutate: Mutator, step: Step, *, durable: bool
     ) -> Entries:
         await self._check(mapping)
         durable |= mapping.kind.has_counters
@@ -116,6 +157,17 @@ class LargeMapBlock(Block):
             return await self._backend.write(
                 self._prefix + key, partial(_bounded, key, mutate), step, durable=durable
             )
+
+
+def _open_rows(url: str) -> Rows:
+    """Return the engine of large maps. It connects when it is first used."""
+    engine = find_engine(url)
+    if not engine.open_rows:
+        raise Unsupported(
+            f"{engine.name} is no engine for rows", hint="leave out --rows, and large maps are in the store"
+        )
+    rows: Rows = load_reference(engine, engine.open_rows)(url)
+    return rows
 
 
 def _bounded(key: str, mutate: Mutator, before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:

@@ -11,11 +11,8 @@ from functools import partial
 
 import msgspec
 
-from coterie._core.kernel.executions import Step, recorded
-from coterie._core.ports import Entropy, Store
-from coterie._core.ports.codec import ENCODER, record_decoder
-from coterie._core.ports.rows import Row, Rows
-from coterie._core.ports.store import Commit
+from coterie.lowlevel import ENCODER, Commit, Entropy, Row, Rows, Step, Store, record_decoder, recorded
+
 from ..crdt import Dot, Entries, VersionVector, collect, may_have_garbage
 from ..crdt.counters import is_total, missed_resets
 from ..merged.changes import Mutator

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from coterie.errors import Conflict
-from coterie._core.kernel.executions import Step
-from coterie._core.ports import Store
-from coterie._core.ports.store import Check, Commit, Put, version_of
+from coterie.lowlevel import Check, Commit, Put, Step, Store, version_of
+
 from ..crdt import EMPTY, Entries, VersionVector, collect
 from ..merged.changes import Mutator
 

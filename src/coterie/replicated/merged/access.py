@@ -8,20 +8,19 @@ from contextlib import aclosing
 from typing import Any, TypeAlias, TypeVar
 
 from coterie.errors import DeadlineExceeded, NotHereYet, Outcome, Unavailable
-from coterie._core.kernel import Operations, Runtime
-from coterie._core.kernel.executions import Ask, Execution
-from coterie._core.kernel.members import MemberState, members_of
-from coterie._core.ports.context import current
+from coterie.lowlevel import Ask, Execution, MemberState, Operations, Runtime, current, members_of
+
 from ..crdt import Entries
 from ..crdt.shapes import Shape, mismatch, shape_of
 from .changes import Mutator
 from .local import LocalReplica, Row, Written
-from .messenger import Contact, Messenger, digest_of
+from .messenger import COPIES, Contact, Messenger, digest_of
 from .outbox import Outbox
 from .remote import RemoteReplica
 from .schema import incompatible
 from .skew import CheckedClock
 from .spec import MapSpec
+from .tokens import Dependencies
 
 __all__ = ["Access", "Source"]
 
@@ -51,6 +50,10 @@ class Access:
         self._time = asyncio.get_running_loop().time
         self._failed_at: dict[str, float] = {}
         self._checked: set[str] = set()
+
+    def after(self, needs: Dependencies) -> Access:
+        """Return the access for one operation, which waits for `needs` and advances them if it is causal."""
+        return self
 
     async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> Entries:
         """Return the entries of a key."""
@@ -125,7 +128,7 @@ class Access:
         for node in self._nodes(mapping.log):
             try:
                 await self._check_type(mapping, node)
-                return await work(RemoteReplica(node, self._messenger))
+                return await work(self._remote(node))
             except Unavailable as error:
                 if error.__cause__ is not None:  # It was no refusal.
                     self._failed_at[node.address] = self._time()
@@ -136,6 +139,9 @@ class Access:
             raise next((each for each in problems if isinstance(each, NotHereYet)), problems[-1])
         message = f"no node with a copy of the map {mapping.name!r} is running"
         raise Unavailable(message, hint="start one", outcome=Outcome.NOT_APPLIED)
+
+    def _remote(self, node: Contact) -> RemoteReplica:
+        return RemoteReplica(node, self._messenger.ask, self.clock)
 
     async def _check_type(self, mapping: MapSpec[Any], node: Contact) -> None:
         """Raise `InvalidConfiguration` if the nodes could not read what this caller writes."""
@@ -152,10 +158,11 @@ class Access:
     def _nodes(self, log: str) -> list[Contact]:
         """Return whom to ask. Callers spread over the nodes, and each stays with one while it answers."""
         since, members = self._time() - _SHUN_S, members_of(self._runtime)
-        self._failed_at = {address: at for address, at in self._failed_at.items() if at > since}
+        for address in [address for address, at in self._failed_at.items() if at <= since]:
+            del self._failed_at[address]
         self._messenger.channels.retain(each.address for each in members)
         ranked = sorted(
-            (each for each in members if log in each.copies and each.state is not MemberState.STARTING),
+            (each for each in members if log in COPIES.of(each) and each.state is not MemberState.STARTING),
             key=lambda each: (
                 each.address in self._failed_at,
                 each.state is not MemberState.SERVING,

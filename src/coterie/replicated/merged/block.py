@@ -7,16 +7,33 @@ import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn
+from pathlib import Path
+from typing import Any, ClassVar, NoReturn
 
+from coterie import NodeConfig
 from coterie.errors import CoterieError, InvalidConfiguration, Unavailable, Unsupported
-from coterie._core.kernel import Block, Runtime
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.membership import MembershipBlock, MemberState
-from coterie._core.kernel.questions import TIMEOUT_S
-from coterie._core.kernel.telemetry import Family
-from coterie._core.ports.background import Background
+from coterie.lowlevel import (
+    TIMEOUT_S,
+    Background,
+    ClusterClock,
+    Declarations,
+    DoctorCheck,
+    DoctorChecks,
+    Entropy,
+    Extension,
+    Facts,
+    Family,
+    Finding,
+    MembershipBlock,
+    MemberState,
+    OpenEngines,
+    Runtime,
+    counted,
+    span,
+)
+
 from ..crdt.shapes import Shape, shape_of
+from ..edge.settings import EdgeSettings
 from .access import Access
 from .causal import CausalAccess
 from .directories import Orphans, open_storage
@@ -27,7 +44,8 @@ from .inspection import Inspector, ReplicaReport
 from .keeper import Keeper
 from .local import LocalReplica
 from .maps import MergedMap
-from .messenger import Contact, Messenger
+from .messenger import COPIES, Contact, Messenger
+from .offline import OfflineStart
 from .outbox import Outbox
 from .remote import serve_callers
 from .replica import Replica
@@ -39,6 +57,8 @@ __all__ = ["ReplicationBlock"]
 
 _log = logging.getLogger("coterie.replication")
 
+LAG_S = 60.0
+"""The doctor reports changes that have waited this long for the engine."""
 _GOSSIP_S = 1.0
 _SETTLE_S = 0.05
 _CLOCK_S = 60.0
@@ -46,10 +66,40 @@ _LEAVE_S = 4.0
 """Less than the time that all blocks have for leaving, so that the others can still give back leases."""
 
 
-class ReplicationBlock(Block):
+_CHECKS = DoctorChecks(
+    replica_failing=DoctorCheck(
+        "critical",
+        "maps",
+        "coterie maps copies TARGET",
+        "Writes to eventual and causal maps fail there. Once you remove the cause, it "
+        "recovers without a restart.",
+    ),
+    replica_lag=DoctorCheck(
+        "warning",
+        "maps",
+        "coterie maps copies TARGET {0}",
+        "Until the engine has these changes, they are lost with that node's disk, and causal operations that "
+        "depend on them wait on other nodes. Check its way to the engine, and keep its disk.",
+    ),
+)
+
+
+class ReplicationBlock(Extension):
     """Keeps this node's replicas. On a mere caller, it finds those of the nodes."""
 
     name = "replication"
+    order = 15
+    works_offline = True
+    commands: ClassVar[tuple[str, ...]] = ("coterie.replicated.admin", "coterie.replicated.cli")
+    console: ClassVar[Path] = Path(__file__).parent.with_name("console")
+    checks: ClassVar[Mapping[str, DoctorCheck]] = _CHECKS
+
+    @classmethod
+    def opening(
+        cls, app: Declarations, config: NodeConfig, entropy: Entropy, inner: OpenEngines
+    ) -> OpenEngines:
+        """Let a node start while its engine is unreachable. The engine of an edge is a file of its own."""
+        return inner if config.of(EdgeSettings).edge else OfflineStart(app, config, entropy, inner).open
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
@@ -78,9 +128,9 @@ class ReplicationBlock(Block):
         store, entropy = runtime.ports.store, runtime.ports.entropy
         outboxes = {log: Outbox(store, entropy, keeper) for log, keeper in self._keepers.items()}
         eventual = Access(runtime, self.messenger, self._local, outboxes)
-        in_sessions = CausalAccess(runtime, self.messenger, self._local, outboxes, frontier)
+        causal_access = CausalAccess(runtime, self.messenger, self._local, outboxes, frontier)
         for each in self.maps.values():
-            runtime.bindings[Access, each] = in_sessions if each.log == CAUSAL else eventual
+            runtime.bindings[Access, each] = causal_access if each.log == CAUSAL else eventual
             # A transaction asks for the binding of a strong map, and gets this error instead.
             runtime.bindings.refuse(each, each.no_transactions)
 
@@ -117,7 +167,7 @@ class ReplicationBlock(Block):
         self._inspector = Inspector(
             runtime, self.messenger, storage, self.followers, gossip, background=self._background
         )
-        runtime.copies = tuple(self.followers)
+        COPIES.make(runtime, tuple(self.followers))
 
     async def _tell_type(self, name: str) -> Shape:
         if name not in self.maps:
@@ -140,7 +190,7 @@ class ReplicationBlock(Block):
     def _is_in_use(self, mapping: MergedMap[Any]) -> bool:
         others = (each for each in self._membership.members if each.id != self.runtime.id)
         keys = self.followers[mapping.log].replica.view.snapshot().items(f"{mapping.name}/")
-        return any(mapping.log in each.copies for each in others) or any(keys)
+        return any(mapping.log in COPIES.of(each) for each in others) or any(keys)
 
     async def _connect_later(self, storage: Storage[Replica]) -> None:
         try:
@@ -195,7 +245,7 @@ class ReplicationBlock(Block):
             before = [each for each in members if each.id < me and each.state is MemberState.SERVING]
             for log, keeper in self._keepers.items():
                 is_mine = self._membership.membership.joined and not any(
-                    log in each.copies for each in before
+                    log in COPIES.of(each) for each in before
                 )
                 if is_mine and log not in self._keeping:
                     self._keeping[log] = Background(self.runtime.ports.entropy.random, longest_pause_s=5.0)
@@ -212,7 +262,7 @@ class ReplicationBlock(Block):
 
         Nodes that have lost the engine are no members, so each node also names the peers that it remembers.
         """
-        members = {e.name: Contact(e.name, e.address) for e in self._membership.members if e.copies}
+        members = {e.name: Contact(e.name, e.address) for e in self._membership.members if COPIES.of(e)}
         me = [Contact(self.runtime.name, self.runtime.address)] if self.followers else []
         found: dict[str, ReplicaReport | None] = dict.fromkeys(members)
 
@@ -230,6 +280,24 @@ class ReplicationBlock(Block):
         }
         await asyncio.gather(*(ask(each) for name, each in named.items() if name not in nodes))
         return dict(sorted(found.items()))
+
+    async def findings(self, facts: Facts) -> Iterable[Finding]:
+        reports = {node: report for node, report in (await self.reports()).items() if report}
+        found = [
+            _CHECKS.finding("replica_failing", f"{node} does not accept changes: {report.disk_problem}", node)
+            for node, report in reports.items()
+            if report.disk_problem
+        ]
+        for name, mapping in sorted(self.maps.items()):
+            copies = {
+                node: each.logs[mapping.log] for node, each in reports.items() if mapping.log in each.logs
+            }
+            node = max(copies, key=lambda node: copies[node].waiting_s, default=None)
+            if node is not None and (slowest := copies[node]).waiting_s >= LAG_S:
+                held = f"{counted(slowest.undelivered, 'change')} of the map {name}"
+                summary = f"{node} has not delivered {held} for {span(slowest.waiting_s)}"
+                found.append(_CHECKS.finding("replica_lag", summary, name))
+        return found
 
     def status(self) -> Mapping[str, Any]:
         return {} if self._inspector is None else self._inspector.status()

@@ -1,7 +1,7 @@
-"""Causal maps: an operation runs on a replica that has all that its session depends on.
+"""Causal maps: an operation runs on a replica that has all that its tokens depend on.
 
 All causal maps share one log, whose records and tails are in causal order. So each replica is causally
-consistent by itself, and only a session that moves between replicas has to wait.
+consistent by itself, and only a token that moves between replicas has to wait.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from coterie.errors import NotHereYet
-from coterie._core.kernel import Runtime
-from .session import Dependency, Session, Sessions, open_session
-from coterie._core.ports.background import backoff_s
-from coterie._core.ports.context import Call, current
+from coterie.lowlevel import Runtime, backoff_s, current
+
+from ..crdt import Dot
 from .access import Access, Source
 from .frontier import Frontier
 from .local import LocalReplica, Row
-from .messenger import TIMEOUT_S, Contact, Messenger
+from .messenger import Contact, Messenger
 from .outbox import Outbox
+from .remote import RemoteReplica
 from .spec import MapSpec
+from .tokens import Dependencies
 
 __all__ = ["CausalAccess"]
 
@@ -34,20 +35,22 @@ T = TypeVar("T")
 _RETRY_AFTER_S = 0.01
 """Lets a client's retry policy try another node, which may have the changes."""
 _FIRST = "read"
-"""With this question an operation chooses its replica. The questions after it are never refused."""
+"""With this request an operation chooses its replica. The requests after it are never refused."""
 
 
-class _InSession(NamedTuple):
-    """A question, with what its session depends on. If that is `required`, a replica without it refuses."""
+class _CausalRequest(NamedTuple):
+    """A request and the dots that it needs. If those are `required`, a replica without them refuses."""
 
-    needed: list[Dependency]
+    needed: list[Dot]
     required: bool
     question: str
     body: msgspec.Raw
 
 
 class CausalAccess(Access):
-    """The binding of the causal maps. A mere caller has no `frontier`."""
+    """The binding of the causal maps. Each operation uses a copy from `after`. A caller has no `frontier`."""
+
+    _needs: Dependencies
 
     def __init__(
         self,
@@ -57,105 +60,79 @@ class CausalAccess(Access):
         outboxes: Mapping[str, Outbox],
         frontier: Frontier | None,
     ) -> None:
-        super().__init__(runtime, _SessionMessenger(runtime, messenger), local, outboxes)
-        self._frontier, self._counters = frontier, messenger.counters
+        super().__init__(runtime, messenger, local, outboxes)
+        self._frontier, self._is_required = frontier, True
         if frontier is not None:
-            messenger.serve("session", _InSession, partial(_answer, frontier, messenger))
-            runtime.bindings[Sessions].confirm = partial(self._confirm, frontier)
+            messenger.serve("causal", _CausalRequest, partial(_answer, frontier, messenger))
+
+    def after(self, needs: Dependencies) -> Access:
+        operation = copy.copy(self)
+        operation._needs = needs  # noqa: SLF001 - it is of this class
+        return operation
 
     async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
         async with aclosing(super().watch(mapping, prefix)) as rows:
             async for row in rows:
                 if self._frontier is not None:
                     await self._frontier.compact()
-                    _session().advance(self._frontier.dots())
+                    self._needs.advance(self._frontier.dots(), self._needs.dots)  # A watch is never stale.
                 yield row
 
     async def _run(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]], *, reads: bool) -> T:
-        """Run `work` once a replica has caught up with the session."""
-        session, frontier, run = _session(), self._frontier, partial(super()._run, mapping, work, reads=reads)
-        needed, until = list(session.dependencies), self._until(session, current().deadline)
+        """Run `work` once a replica has caught up with the tokens."""
+        frontier, run = self._frontier, partial(super()._run, mapping, work, reads=reads)
+        needed, until = self._needs.dots, self._until()
         if frontier is None:
-            return await self._elsewhere(run, until, stale=reads and session.stale)
-        reached = frontier.has(needed) or await frontier.wait(needed, until)
-        if not reached:
-            self._give_up(frontier.behind(), stale=reads and session.stale)
+            return await self._elsewhere(run, until)
+        if not (reached := await frontier.wait(needed, until)):
+            self._give_up(frontier.behind())
         await frontier.compact()
-        try:
-            return await run()
-        finally:  # A failed update has read the value, and may even have changed it.
-            session.advance(frontier.dots(), needed if reached else ())
+        result = await run()
+        self._needs.advance(frontier.dots(), needed if reached else ())
+        return result
 
-    def _until(self, session: Session, deadline: float | None) -> float:
+    def _until(self) -> float:
         """Return when to stop waiting for changes. The caller should learn the reason before its deadline."""
-        now = self._time()
-        return now + (session.wait_s if deadline is None else min(session.wait_s, 0.9 * (deadline - now)))
+        now, deadline, wait_s = self._time(), current().deadline, self._needs.wait_s
+        return now + (wait_s if deadline is None else min(wait_s, 0.9 * (deadline - now)))
 
-    async def _confirm(self, frontier: Frontier, here: Call) -> None:
-        """Replace the unverified dependencies of a call by some that exist, or else let it wait no more."""
-        session: Session = here.session
-        claimed = [each for each in session.dependencies if not each.verified]
-        if await frontier.wait(claimed, self._until(session, here.deadline)):
-            await frontier.compact()
-            session.advance([each._replace(verified=False) for each in frontier.dots()], claimed)
-        else:
-            here.session = copy.copy(session)  # It shares the dependencies with the caller's.
-            here.session.wait_s = 0.0
-
-    async def _elsewhere(self, work: Callable[[], Awaitable[T]], until: float, *, stale: bool) -> T:
+    async def _elsewhere(self, work: Callable[[], Awaitable[T]], until: float) -> T:
         """Repeat `work` while all replicas refuse it. They do not wait, because the next one may be ahead."""
         failures = 0
         while True:
             try:
-                async with open_session(None, 0, stale=False):
-                    return await work()
+                return await work()
             except NotHereYet as error:
                 if self._time() >= until:
-                    self._give_up(error, stale=stale)
+                    self._give_up(error)
+                    self._is_required = False
                     return await work()
             await asyncio.sleep(min(backoff_s(failures, first_s=0.005, longest_s=0.2), until - self._time()))
             failures += 1
 
-    def _give_up(self, error: NotHereYet, *, stale: bool) -> None:
-        if not stale:
-            self._counters.sessions_refused += 1
+    def _give_up(self, error: NotHereYet) -> None:
+        if not self._needs.stale:
+            self._messenger.counters.tokens_refused += 1
             error.retry_after_s = _RETRY_AFTER_S
             raise error
-        self._counters.stale_reads += 1
+        self._messenger.counters.stale_reads += 1
 
+    def _remote(self, node: Contact) -> RemoteReplica:
+        return RemoteReplica(node, self._ask, self.clock)
 
-class _SessionMessenger(Messenger):
-    """Asks each question within the session of the running code."""
-
-    def __init__(self, runtime: Runtime, plain: Messenger) -> None:
-        super().__init__(runtime)
-        self.counters, self.channels, self.clock = plain.counters, plain.channels, plain.clock
-
-    async def ask(
-        self, node: Contact, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
-    ) -> T:
-        session = _session()
-        needed = sorted(session.dependencies)
-        required = question == _FIRST and not session.stale
-        reply, dots, reached = await super().ask(
-            node,
-            "session",
-            (needed, required, question, body),
-            tuple[msgspec.Raw, list[Dependency], bool],
-            timeout_s,
+    async def _ask(self, node: Contact, question: str, body: object, tp: type[T], timeout_s: float) -> T:
+        """Do as `Messenger.ask`. The request carries the operation's dots, and the reply the node's."""
+        needed, required = self._needs.dots, question == _FIRST and self._is_required
+        reply, dots, reached = await self._messenger.ask(
+            node, "causal", (needed, required, question, body), tuple[msgspec.Raw, list[Dot], bool], timeout_s
         )
-        session.advance(dots, needed if reached else ())
+        self._needs.advance(dots, needed if reached else ())
         return msgspec.msgpack.decode(reply, type=tp)
 
 
-async def _answer(frontier: Frontier, messenger: Messenger, request: _InSession) -> object:
-    """Answer the question of a `_SessionMessenger`."""
+async def _answer(frontier: Frontier, messenger: Messenger, request: _CausalRequest) -> object:
     needed, required, question, body = request
     if not (reached := frontier.has(needed)) and required:
         raise frontier.behind()
     await frontier.compact()
     return await messenger.answer(question, body), frontier.dots(), reached
-
-
-def _session() -> Session:
-    return current().session or Session()

@@ -10,7 +10,8 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 
 from coterie.errors import CorruptData, TooLarge
-from coterie._core.ports.codec import record_decoder
+from coterie.lowlevel import record_decoder
+
 from ..crdt import Delta, Dot, Entries, VersionVector
 from ..crdt.dots import Positive
 from ..crdt.entries import Draft

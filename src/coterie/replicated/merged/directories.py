@@ -8,8 +8,10 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from coterie import NodeConfig
 from coterie.errors import AlreadyExists, CorruptData
-from coterie._core.kernel import NodeConfig, Runtime
+from coterie.lowlevel import Runtime
+
 from .changes import batch_of
 from .gossip import PEERS, read_contacts
 from .journal import Journal

@@ -15,7 +15,8 @@ from typing import Any, Protocol
 import msgspec
 
 from coterie.errors import CoterieError
-from coterie._core.ports.codec import record_decoder
+from coterie.lowlevel import record_decoder
+
 from ..crdt import Dot, Entries, VersionVector
 from .changes import Change, Layer, Mutator, Numbers, State
 from .table import encode_rows, load_rows

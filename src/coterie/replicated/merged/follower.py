@@ -14,10 +14,8 @@ from functools import partial
 from typing import NoReturn
 
 from coterie.errors import CorruptData, CoterieError, NotFound, Outcome, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.ports import Log
-from coterie._core.ports.background import cancel_and_wait, wait_at_most
-from coterie._core.ports.log import Record, Stored
+from coterie.lowlevel import Log, Record, Runtime, Stored, cancel_and_wait, wait_at_most
+
 from .changes import batch_of
 from .logged import Began, Delivered, Logged, LogRecord, Position, RecordCodec, Redone
 from .replica import Replica

@@ -13,14 +13,12 @@ from contextlib import suppress
 import msgspec
 
 from coterie.errors import CoterieError
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.ports.codec import ENCODER, record_decoder
-from coterie._core.ports.log import Stored
+from coterie.lowlevel import ENCODER, MembershipBlock, Runtime, Stored, record_decoder
+
 from .changes import Change, Numbers, batch_of
 from .follower import Follower
 from .logged import Position
-from .messenger import Contact, Messenger
+from .messenger import COPIES, Contact, Messenger
 from .replica import Replica
 from .storage import Storage
 
@@ -71,7 +69,7 @@ class Gossip:
     def members(self) -> list[Contact]:
         """Return the other members that keep copies."""
         members, me = self._membership.view.members.values(), self._runtime.name
-        return [Contact(each.name, each.address) for each in members if each.copies and each.name != me]
+        return [Contact(each.name, each.address) for each in members if COPIES.of(each) and each.name != me]
 
     def peers(self) -> list[Contact]:
         """Return the `members`, and nodes that were members recently. Those may only have lost the engine."""

@@ -9,10 +9,8 @@ from typing import Any
 
 import msgspec
 
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.telemetry import Family
-from coterie._core.kernel.telemetry.metrics import counter, counters, gauge, gauges
-from coterie._core.ports.background import Background
+from coterie.lowlevel import Background, Family, Runtime, counter, counters, gauge, gauges
+
 from ..crdt import conflicts, is_absent, unpack
 from .follower import Follower
 from .gossip import Gossip
@@ -149,7 +147,7 @@ class Inspector:
         text = "Traffic with other nodes and with callers."
         yield counters("coterie_replication_bytes_total", text, ("direction",), traffic)
         yield counter("coterie_replication_updates_total", "Writes made at this node.", events.pop("updates"))
-        text = "Sessions that were refused, read stale data, or lost what they depend on."
+        text = "Causal operations that were refused, read stale data, or went on without lost changes."
         yield counters(
             "coterie_replication_events_total", text, ("event",), {(k,): n for k, n in events.items()}
         )

@@ -19,8 +19,7 @@ from zlib import crc32
 import msgspec
 
 from coterie.errors import CorruptData, Outcome, Overloaded, Unavailable
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.threads import aside
+from coterie.lowlevel import aside, record_decoder
 
 __all__ = ["Journal", "JournalRecord", "sync_directory"]
 

@@ -14,13 +14,22 @@ from functools import partial
 from typing import Any, NoReturn
 
 from coterie.errors import Conflict, CorruptData, InvalidArgument
-from coterie._core.kernel import Runtime, follow
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.commits import fitting
-from coterie._core.ports.background import Work
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.ranges import DAY_S
-from coterie._core.ports.store import Batch, Check, Commit, Entry, Put, version_of
+from coterie.lowlevel import (
+    DAY_S,
+    ChangeBatch,
+    Check,
+    ClusterClock,
+    Commit,
+    Entry,
+    Put,
+    Runtime,
+    Work,
+    fitting,
+    follow,
+    record_decoder,
+    version_of,
+)
+
 from ..crdt import Delta, Dot, Entries, collect, delete, leaves_garbage, may_have_garbage, unpack
 from ..crdt.deadlines import has_expired
 from .changes import Change, Layer, Mutator, batch_of
@@ -66,7 +75,7 @@ class Keeper:
         """Return what the keeping node runs, by name. Each goes on until it is cancelled."""
         wanted = asyncio.Event()
 
-        def note(batch: Batch) -> None:
+        def note(batch: ChangeBatch) -> None:
             if any(each.value is not None and each.key != self.outbox + _RELAYS for each in batch.changes):
                 wanted.set()
 

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from typing import TypeAlias
 
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.context import current
+from coterie.lowlevel import current, wait_at_most
+
 from ..crdt import Dot, Entries, unpack
 from .changes import Mutator
 from .durable import Durable

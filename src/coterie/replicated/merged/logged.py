@@ -11,9 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.errors import CorruptData
-from coterie._core.ports import Entropy
-from coterie._core.ports.codec import PayloadHook, record_decoder
-from coterie._core.ports.log import Stored
+from coterie.lowlevel import Entropy, PayloadHook, Stored, record_decoder
+
 from ..crdt import EMPTY, Dot, Entries, VersionVector
 from .changes import Change, Effect, Numbers, State, patching
 from .patches import Patch, Spans

@@ -8,17 +8,26 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from coterie.errors import CorruptData, DeadlineExceeded, NotHereYet, Outcome, Overloaded, ProtocolError, TooLarge, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.channels import Channels
-from coterie._core.kernel.questions import Question
-from coterie._core.ports.wire import Failure
+from coterie.errors import (
+    CorruptData,
+    DeadlineExceeded,
+    NotHereYet,
+    Outcome,
+    Overloaded,
+    ProtocolError,
+    TooLarge,
+    Unavailable,
+)
+from coterie.lowlevel import Announcement, Channels, Failure, Question, Runtime
+
 from .skew import CheckedClock
 
-__all__ = ["TIMEOUT_S", "Contact", "Counters", "Messenger", "digest_of"]
+__all__ = ["COPIES", "TIMEOUT_S", "Contact", "Counters", "Messenger", "digest_of"]
 
 T = TypeVar("T")
 
+COPIES: Announcement[tuple[str, ...]] = Announcement("copies", tuple[str, ...], ())
+"""The logs of which a node keeps a replica."""
 TIMEOUT_S = 3.0
 _PASSED_ON = {each.code: each for each in (CorruptData, NotHereYet, Overloaded, ProtocolError, TooLarge)}
 _encode = msgspec.msgpack.Encoder().encode
@@ -42,7 +51,7 @@ class Counters(msgspec.Struct):
     updates: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    sessions_refused: int = 0
+    tokens_refused: int = 0
     stale_reads: int = 0
     lost_dependencies: int = 0
 

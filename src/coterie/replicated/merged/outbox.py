@@ -13,10 +13,19 @@ from contextlib import suppress
 import msgspec
 
 from coterie.errors import CoterieError
-from coterie._core.kernel.executions import Ask, Execution, RecordedStep, RecordKind, diverged
-from coterie._core.ports import Entropy, Store
-from coterie._core.ports.codec import ENCODER
-from coterie._core.ports.store import Commit, Put
+from coterie.lowlevel import (
+    ENCODER,
+    Ask,
+    Commit,
+    Entropy,
+    Execution,
+    Put,
+    RecordedStep,
+    RecordKind,
+    Store,
+    diverged,
+)
+
 from ..crdt import Delta, Dot, Entries
 from .changes import NO_DOT, Change, Mutator
 from .keeper import Keeper

@@ -7,6 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 
 from coterie.errors import InvalidArgument
+
 from ..crdt import Dot, VersionVector
 from .changes import NO_DOT, Change, Layer, batch_of
 from .logged import Logged, Redone

@@ -7,13 +7,15 @@ as an intent, which the node makes under a dot of its own. Callers thus add noth
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import TypeAlias, TypeVar
+from typing import Protocol, TypeAlias, TypeVar
 
 from coterie.errors import Outcome, Unavailable
+
 from ..crdt import Dot, Entries
 from .changes import NO_DOT, Change, Mutator
 from .local import POLL_S, LocalReplica, Row, Written, patience_s
 from .messenger import TIMEOUT_S, Contact, Messenger
+from .skew import CheckedClock
 
 __all__ = ["RemoteReplica", "serve_callers"]
 
@@ -21,16 +23,23 @@ T = TypeVar("T")
 _Rows: TypeAlias = list[tuple[str, bytes]]
 
 
+class _Send(Protocol):
+    """The signature of `Messenger.ask`."""
+
+    async def __call__(
+        self, node: Contact, question: str, body: object, tp: type[T], timeout_s: float, /
+    ) -> T: ...
+
+
 class RemoteReplica:
     """Has the methods of `LocalReplica`."""
 
-    def __init__(self, node: Contact, messenger: Messenger) -> None:
-        self._node = node
-        self._messenger = messenger
+    def __init__(self, node: Contact, send: _Send, clock: CheckedClock) -> None:
+        self._node, self._send, self._clock = node, send, clock
 
     async def _ask(self, question: str, body: object, tp: type[T], wait_s: float = 0) -> T:
         try:
-            return await self._messenger.ask(self._node, question, body, tp, TIMEOUT_S + wait_s)
+            return await self._send(self._node, question, body, tp, TIMEOUT_S + wait_s)
         except Unavailable as error:
             if question != "update":
                 error.outcome = Outcome.NOT_APPLIED
@@ -41,7 +50,7 @@ class RemoteReplica:
         entries, *time = await self._ask(
             "read", (log, key, fresh, wait_s), tuple[bytes, float, float], wait_s
         )
-        self._messenger.clock.follow(*time)
+        self._clock.follow(*time)
         return Entries.decode(entries)
 
     async def write(self, log: str, key: str, mutate: Mutator, *, durable: bool) -> Written:

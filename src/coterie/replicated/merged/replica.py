@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from coterie.errors import CoterieError, Overloaded, Unavailable
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.log import Stored
+from coterie.lowlevel import Stored, record_decoder
+
 from ..crdt import Dot, Entries
 from .changes import Change, Layer, Mutator, batch_of
 from .durable import Changes, Disk, Durable, Rows

@@ -9,12 +9,18 @@ from typing import Any
 import msgspec
 
 from coterie.errors import Conflict, InvalidConfiguration
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.table import Table
-from coterie._core.ports.codec import ENCODER, record_decoder
-from coterie._core.ports.store import ABSENT
+from coterie.lowlevel import (
+    ABSENT,
+    ENCODER,
+    Runtime,
+    Table,
+    declarations_prefix,
+    entries_prefix,
+    other_consistency,
+    record_decoder,
+)
+
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
-from coterie._core.state.strong.prefixes import declarations_prefix, entries_prefix, other_consistency
 from .spec import MapSpec
 
 __all__ = ["check_against_disk", "check_declaration", "incompatible"]

@@ -13,10 +13,19 @@ from contextlib import suppress
 import msgspec
 
 from coterie.errors import Conflict, CorruptData
-from coterie._core.kernel.commits import piece_bytes
-from coterie._core.ports import Entropy, Store
-from coterie._core.ports.codec import ENCODER, PayloadHook, record_decoder
-from coterie._core.ports.store import Check, Commit, Put, version_of
+from coterie.lowlevel import (
+    ENCODER,
+    Check,
+    Commit,
+    Entropy,
+    PayloadHook,
+    Put,
+    Store,
+    piece_bytes,
+    record_decoder,
+    version_of,
+)
+
 from .logged import Logged, Position
 from .table import load_rows
 

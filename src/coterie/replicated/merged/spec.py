@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from typing import Generic, TypeVar
 
-from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.ports.ranges import DAY_S, Range
+from coterie.errors import InvalidArgument
+from coterie.lowlevel import DAY_S, Range, checked_name
+
 from ..crdt import EMPTY, Entries, Kind, Mergeable, kind_of
 from ..crdt.deadlines import has_expired
 
-__all__ = ["CAUSAL", "MapSpec", "describe_log", "prefix_of", "topic_of"]
+__all__ = ["CAUSAL", "LARGE", "MapSpec", "describe_log", "prefix_of", "topic_of"]
 
 M = TypeVar("M", bound=Mergeable)
 
+LARGE = "large"
+"""The consistency of a map that no node copies."""
 CAUSAL = "_causal"
 """The name of the log that all causal maps share. An eventual map has a log of its own name."""
 
@@ -28,13 +31,9 @@ class MapSpec(Generic[M]):
         consistency: str = "eventual",
         ttl_s: float | None = None,
     ) -> None:
-        if consistency not in {"eventual", "causal"}:
-            raise InvalidConfiguration(
-                f"the consistency of the map {name!r} must be strong, eventual or causal, not {consistency!r}"
-            )
         if ttl_s is not None:
             Range(1, 3660 * DAY_S, unit="seconds").number(f"ttl_s of the map {name!r}", ttl_s)
-        self.name: str = name
+        self.name: str = checked_name("a map", name)
         self.type: type[M] = tp
         self.kind: Kind[M] = kind_of(tp)
         self.consistency: str = consistency

@@ -13,10 +13,8 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from coterie.errors import AlreadyExists, CorruptData, InvalidConfiguration, Outcome, Unavailable
-from coterie._core.ports import Entropy
-from coterie._core.ports.codec import ENCODER, PayloadHook
-from coterie._core.ports.forks import keep_from_children, return_to_children
-from coterie._core.ports.threads import aside
+from coterie.lowlevel import ENCODER, Entropy, PayloadHook, aside, keep_from_children, return_to_children
+
 from .durable import Disk, Durable
 from .journal import Journal, JournalRecord, sync_directory
 

@@ -8,7 +8,8 @@ from typing import TypeAlias
 
 import msgspec
 
-from coterie._core.ports.codec import record_decoder
+from coterie.lowlevel import record_decoder
+
 from ..crdt import EMPTY, Entries, pack, unpack
 from ..crdt.entries import pack_encoded
 

@@ -6,19 +6,30 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from .. import MethodSpec
+from coterie import App
 from coterie.errors import Outcome, Unavailable
-from coterie._core.gateway.admin.registry import Cli
+from coterie.lowlevel import (
+    Cli,
+    Program,
+    as_declared,
+    command,
+    connected,
+    echo,
+    no_node,
+    print_json,
+    print_line,
+    print_table,
+    read_json,
+    run_async,
+)
+
 from ..admin import find_method, methods_of, replies, signature_of
-from coterie._core.node import App
-from coterie._core.cli.generator import Program, command
-from coterie._core.cli.options import connected, no_node, read_json, run_async
-from coterie._core.cli.output import declared, echo, print_json, print_line, print_table
+from ..spec import MethodSpec
 
 __all__ = ["call"]
 
 
-@command("services call")
+@command("services call", acts=True)
 def call(
     program: Program,
     method: str | None = None,
@@ -51,7 +62,7 @@ def call(
         values = spec.decode_named(text)
         run_async(_call(program, spec, values, timeout_s))
     except Exception as error:
-        told = declared(app, error)
+        told = as_declared(app, error)
         if told is None:
             raise
         raise told from error

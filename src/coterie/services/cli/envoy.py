@@ -14,12 +14,21 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.members import Member, MemberState, members_of
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.ports.background import Background
-from coterie._core.cli.generator import File, Program, command
-from coterie._core.cli.output import note, visible
+from coterie.lowlevel import (
+    Background,
+    File,
+    Member,
+    MembershipBlock,
+    MemberState,
+    Program,
+    Runtime,
+    command,
+    members_of,
+    note,
+    visible,
+)
+
+from ..directory import OFFER
 
 __all__ = ["assignment", "parse_shares", "write_endpoints"]
 
@@ -59,7 +68,9 @@ def write_endpoints(
 
     async def update(runtime: Runtime) -> list[str]:
         """Write the file, and return the hosts that are missing from it because they have no address."""
-        wanted = [each for each in _serving(runtime, grpc=grpc) if not shares or shares.get(each.release)]
+        wanted = [
+            each for each in _serving(runtime, grpc=grpc) if not shares or shares.get(OFFER.of(each).release)
+        ]
         nodes, unknown = await _resolve(wanted, grpc=grpc)
         if not nodes and not watch:
             raise Unavailable(
@@ -125,15 +136,15 @@ def assignment(
     Shares come before `zone`: a release that has no node there is called in the other zones. Otherwise a
     zone with only a canary in it would send it everything.
     """
-    releases = {at: each.release if shares else "" for at, each in nodes.items()}
+    releases = {at: OFFER.of(each).release if shares else "" for at, each in nodes.items()}
     near = {releases[at] for at, each in nodes.items() if zone and each.zone == zone}
     priorities = {at: int(releases[at] in near and each.zone != zone) for at, each in nodes.items()}
     totals: defaultdict[tuple[int, str], float] = defaultdict(float)
     for at, each in nodes.items():
-        totals[priorities[at], releases[at]] += each.weight
+        totals[priorities[at], releases[at]] += OFFER.of(each).weight
     groups = defaultdict(list)
     for at, each in sorted(nodes.items()):
-        percent = shares.get(releases[at], 100) * each.weight / totals[priorities[at], releases[at]]
+        percent = shares.get(releases[at], 100) * OFFER.of(each).weight / totals[priorities[at], releases[at]]
         endpoint = {"address": {"socket_address": {"address": at[0], "port_value": at[1]}}}
         weighted = {"endpoint": endpoint, "load_balancing_weight": max(1, round(1000 * percent))}
         groups[priorities[at], each.zone].append(weighted)
@@ -146,16 +157,16 @@ def assignment(
 
 def _serving(runtime: Runtime, *, grpc: bool) -> list[Member]:
     serving = (each for each in members_of(runtime) if each.state is MemberState.SERVING)
-    return [each for each in serving if (each.grpc if grpc else each.http)]
+    return [each for each in serving if (each.addresses.get("grpc") if grpc else each.http)]
 
 
 def _check_releases(members: Sequence[Member], shares: Mapping[str, float]) -> None:
     """Refuse a release without a share. If its name was mistyped, the canary would get all requests."""
     for each in members:
-        if shares and each.release not in shares:
+        if shares and OFFER.of(each).release not in shares:
             raise InvalidArgument(
-                f"{each.name} runs the release {each.release!r}, which has no share",
-                hint=f"if it is to get no requests, add --share {each.release}=0",
+                f"{each.name} runs the release {OFFER.of(each).release!r}, which has no share",
+                hint=f"if it is to get no requests, add --share {OFFER.of(each).release}=0",
             )
 
 
@@ -163,7 +174,7 @@ async def _resolve(members: Sequence[Member], *, grpc: bool) -> tuple[dict[Addre
     """Return the members by address, and the hosts that have none. Envoy refuses a file with a host name."""
     nodes, unknown = {}, []
     for each in sorted(members, key=lambda each: each.started):  # A new node may have the port of a dead one.
-        url = urlsplit(f"//{each.grpc}" if grpc else each.http)
+        url = urlsplit(f"//{each.addresses['grpc']}" if grpc else each.http)
         try:
             found = await asyncio.get_running_loop().getaddrinfo(url.hostname, None, type=socket.SOCK_STREAM)
         except OSError:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from coterie._core.gateway import GatewayConfig
+from coterie.lowlevel import Program, as_json, command
+
 from ..grpc import needs_extra
-from ..http.workflows import describe_workflows
-from coterie._core.cli import generator
-from coterie._core.cli.generator import Program
-from coterie._core.cli.options import as_json
+from ..http.workflows import served_services
 
-__all__ = ["command"]
+__all__ = ["print_proto"]
 
 
-@generator.command("services proto", (as_json,))
-def command(program: Program) -> None:
+@command("services proto", (as_json,))
+def print_proto(program: Program) -> None:
     """Print the .proto file of what `coterie run --grpc` serves. No node needs to run.
 
     Examples:
@@ -23,7 +21,6 @@ def command(program: Program) -> None:
         from ..grpc.schema import ProtoSchema
         from ..grpc.text import proto_text
 
-    app, config = program.app, GatewayConfig.from_table(program.config.gateway, token="")
-    services = {**app.services, **describe_workflows(app, config.workflows)}
+    app, services = program.app, served_services(program.app, program.config)
     text = proto_text(ProtoSchema(app.name, services.values()))
     program.report(text, proto=text)

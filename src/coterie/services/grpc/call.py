@@ -11,9 +11,17 @@ import msgspec
 from grpc import StatusCode
 
 from coterie.errors import DeadlineExceeded, InvalidArgument
-from coterie._core.gateway.exchange import PEER
-from coterie._core.gateway.problems import HttpError, Problem, ResponseHeaders, coterie_problem, internal_problem
-from coterie._core.gateway.request import Disconnected, Message
+from coterie.lowlevel import (
+    PEER,
+    AsgiMessage,
+    Disconnected,
+    HttpError,
+    Problem,
+    ResponseHeaders,
+    coterie_problem,
+    internal_problem,
+)
+
 from .connection import Stream
 from .schema import Rpc
 
@@ -34,10 +42,10 @@ _CODES = {
     503: StatusCode.UNAVAILABLE,  # Meshes repeat this code. The gateway has 503 only for `not_applied`.
     504: StatusCode.DEADLINE_EXCEEDED,
 }
-_HEADERS = {b"authorization", b"idempotency-key", b"coterie-seen", b"coterie-stale"}
+_HEADERS = {b"authorization", b"idempotency-key"}
 _HEADERS |= {b"traceparent", b"tracestate", b"baggage", b"x-request-id"}
 """The metadata that the gateway gets to see."""
-_TRAILERS = {b"coterie-seen", b"retry-after", b"x-request-id"}
+_TRAILERS = {b"retry-after", b"x-request-id"}
 _TIMEOUT = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS_S = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 # Streams are asked for as server-sent events: unlike lines of JSON, they never mistake an item for an error.
@@ -99,7 +107,7 @@ class GrpcCall:
         own = [(name, quote(text, safe="/:[]").encode()) for name, text in texts.items() if text]
         self.stream.end(own + self._trailers)
 
-    async def _receive(self) -> Message:
+    async def _receive(self) -> AsgiMessage:
         if self._was_read or self._rpc is None:
             await asyncio.Event().wait()  # The call is cancelled when its client leaves.
         self._was_read = True
@@ -111,7 +119,7 @@ class GrpcCall:
             "body": self._rpc.arguments(request, self._shared.config.max_body_bytes),
         }
 
-    async def _send(self, message: Message) -> None:
+    async def _send(self, message: AsgiMessage) -> None:
         if message["type"] == "http.response.start":
             self._status = message["status"]
             self._trailers = [each for each in message["headers"] if each[0] in _TRAILERS]

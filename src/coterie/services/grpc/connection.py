@@ -18,8 +18,8 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from coterie.errors import DeadlineExceeded, TooLarge
-from coterie._core.gateway.accepted import Accepted, Connections
-from coterie._core.gateway.problems import HttpError, ResponseHeaders
+from coterie.lowlevel import Accepted, Connections, HttpError, ResponseHeaders
+
 from .frames import Frames, is_farewell
 
 __all__ = ["GrpcConnection", "Stream"]

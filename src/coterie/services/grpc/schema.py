@@ -19,10 +19,11 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from ..spec import MethodSpec, ServiceSpec
 from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
-from coterie._core.ports.codec.schemas import Schema
+
 from ..http.openapi import MethodSchemas
+from ..http.schemas import Schema
+from ..spec import MethodSpec, ServiceSpec
 
 __all__ = ["ProtoSchema", "Rpc", "field_number"]
 

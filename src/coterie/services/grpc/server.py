@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import ClassVar
@@ -16,11 +16,19 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 from h2.exceptions import ProtocolError
 
 from coterie.errors import CoterieError, DeadlineExceeded
-from coterie._core.gateway.accepted import Accepted, too_many_connections
-from coterie._core.gateway.app import Gateway
-from coterie._core.gateway.config import GatewayConfig
-from coterie._core.gateway.problems import STATUSES, HttpError, coterie_problem, http_problem, internal_problem
-from coterie._core.gateway.server import Listener
+from coterie.lowlevel import (
+    STATUSES,
+    Accepted,
+    Gateway,
+    HttpError,
+    Listener,
+    coterie_problem,
+    http_problem,
+    internal_problem,
+    too_many_connections,
+)
+
+from ..spec import ServiceSpec
 from .call import GrpcCall
 from .connection import GrpcConnection, Stream
 from .schema import ProtoSchema
@@ -39,13 +47,13 @@ class GrpcServer(Listener):
     protocol: ClassVar[str] = "gRPC"
     alpn: ClassVar[tuple[str, ...]] = ("h2",)
 
-    def __init__(self, app: str, gateway: Gateway, config: GatewayConfig, address: str) -> None:
-        super().__init__(gateway, msgspec.structs.replace(config, address=address))
-        schema = ProtoSchema(app, gateway.services.values())
+    def __init__(self, app: str, services: Iterable[ServiceSpec], gateway: Gateway, address: str) -> None:
+        super().__init__(gateway, msgspec.structs.replace(gateway.config, address=address))
+        schema = ProtoSchema(app, services)
         schema.pool.AddSerializedFile(health_pb2.DESCRIPTOR.serialized_pb)
-        services = [f"{schema.file.package}.{each.name}" for each in schema.file.service]
+        names = [f"{schema.file.package}.{each.name}" for each in schema.file.service]
         self._rpcs = schema.rpcs
-        self._reflection = reflection.aio.ReflectionServicer([*services, _HEALTH], schema.pool)
+        self._reflection = reflection.aio.ReflectionServicer([*names, _HEALTH], schema.pool)
 
     def _connection_maker(self) -> Callable[[], Accepted]:
         return partial(GrpcConnection, self._shared, self._serve, self.gateway.monotonic)

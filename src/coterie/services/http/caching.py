@@ -13,16 +13,15 @@ from urllib.parse import parse_qsl, quote
 
 import msgspec
 
+from coterie.lowlevel import JSON, Exchange, GatewayConfig, HttpError, ResponseHeaders
+
 from ..spec import MethodSpec
-from coterie._core.gateway.config import GatewayConfig
-from coterie._core.gateway.exchange import JSON, Exchange
-from coterie._core.gateway.problems import HttpError, ResponseHeaders
 
 __all__ = ["READS", "Caching", "query_as_json"]
 
 READS = frozenset({"GET", "HEAD"})
 
-_PERSONAL = (b"authorization", b"cookie", b"coterie-seen", b"coterie-stale", b"baggage")
+_PERSONAL = (b"authorization", b"cookie", b"baggage")
 """The headers that say who asks, or that a method can read."""
 _PER_REQUEST = frozenset({b"x-request-id", b"server-timing"})
 _NUMBER_OR_BOOL = re.compile(r"true|false|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")

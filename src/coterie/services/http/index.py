@@ -11,11 +11,9 @@ from typing import Any
 
 import msgspec
 
+from coterie.lowlevel import GatewayConfig, Markup, Runtime, Template, element, type_name
+
 from ..spec import MethodSpec, ServiceSpec
-from coterie._core.ports.codec import type_name
-from .backend import Backend
-from coterie._core.gateway.config import GatewayConfig
-from coterie._core.gateway.html import Markup, Template, element
 from .openapi import openapi
 
 __all__ = ["TEMPLATE", "html_index", "json_index"]
@@ -65,11 +63,11 @@ document.addEventListener("submit", async (event) => {
 TEMPLATE = Template(_STYLE, _SCRIPT)
 
 
-def json_index(backend: Backend, services: Mapping[str, ServiceSpec], root: str) -> dict[str, Any]:
+def json_index(runtime: Runtime, services: Mapping[str, ServiceSpec], root: str) -> dict[str, Any]:
     """Return what there is, with the paths below `root` at which it is found."""
     return {
-        "app": backend.app_name,
-        "node": backend.name,
+        "app": runtime.app.name,
+        "node": runtime.name,
         "services": {
             service.name: {
                 method.name: {
@@ -90,14 +88,14 @@ _LINKS = ("openapi.json", "healthz", "readyz", "metrics")
 
 
 def html_index(
-    backend: Backend, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
+    runtime: Runtime, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
 ) -> bytes:
     """Return the page, in UTF-8."""
-    document = openapi(backend, services, config, root)
+    document = openapi(runtime, services, config, root)
     return TEMPLATE.render(
-        backend.app_name,
-        element("h1", backend.app_name),
-        element("p", f"node {backend.name}", class_="soft"),
+        runtime.app.name,
+        element("h1", runtime.app.name),
+        element("p", f"node {runtime.name}", class_="soft"),
         element("nav", [element("a", name, href=f"{root}/{name}") for name in ("console", *_LINKS)]),
         [_service(service, document, root) for service in services.values()],
     ).encode()

@@ -8,15 +8,20 @@ from typing import Any, cast
 
 import msgspec
 
-from ..resilience.keys import MAX_KEY
-from coterie._core.kernel.outcomes import COME_BACK
-from ..spec import MethodSpec, ParameterSpec, ServiceSpec
 from coterie.errors import CoterieError
-from coterie._core.ports.codec import encode_hook
-from coterie._core.ports.codec.schemas import REF, Schema, Schemas
-from .backend import Backend, DeclaredErrors
-from coterie._core.gateway.config import GatewayConfig
-from coterie._core.gateway.problems import ArgumentFault, Problem
+from coterie.lowlevel import (
+    COME_BACK,
+    ArgumentFault,
+    ErrorRegistry,
+    GatewayConfig,
+    Problem,
+    Runtime,
+    encode_hook,
+)
+
+from ..resilience.keys import MAX_KEY
+from ..spec import MethodSpec, ParameterSpec, ServiceSpec
+from .schemas import REF, Schema, Schemas
 
 __all__ = ["MethodSchemas", "openapi"]
 
@@ -35,18 +40,18 @@ _STATUSES: dict[int, str] = {
 
 
 def openapi(
-    backend: Backend, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
+    runtime: Runtime, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
 ) -> dict[str, Any]:
     """Return the document as plain JSON values; `root` is the path under which the gateway is mounted."""
     methods = [method for service in services.values() for method in service.methods.values()]
     schemas = MethodSchemas(methods)
-    responses = _error_responses(backend.errors, secured=config.secured)
+    responses = _error_responses(runtime.app.errors, secured=config.secured)
     document: dict[str, Any] = {
         "openapi": "3.1.0",
         "info": {
-            "title": backend.app_name,
+            "title": runtime.app.name,
             "version": "1",
-            "description": f"The services of {backend.app_name}. Every error is a problem (RFC 9457).",
+            "description": f"The services of {runtime.app.name}. Every error is a problem (RFC 9457).",
         },
         "servers": [{"url": root or "/"}],
         "tags": [
@@ -123,7 +128,7 @@ def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, Any]:
     }
 
 
-def _error_responses(errors: DeclaredErrors, *, secured: bool) -> dict[str, Any]:
+def _error_responses(errors: ErrorRegistry, *, secured: bool) -> dict[str, Any]:
     texts = dict(_STATUSES)
     if secured:
         texts[401] = "The token is missing or wrong."

@@ -6,10 +6,19 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ..spec import MethodSpec
-from coterie._core.gateway.exchange import Exchange, stream_format
+from coterie.lowlevel import NDJSON, Exchange, Headers, StreamFormat
 
-__all__ = ["send_stream"]
+from ..spec import MethodSpec
+
+__all__ = ["SSE", "send_stream", "stream_format"]
+
+SSE = StreamFormat(
+    b"text/event-stream",
+    item=b"data: %b\n\n",
+    error=b"event: error\ndata: %b\n\n",
+    end=b"event: end\ndata: null\n\n",
+)
+"""Server-sent events. The event `end` is for clients that would otherwise connect again."""
 
 _HEAD_AFTER_S = 0.25
 """The head of the response is sent after this time at the latest. An earlier error has its own status."""
@@ -42,3 +51,8 @@ async def _start_late(exchange: Exchange) -> None:
     await asyncio.sleep(_HEAD_AFTER_S)
     await exchange.start_stream(stream_format(exchange.headers))
     await exchange.send_part(b"")  # An ASGI server keeps the head back until there is a part of the body.
+
+
+def stream_format(headers: Headers) -> StreamFormat:
+    """Return the format that a request's Accept header asks for."""
+    return SSE if b"text/event-stream" in headers.get(b"accept", b"").lower() else NDJSON

@@ -14,25 +14,33 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from .. import Dispatcher, ServiceBlock, ServiceSpec
-from ..spec import MethodSpec, describe_method
+from coterie import NodeConfig, Query, RunStatus, Signal, Workflow
+from coterie.access import MEMBERS, Permissions
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie._core.kernel import Declarations, Runtime
-from coterie.access.rules import MEMBERS, Action
-from coterie._core.ports.codec import canonical_digest
-from coterie._core.ports.context import current
-from coterie._core.work.workflows import Query, RunStatus, Signal, Status, Update, Workflow
-from coterie._core.gateway.access import Access
-from coterie._core.gateway.exchange import Exchange
+from coterie.lowlevel import (
+    Access,
+    Declarations,
+    Exchange,
+    Runtime,
+    Status,
+    Update,
+    canonical_digest,
+    current,
+)
 
-__all__ = ["WorkflowServices", "describe_workflows"]
+from ..catalog import services_of
+from ..dispatch import Dispatcher
+from ..settings import ServiceSettings
+from ..spec import MethodSpec, ServiceSpec, describe_method
+
+__all__ = ["WorkflowServices", "describe_workflows", "served_services"]
 
 A = TypeVar("A")
 R = TypeVar("R")
 
 _BY_KEY = "key:"
 """How the ids begin that are made of an idempotency key."""
-_SETTING = "[gateway.workflows]"
+_SETTING = "[services.workflows]"
 
 _Method = tuple[Any, dict[object, object]]
 """A bound method, and the types that its type variables stand for."""
@@ -164,7 +172,7 @@ class WorkflowServices:
             self.specs,
             {service: spec.cls() for service, spec in self.specs.items()},
             bindings=runtime.bindings,
-            errors=runtime.block(ServiceBlock).app.errors,
+            errors=runtime.app.errors,
             clock=runtime.ports.clock,
             operations=runtime.operations,
         )
@@ -173,7 +181,7 @@ class WorkflowServices:
         """Raise unless a rule lets the sender start runs, or manage them. Which ones is checked later."""
         workflow = self._workflows[method.service]
         manages = method.name != "start" and self._access.admits(exchange, "manage", workflow)
-        action: Action = "manage" if manages else "start"
+        action = "manage" if manages else "start"
         self._access.authorize(exchange, action, workflow)
 
 
@@ -184,7 +192,7 @@ def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
         hint = f"the app declares: {', '.join(dict.fromkeys(each.base for each in declared)) or 'none'}"
         raise InvalidConfiguration(f"{_SETTING}: there is no workflow or task {name!r}", hint=hint)
     workflow = max(versions, key=lambda each: int(each.name.partition("@")[2] or 1))
-    if (rule := app.rules.get(("manage", workflow.name))) and MEMBERS in rule.who:
+    if (rule := app.state(Permissions).rules.get(("manage", workflow.name))) and MEMBERS in rule.who:
         raise InvalidConfiguration(
             f"{_SETTING}: with manage=MEMBERS, whoever may start {name!r} would reach all of its runs",
             hint="name a role instead, or use the workflow from a method of a service",
@@ -221,3 +229,8 @@ def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection
             methods[f"query/{name}"] = messages.query, types
             methods[f"follow/{name}"] = messages.follow, types
     return methods
+
+
+def served_services(app: Declarations, config: NodeConfig) -> dict[str, ServiceSpec]:
+    """Return all that the gateway serves: the app's services, and the workflows that `config` names."""
+    return {**services_of(app).services, **describe_workflows(app, config.of(ServiceSettings).workflows)}

@@ -1,10 +1,12 @@
-"""Deadlines, retries within a budget, circuit breakers, limits and load balancing. Usable without an app."""
+"""Retries within a budget, circuit breakers, limits and load balancing. Usable without an app."""
 
-from coterie._core.kernel import Listener, PolicyEvent, PolicyEventKind
+from coterie.lowlevel import Rate
+
 from .balance import (
     Balancer,
     ConsistentHash,
     LeastRequests,
+    Load,
     Loads,
     Local,
     PowerOfTwo,
@@ -12,18 +14,16 @@ from .balance import (
     Target,
     Weighted,
 )
-from .block import LimitBlock
 from .breaker import Breaker, BreakerConfig, BreakerState
-from coterie._core.kernel.deadlines import deadline, remaining_s
+from .events import Listener, PolicyEvent, PolicyEventKind
 from .guard import Guard
 from .keys import idempotency_key
 from .limit import AdaptiveLimitConfig
 from .limiter import Limiter
 from .policy import Policy
 from .queue import Priority, QueueConfig
-from coterie._core.kernel.rate import Gcra, Rate
-from coterie._core.kernel.retry import Retry, RetryBudget, RetryBudgetConfig
-from .shared_rate import RateLimit, WhenUnsure
+from .rate import Gcra
+from .retry import RetryBudget, RetryBudgetConfig
 from .throttle import Throttle
 
 __all__ = [
@@ -36,9 +36,9 @@ __all__ = [
     "Gcra",
     "Guard",
     "LeastRequests",
-    "LimitBlock",
     "Limiter",
     "Listener",
+    "Load",
     "Loads",
     "Local",
     "Policy",
@@ -48,16 +48,11 @@ __all__ = [
     "Priority",
     "QueueConfig",
     "Rate",
-    "RateLimit",
-    "Retry",
     "RetryBudget",
     "RetryBudgetConfig",
     "RoundRobin",
     "Target",
     "Throttle",
     "Weighted",
-    "WhenUnsure",
-    "deadline",
     "idempotency_key",
-    "remaining_s",
 ]

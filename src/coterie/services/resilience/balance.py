@@ -15,7 +15,8 @@ from typing import Protocol
 
 import msgspec
 
-from coterie._core.ports.ranges import Range
+from coterie.lowlevel import Range
+
 from .latency import PeakEwma
 
 __all__ = [

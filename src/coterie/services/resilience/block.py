@@ -1,34 +1,26 @@
-"""How a node runs shared rate limits, and calls the listeners of policies."""
+"""How a node runs shared rate limits."""
 
 from __future__ import annotations
 
-from coterie._core.kernel import Block, Kind, Listener, Observer, PolicyEvent
-from .shared_rate import RateBinding, RateLimit
+from coterie.lowlevel import Extension
 
-__all__ = ["LimitBlock", "PolicyListener"]
+from .events import PolicyEvents
+from .shared_rate import RateBinding, SharedRate
 
-
-class PolicyListener(Observer):
-    """Calls a function for each event of a policy."""
-
-    kinds: frozenset[Kind] = frozenset()
-    attempts = True
-
-    def __init__(self, listener: Listener) -> None:
-        self._listener = listener
-
-    def event(self, event: PolicyEvent) -> None:
-        self._listener(event)
+__all__ = [
+    "LimitBlock",
+]
 
 
-class LimitBlock(Block):
+class LimitBlock(Extension):
     """Keeps in the Store how much each key has used of each rate limit."""
 
     name = "limits"
+    order = 20
 
     async def open(self) -> None:
         runtime = self.runtime
-        for name, limit in runtime.app.declared(RateLimit).items():
+        for name, limit in runtime.app.declared(SharedRate).items():
             runtime.bindings[RateBinding, limit] = RateBinding(
                 limit,
                 store=runtime.ports.store,
@@ -36,4 +28,5 @@ class LimitBlock(Block):
                 clock=runtime.ports.clock,
                 entropy=runtime.ports.entropy,
                 operations=runtime.operations,
+                listener=runtime.bindings[PolicyEvents].emit,
             )

@@ -1,13 +1,16 @@
-"""Events of policies, for telemetry and tests. None is built if there is no listener."""
+"""Events of policies, for metrics, the doctor and the listeners of a program."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
 
 import msgspec
 
-__all__ = ["Listener", "PolicyEvent", "PolicyEventKind"]
+from coterie.lowlevel import Counter
+
+__all__ = ["Listener", "PolicyEvent", "PolicyEventKind", "PolicyEvents"]
 
 
 class PolicyEventKind(enum.StrEnum):
@@ -44,3 +47,44 @@ class PolicyEvent(msgspec.Struct, frozen=True):
 
 
 Listener = Callable[[PolicyEvent], None]
+
+
+_log = logging.getLogger("coterie.services")
+
+_TROUBLE = {PolicyEventKind.OPEN, PolicyEventKind.BUDGET_SPENT, PolicyEventKind.SHED}
+_MAX_REMEMBERED = 200
+
+
+class PolicyEvents:
+    """Counts the events of one node, remembers recent trouble, and passes each event to `listeners`."""
+
+    def __init__(self, listeners: Sequence[Listener], monotonic: Callable[[], float]) -> None:
+        self.counter: Counter = Counter(
+            "coterie_policy_events_total",
+            "Events of policies: retry, open, shed and so on.",
+            ("name", "event"),
+        )
+        self._listeners = listeners
+        self._time = monotonic
+        self._latest: dict[tuple[PolicyEventKind, str, str], float] = {}
+
+    def emit(self, event: PolicyEvent) -> None:
+        """Handle an event. This never raises."""
+        if event.kind is not PolicyEventKind.ATTEMPT:
+            self.counter.add((event.name, event.kind.value))
+        if event.kind is PolicyEventKind.CLOSED:
+            self._latest.pop((PolicyEventKind.OPEN, event.name, event.target), None)
+        elif event.kind in _TROUBLE:
+            self._latest[event.kind, event.name, event.target] = self._time()
+            if len(self._latest) > _MAX_REMEMBERED:
+                del self._latest[next(iter(self._latest))]
+        for listener in self._listeners:
+            try:
+                listener(event)
+            except Exception:  # noqa: BLE001 - a listener's bug must not fail the call
+                _log.exception("a listener failed at %s", event)
+
+    def trouble(self, within_s: float) -> list[PolicyEvent]:
+        """Return the recent events of breakers that are still open, spent budgets and shed calls."""
+        now = self._time()
+        return [PolicyEvent(*key) for key, at in self._latest.items() if now - at < within_s]

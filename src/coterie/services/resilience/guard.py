@@ -18,18 +18,25 @@ from collections.abc import Awaitable, Callable, Coroutine
 from types import CoroutineType
 from typing import Any, ParamSpec, TypeVar, cast
 
-from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, Outcome, Overloaded, RemoteError, Unavailable, outcome_of
-from coterie._core.kernel import Listener, PolicyEvent, PolicyEventKind
-from coterie._core.ports.context import CURRENT, enter, leave
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.system import SystemEntropy
+from coterie.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    Outcome,
+    Overloaded,
+    RemoteError,
+    Unavailable,
+    outcome_of,
+)
+from coterie.lowlevel import CURRENT, Entropy, SystemEntropy, enter, leave, within
+
 from .breaker import Breaker, BreakerState
+from .events import Listener, PolicyEvent, PolicyEventKind
 from .limiter import Limiter
 from .policy import Policy
 from .queue import LEVELS, Priority
-from coterie._core.kernel.rate import Gcra
-from coterie._core.kernel.retry import RetryBudget
-from coterie._core.ports.stepping import within
+from .rate import Gcra
+from .retry import RetryBudget, next_attempt
 from .throttle import Throttle
 
 __all__ = ["Guard"]
@@ -62,7 +69,7 @@ class Guard:
         self.policy: Policy = policy or Policy()
         self.name: str = name
         self.breaker: Breaker | None = Breaker(self.policy.breaker) if self.policy.breaker else None
-        self.budget: RetryBudget | None = RetryBudget(self.policy.retry.budget) if self.policy.retry else None
+        self.budget: RetryBudget | None = RetryBudget(self.policy.retry_budget) if self.policy.retry else None
         self._listener = listener
         self._entropy = entropy or SystemEntropy()
         self._throttle: Throttle | None = None
@@ -170,7 +177,8 @@ class Guard:
         if retry is None or budget is None:
             return None
         time = cast("Callable[[], float]", self._time)
-        return retry.decide(
+        return next_attempt(
+            retry,
             error,
             attempt,
             idempotent=idempotent,

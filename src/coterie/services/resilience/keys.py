@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from coterie.errors import InvalidArgument
-from coterie._core.ports.context import current, enter, leave
+from coterie.lowlevel import current, enter, leave
 
 __all__ = ["MAX_KEY", "check_key", "idempotency_key"]
 

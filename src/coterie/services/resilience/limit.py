@@ -17,7 +17,7 @@ from typing import Annotated
 
 import msgspec
 
-from coterie._core.ports.ranges import Count, Range, check_fields
+from coterie.lowlevel import Count, Range, check_fields
 
 __all__ = ["AdaptiveLimit", "AdaptiveLimitConfig", "check_limit"]
 

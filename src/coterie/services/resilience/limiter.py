@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Iterator
 
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded
-from coterie._core.ports.usage import Usage
+from coterie.lowlevel import Usage
+
 from .limit import AdaptiveLimit, AdaptiveLimitConfig
 from .queue import AdmissionQueue, Priority, QueueConfig, Waiting
 

@@ -16,12 +16,13 @@ from typing import Annotated
 
 import msgspec
 
-from coterie._core.ports.ranges import DAY_S, Range, check_fields
+from coterie import Retry
+from coterie.lowlevel import DAY_S, Range, Rate, check_fields
+
 from .breaker import BreakerConfig
 from .limit import AdaptiveLimitConfig, check_limit
 from .queue import QueueConfig
-from coterie._core.kernel.rate import Rate
-from coterie._core.kernel.retry import Retry
+from .retry import RetryBudgetConfig
 
 __all__ = ["Policy"]
 
@@ -39,6 +40,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
     """How many calls wait when the limit is reached, and for how long."""
     retry: Retry | None = msgspec.field(default_factory=Retry)
+    retry_budget: RetryBudgetConfig = RetryBudgetConfig()
+    """How much of the traffic may be retries."""
     breaker: BreakerConfig | None = msgspec.field(default_factory=BreakerConfig)
 
     def __post_init__(self) -> None:

@@ -14,7 +14,7 @@ from typing import Annotated, Generic, TypeVar
 
 import msgspec
 
-from coterie._core.ports.ranges import Range, Timeout, check_fields
+from coterie.lowlevel import Range, Timeout, check_fields
 
 __all__ = ["AdmissionQueue", "Priority", "QueueConfig", "Waiting"]
 

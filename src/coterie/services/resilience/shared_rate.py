@@ -17,18 +17,32 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from coterie.errors import Conflict, InvalidArgument, LeaseLost, Outcome, RateLimited, Unavailable
-from coterie._core.kernel import Attempts, Operations, PolicyEvent, PolicyEventKind, StoreLease
-from coterie._core.kernel.executions import Ask, RecordedStep, digest_of, recording
-from coterie._core.kernel.synchronous import Synchronous
-from coterie._core.ports.clock import Clock
-from coterie._core.ports.codec import record_decoder
-from coterie._core.ports.context import bound
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.ranges import check_choice
-from coterie._core.ports.store import Check, Commit, Put, Store, version_of
-from coterie._core.kernel.rate import Rate, grant
+from coterie.lowlevel import (
+    Ask,
+    Attempts,
+    Check,
+    Clock,
+    Commit,
+    Entropy,
+    Operations,
+    Put,
+    Rate,
+    RecordedStep,
+    Store,
+    StoreLease,
+    Synchronous,
+    bound,
+    check_choice,
+    digest_of,
+    grant_units,
+    record_decoder,
+    recording,
+    version_of,
+)
 
-__all__ = ["RateBinding", "RateLimit", "WhenUnsure"]
+from .events import Listener, PolicyEvent, PolicyEventKind
+
+__all__ = ["RateBinding", "SharedRate", "WhenUnsure"]
 
 WhenUnsure: TypeAlias = Literal["open", "closed"]
 
@@ -53,10 +67,10 @@ class _Batch:
         self.lock = asyncio.Lock()
 
 
-class RateLimit(Synchronous):
+class SharedRate(Synchronous):
     """A limit of `rate.rate` units per `rate.per` seconds for each key, in the whole cluster.
 
-    Declared with `app.rate_limit(...)`. `when_unsure` says what happens while the Store does not answer:
+    `when_unsure` says what happens while the Store does not answer:
     `open` lets everything through, `closed` nothing.
     """
 
@@ -100,13 +114,14 @@ class RateBinding:
 
     def __init__(
         self,
-        limit: RateLimit,
+        limit: SharedRate,
         *,
         store: Store,
         prefix: str,
         clock: Clock,
         entropy: Entropy,
         operations: Operations | None = None,
+        listener: Listener = lambda _event: None,
     ) -> None:
         self._limit = limit
         self._store = store
@@ -114,6 +129,7 @@ class RateBinding:
         self._clock = clock
         self._entropy = entropy
         self._operations = operations or Operations()
+        self._listener = listener
         self._batches: OrderedDict[str, _Batch] = OrderedDict()
         self._most = max(1, limit.rate.burst // 4)
         # The record of a key has no meaning once the whole burst is there again. Then its lease may expire.
@@ -141,7 +157,7 @@ class RateBinding:
             if wait_s <= 0:
                 wait_s = await self._fetch(key, batch, units)
             if wait_s > 0:
-                self._operations.event(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
+                self._listener(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
                 raise RateLimited(
                     f"the rate limit {self._limit.name!r} is used up" + (f" for {key[:80]!r}" if key else ""),
                     retry_after_s=wait_s,
@@ -195,7 +211,9 @@ class RateBinding:
         async for _ in Attempts(self._entropy):
             entry = await self._store.get(stored)
             due = 0.0 if entry is None else _decode(entry.value)
-            granted, due, wait_s = grant(self._limit.rate, due, self._clock.time(), least=least, most=most)
+            granted, due, wait_s = grant_units(
+                self._limit.rate, due, self._clock.time(), least=least, most=most
+            )
             if not granted:
                 return 0, wait_s
             lease = await self._record_lease()

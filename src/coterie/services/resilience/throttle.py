@@ -7,10 +7,11 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from coterie.errors import DeadlineExceeded, Overloaded, RateLimited
-from coterie._core.kernel import PolicyEventKind
+
+from .events import PolicyEventKind
 from .limiter import Limiter
 from .queue import Priority
-from coterie._core.kernel.rate import Gcra
+from .rate import Gcra
 
 __all__ = ["Throttle"]
 

@@ -15,16 +15,17 @@ from typing import NoReturn
 
 import msgspec
 
-from coterie.errors import InvalidArgument
-from coterie._core.node import App
-from ..review.compatibility import Change, Verdict, compare
-from ..review import review
 from coterie._core.cli import generator
-from .check_report import print_review
 from coterie._core.cli.generator import Terminal
 from coterie._core.cli.options import as_json, engine_options, load, run_async
 from coterie._core.cli.output import echo, print_json, print_table
 from coterie._core.cli.sources import folder_of
+from coterie._core.node import App
+from coterie.errors import InvalidArgument
+
+from ..review import review
+from ..review.compatibility import Change, Verdict, compare
+from .check_report import print_review
 
 __all__ = ["command", "old_program"]
 

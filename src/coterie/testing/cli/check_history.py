@@ -1,4 +1,4 @@
-"""`coterie lab history`: judge a recorded history of anyone's system."""
+"""`coterie check-history`: judge a recorded history of anyone's system."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from typing import Any
 import click
 from rich.text import Text
 
-from coterie.errors import InvalidArgument
-from ..history import MODELS, History, Interval, Verdict, check, decode_history, read_history
-from ..history.operations import show
 from coterie._core.cli.options import Command, as_json, epilog
 from coterie._core.cli.output import console, print_json, print_table
+from coterie.errors import InvalidArgument
+
+from ..history import MODELS, History, Interval, Verdict, check, decode_history, read_history
+from ..history.operations import show
 
 __all__ = ["command"]
 
@@ -33,12 +34,12 @@ def _options(options: dict[str, Any]) -> str:
 
 
 @click.command(
-    "history",
+    "check-history",
     cls=Command,
     epilog=epilog(
-        "coterie lab history history.jsonl --model register",
-        "coterie lab history history.jsonl --model append -o isolation=serializable",
-        "coterie lab history --list-models",
+        "coterie check-history history.jsonl --model register",
+        "coterie check-history history.jsonl --model append -o isolation=serializable",
+        "coterie check-history --list-models",
     ),
 )
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))

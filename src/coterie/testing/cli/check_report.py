@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import click
 
-from ..review import Finding, Review
 from coterie._core.cli.output import echo, print_json, visible
+
+from ..review import Finding, Review
 
 __all__ = ["print_review"]
 

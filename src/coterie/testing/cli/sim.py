@@ -13,18 +13,19 @@ from typing import Annotated
 import click
 from msgspec import Meta
 
-from coterie.replicated.edge.disk import subscriptions
-from coterie.errors import InvalidArgument
+from coterie._core.cli import generator
+from coterie._core.cli.generator import Terminal, comma_separated
+from coterie._core.cli.options import as_json, load
 from coterie._core.gateway.admin.registry import Cli
+from coterie.errors import InvalidArgument
+
 from ..simulation import Edits
 from ..simulation.program import Campaign, Trial, importable
 from ..simulation.program.aim import FAULTS
+from ..simulation.program.stage import plugins_for
 from ..simulation.standin import Weakness
 from ..simulation.universes.forks import run_sealed
-from coterie._core.cli import generator
 from .check import old_program
-from coterie._core.cli.generator import Terminal, comma_separated
-from coterie._core.cli.options import as_json, load
 from .sim_report import JsonReport, Report, TextReport
 
 __all__ = ["command"]
@@ -59,17 +60,18 @@ def command(
     duration_s: Annotated[float | None, Cli("--time", time=("1s", "24h"))] = None,
     intensity: Annotated[int, Meta(ge=1, le=100)] = 1,
     weak: _Weaknesses = (),
+    judges: str = "",
     old: Annotated[str | None, Cli("--from")] = None,
     shrink: Annotated[int, Meta(ge=0, le=100_000)] = 200,
     replay: str | None = None,
 ) -> None:
     """Try a program in many universes of faults, each on simulated hosts and in virtual time.
 
-    TARGET declares its users with @app.workload, and may say what must hold with @app.always and
-    @app.eventually. What its maps, transactions and calls promise is always checked. A universe
-    that breaks a promise, or in which the program raises an exception that it has not declared, is
-    shrunk, shown, and can be repeated anywhere by its seed. Exits with 1 if one was found. Exits with 3 if a
-    universe could not be judged, no run of a workload succeeded, or an @app.sometimes was never true.
+    TARGET declares `sim = coterie.testing.Simulation(app)`, its users with @sim.workload, and what must hold
+    with @sim.always and @sim.eventually. A universe that breaks a promise, or in which the program raises an
+    exception that it has not declared, is shrunk, shown, and can be repeated anywhere by its seed. Exits
+    with 1 if one was found. Exits with 3 if a universe could not be judged, no run of a workload succeeded,
+    or a @sim.sometimes was never true.
 
     With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
     back, while clients of both versions are at work.
@@ -85,6 +87,7 @@ def command(
         --time: How long faults happen in a universe, in virtual time; by default each draws 8s to 1m.
         --intensity: Inject at least this many times as many faults at random times.
         --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
+        --judges MODULE: A module whose PLUGIN makes further checks in each universe.
         --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that
             revision.
         --shrink: The most universes that are run to shrink a failure.
@@ -99,7 +102,7 @@ def command(
         coterie sim examples/shop.py --replay 42
     """
     synced = ",".join(sync)
-    app, folder = run_sealed(lambda: _check(target, synced, edges))
+    app, folder = run_sealed(lambda: _check(Trial(app=target, edges=edges, sync=synced, judges=judges)))
     with (
         contextlib.nullcontext(())
         if old is None
@@ -115,6 +118,7 @@ def command(
             intensity=intensity,
             faults=faults,
             weak=weak,
+            judges=judges,
             old=folders,
             old_name=old or "",
         )
@@ -130,11 +134,14 @@ def command(
         )
 
 
-def _check(target: str, synced: str, edges: int) -> tuple[str, str]:
+def _check(trial: Trial) -> tuple[str, str]:
     """Return what `importable` does. This runs the program's code, so the process must be sealed."""
-    if bool(subscriptions(load(target, {})[0], synced)) != bool(edges):
+    app = load(trial.app, {})[0]
+    if bool(trial.sync.strip(", ")) != bool(trial.edges):
         raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
-    return importable(target)
+    found = importable(trial.app)
+    plugins_for(trial, app)
+    return found
 
 
 def _interrupt(number: int, _frame: object) -> None:

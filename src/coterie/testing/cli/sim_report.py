@@ -15,12 +15,13 @@ from typing import Any, TypeAlias
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
 
+from coterie._core.cli.output import console, print_json, print_styled
+
 from ..simulation import Result
 from ..simulation.diagram import render
 from ..simulation.errors import without_simulator
 from ..simulation.program import Campaign, Finding, Progress, Trial
 from ..simulation.universes.shrink import runs_of
-from coterie._core.cli.output import console, print_json, print_styled
 
 __all__ = ["JsonReport", "Report", "TextReport"]
 
@@ -312,5 +313,7 @@ def _options(trial: Trial) -> Iterator[str]:
         yield from ("--intensity", str(trial.intensity))
     if trial.weak:
         yield from ("--weak", ",".join(trial.weak))
+    if trial.judges:
+        yield from ("--judges", trial.judges)
     if trial.old:
         yield from ("--from", trial.old_name)

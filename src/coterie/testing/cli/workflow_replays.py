@@ -8,17 +8,18 @@ from typing import Annotated
 
 import click
 
-from coterie.errors import InvalidArgument
+from coterie._core.cli.generator import Program, command
+from coterie._core.cli.options import as_json, engine_options
+from coterie._core.cli.output import echo, print_json, print_line, visible
 from coterie._core.gateway.admin.registry import Cli
 from coterie._core.gateway.admin.values import Listed
 from coterie._core.gateway.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
 from coterie._core.kernel import Runtime
-from ..replays import RecordedRuns, read_runs, record_run, replay_run
 from coterie._core.work.workflows import Status
 from coterie._core.work.workflows.history import Filter, find_runs
-from coterie._core.cli.generator import Program, command
-from coterie._core.cli.options import as_json, engine_options
-from coterie._core.cli.output import echo, print_json, print_line, visible
+from coterie.errors import InvalidArgument
+
+from ..replays import RecordedRuns, read_runs, record_run, replay_run
 
 __all__ = ["export", "replay"]
 
@@ -26,7 +27,7 @@ _GOOD = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNIN
 """All but parked runs: the code has failed on those already."""
 
 
-@command("workflows export", (engine_options,))
+@command("workflows export", (engine_options,), acts=True)
 def export(
     program: Program,
     paths: Paths = (),

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from coterie.errors import InvalidArgument
+
 from .operations import History, Operation
 
 __all__ = ["decode_history", "encode_history", "merge_histories", "read_history", "write_history"]

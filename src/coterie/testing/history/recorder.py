@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from coterie.errors import CoterieError, InvalidArgument, Outcome, Overloaded
+
 from .operations import History, Operation, RecordType
 
 __all__ = ["Recorder", "Running"]

@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any
 
 from coterie.errors import InvalidArgument
+
 from .checkers.append import check_append
 from .checkers.bank import check_bank
 from .checkers.causal import check_causal

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from coterie._core.kernel import NodeConfig
 from coterie._core.node import App
+
 from .engine import look_at_engine
 from .findings import Finding
 from .mistakes import RULES
@@ -34,7 +35,8 @@ async def review(app: App, config: NodeConfig) -> Review:
     engine = await look_at_engine(config.store or config.engine_url(app.name))
     program = Program(app, config, engine.store)
     distinct: dict[object, Finding] = {}  # Many parts may share a helper.
-    for finding in (each for rule in RULES for each in rule(program)):
+    rules = (*RULES, *(support.findings for support in program.supports))
+    for finding in (each for rule in rules for each in rule(program)):
         distinct.setdefault((finding.place, finding.rule), finding)
     found = sorted(distinct.values(), key=lambda each: each.place)
     return Review(

@@ -6,14 +6,14 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import NamedTuple
 
-from coterie._core.engines import configurations, find_storage, load
-from coterie.errors import CoterieError
+from coterie._core.engines import configurations, find_storage, load_reference
 from coterie._core.node import open_engine
 from coterie._core.ports import StoreGuarantees, mask_url
 from coterie._core.ports.engine import DescribeEngine
 from coterie._core.ports.guarantees import Scope
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.usage import Connections
+from coterie.errors import CoterieError
 
 __all__ = ["EngineFacts", "look_at_engine"]
 
@@ -38,7 +38,7 @@ async def look_at_engine(url: str) -> EngineFacts:
     try:
         async with AsyncExitStack() as stack, asyncio.timeout(_PATIENCE_S):
             if kind.describe:
-                describe: DescribeEngine = load(kind, kind.describe)
+                describe: DescribeEngine = load_reference(kind, kind.describe)
                 return EngineFacts(*await describe(url, entropy=SystemEntropy()))
             engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
             stack.push_async_callback(engine.close)

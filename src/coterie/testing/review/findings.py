@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import linecache
+import os
 import re
 from typing import NamedTuple
 
-from .program import Place
-
-__all__ = ["Finding"]
+__all__ = ["Finding", "Place"]
 
 _COMMENT = re.compile(r"#\s*coterie:\s*ignore\[([^\]]*)\]([^#]*)")
+
+
+class Place(NamedTuple):
+    """Where something stands in the source."""
+
+    file: str
+    line: int
+    last_line: int
+
+    def __str__(self) -> str:
+        relative = os.path.relpath(self.file)
+        return f"{self.file if relative.startswith('..') else relative}:{self.line}"
 
 
 class Finding(NamedTuple):

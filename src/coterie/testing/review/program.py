@@ -6,44 +6,41 @@ import ast
 import asyncio
 import inspect
 import linecache
-import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MethodType
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, TypeAlias
 
-from coterie.services.resilience import Guard, Policy
-from coterie.services import MethodSpec, policy_of
-from coterie.services.client import ClientSpec, called_by
-from coterie.services.fallbacks import falls_back
-from coterie.services.methods import method_of
-from coterie.errors import CoterieError
 from coterie._core.kernel import NodeConfig
 from coterie._core.kernel.executions import OUTAGES, once
 from coterie._core.node import App
 from coterie._core.ports import StoreGuarantees
-from coterie._core.state.strong import Transaction
-from coterie.actors.spec import ActorSpec
+from coterie._core.state.coordination.leaders import LeaderFunction
 from coterie._core.work.schedules import Schedule
 from coterie._core.work.workflows import Task, Workflow, step
-from .source import Code, Instance, code_of, function_of, is_installed, library_of
+from coterie.errors import CoterieError
 
-__all__ = ["Callee", "Part", "Place", "Program", "Use", "catches_outages", "place_of"]
+from ..extensions import modules_for
+from .changes import Change
+from .findings import Finding, Place
+from .source import Code, code_of, function_of, is_installed, is_ours, library_of
 
-_PASS_ON = (once, asyncio.to_thread, Guard.run)
-"""They call their first argument."""
+__all__ = [
+    "ActorType",
+    "Callee",
+    "DeclaredPart",
+    "Part",
+    "Place",
+    "Program",
+    "Support",
+    "Use",
+    "catches_outages",
+    "place_of",
+    "supports_for",
+]
 
-
-class Place(NamedTuple):
-    """Where something stands in the source."""
-
-    file: str
-    line: int
-    last_line: int
-
-    def __str__(self) -> str:
-        relative = os.path.relpath(self.file)
-        return f"{self.file if relative.startswith('..') else relative}:{self.line}"
+_PASS_ON = (once, asyncio.to_thread)
+"""They call their first argument, as `Guard.run` does."""
 
 
 def place_of(code: Code, node: ast.AST) -> Place:
@@ -60,13 +57,35 @@ def catches_outages(code: Code, caught: ast.expr | None) -> bool:
     return caught is None or any(code.value_of(caught) is each for each in broad)
 
 
+class Method(Protocol):
+    """A method of a service or an actor."""
+
+    @property
+    def service(self) -> str: ...
+    @property
+    def target(self) -> str: ...
+    @property
+    def idempotent(self) -> bool: ...
+    @property
+    def streaming(self) -> bool: ...
+
+
+class ActorType(NamedTuple):
+    """The class of an actor, and whether the program says that its messages may run again from the top."""
+
+    cls: type
+    repeatable: bool
+
+
 class Callee(NamedTuple):
     """A method of a service or an actor, as one client calls it."""
 
-    method: MethodSpec
-    policy: Policy
+    method: Method
     runs: str
     """`here` for a service of this app, which each node calls in process; `actor`; or `elsewhere`."""
+    attempts: int
+    timeout_s: float | None
+    has_default_timeout: bool
     has_fallback: bool
 
 
@@ -127,9 +146,9 @@ class Part:
     timeout_s: float | None = None
     is_repeatable: bool = False
     """Whether the program says that it may run again from the top, with all its effects."""
-    method: MethodSpec | None = None
-    policy: Policy | None = None
-    """What its callers use, unless their client has a policy of its own."""
+    method: Method | None = None
+    attempts: int = 1
+    """How often its callers try it, unless their client has a policy of its own."""
     codes: list[Code] = field(default_factory=list)
     """The function and its helpers."""
     uses: list[Use] = field(default_factory=list)
@@ -149,6 +168,50 @@ class Part:
         return self.name if self.method else f"the {self.kind} {self.name}"
 
 
+DeclaredPart: TypeAlias = tuple[Part, object, tuple[object, ...]]
+"""A part, its function, and the first arguments of that function."""
+
+
+class Support:
+    """What the review knows about one extension. A module in `extensions` offers an instance as `SUPPORT`."""
+
+    batches: Sequence[tuple[type, str, str]] = ()
+    """Classes of handles, each with a method for one item and the method for many."""
+
+    def actors(self, app: App) -> Mapping[str, ActorType]:
+        """Return the services that are types of actors, by name."""
+        return {}
+
+    def parts(self, program: Program) -> Iterable[DeclaredPart]:
+        """Return the functions of the program that the extension runs."""
+        return ()
+
+    def callee(self, program: Program, target: object) -> Callee | None:
+        """Return the remote method that a call of `target` reaches, if there is one."""
+        return None
+
+    def maps(self, app: App) -> Mapping[str, str]:
+        """Return the consistency of each map of the extension, by name."""
+        return {}
+
+    def has_topics(self, app: App) -> bool:
+        """Return whether the app keeps events in the engine's Log."""
+        return False
+
+    def findings(self, program: Program) -> Iterable[Finding]:
+        """Return the mistakes that only a program with this extension can have."""
+        return ()
+
+    def changes(self, old: App, new: App) -> Iterable[Change]:
+        """Return how the extension's declarations differ between two versions."""
+        return ()
+
+
+def supports_for(*apps: App) -> list[Support]:
+    """Return the support for each extension that any of `apps` uses."""
+    return [module.SUPPORT for module in modules_for(f"{__package__}.extensions", *apps)]
+
+
 class Program:
     """An app with its settings. `store` is what its engine guarantees, if that is known."""
 
@@ -156,6 +219,10 @@ class Program:
         self.app: App = app
         self.config: NodeConfig = config
         self.store: StoreGuarantees | None = store
+        self.supports: list[Support] = supports_for(app)
+        self.actors: dict[str, ActorType] = {}
+        for support in self.supports:
+            self.actors |= support.actors(app)
         self.parts: list[Part] = []
         self.unread: list[Part] = []
         """The parts whose source was not found."""
@@ -176,30 +243,18 @@ class Program:
         """Yield the calls of services and actors."""
         return ((part, use, use.callee) for part, use in self.uses(*kinds) if use.callee)
 
-    def _declared(self) -> Iterator[tuple[Part, object, tuple[object, ...]]]:
-        """Yield each part that the app declares, its function, and the first arguments of that."""
-        app, actors = self.app, self.app.declared(ActorSpec)
-        for service in app.services.values():
-            actor = actors.get(service.name)
-            instance = Instance((actor or service).cls)
-            for name, method in service.methods.items():
-                policy = policy_of(service, method, client=None, app=app.policy)
-                timeout_s = None if method.streaming else policy.timeout_s
-                is_repeatable = method.repeatable or method.is_by_nature or bool(actor and actor.repeatable)
-                part = Part("message" if actor else "method", method.target, timeout_s, is_repeatable)
-                part.method, part.policy = method, policy
-                yield part, method_of(instance.cls, name), (instance,)
-        for name, workflow in app.workflows.items():
+    def _declared(self) -> Iterator[DeclaredPart]:
+        app = self.app
+        for support in self.supports:
+            yield from support.parts(self)
+        for name, workflow in app.declared(Workflow).items():
             if isinstance(workflow, Task):
                 yield Part("task", name, workflow.timeout_s, workflow.repeatable), workflow.function, ()
             else:
                 yield Part("workflow", name), inspect.unwrap(workflow), ()
-        for name, group in app.subscriptions.items():
-            given = (None, Transaction) if group.transaction else ()
-            yield Part("handler", name, group.timeout_s, group.repeatable), group.handler, given
         for name, schedule in app.declared(Schedule).items():
             yield Part("schedule", name, None, schedule.policy.repeatable), schedule.function, ()
-        for name, leader in app.leaders.items():
+        for name, leader in app.declared(LeaderFunction).items():
             yield Part("leader", name), leader.function, ()
 
     def _read(self, part: Part, code: Code, outer: Use | None, followed: set[ast.Call]) -> None:
@@ -213,7 +268,7 @@ class Program:
                 self._read_step(use, "step", call.args[0])
                 for undo in (each.value for each in call.keywords if each.arg == "undo"):
                     self._read_step(use, "undo", undo)
-            elif call.args and any(function_of(use.target) is each for each in _PASS_ON):
+            elif call.args and _passes_on(use.target):
                 if helper := _helper(passed := self._note(part, code, call, call.args[0], use)):
                     self._read(part, helper, passed, followed)
             elif helper := _helper(use):
@@ -233,27 +288,13 @@ class Program:
 
     def _note(self, part: Part, code: Code, call: ast.Call, function: ast.expr, outer: Use | None) -> Use:
         target = code.value_of(function)
-        part.uses.append(Use(code, call, function, target, self._callee(target), outer))
+        callee = next(filter(None, (support.callee(self, target) for support in self.supports)), None)
+        part.uses.append(Use(code, call, function, target, callee, outer))
         return part.uses[-1]
 
-    def _callee(self, target: object) -> Callee | None:
-        if not isinstance(target, MethodType) or library_of(target) != "coterie":
-            return None
-        tuned = None
-        if (called := called_by(target)) is not None:
-            method, tuned = called.spec, called.client if isinstance(called.client, ClientSpec) else None
-            own = tuned.policy if tuned else None
-            policy = policy_of(self.app.clients[method.service], method, client=own, app=self.app.policy)
-        else:  # A stream, or a call by a quorum, is known by the method that its function wraps.
-            wrapped = inspect.unwrap(target.__func__)
-            services = (each for each in self.app.clients.values() if target.__name__ in each.methods)
-            service = next((s for s in services if method_of(s.cls, target.__name__) is wrapped), None)
-            if service is None:
-                return None
-            method, policy = service.methods[target.__name__], Policy.none()
-        is_ours = method.service in self.app.services and not (tuned and tuned.provider)
-        runs = "actor" if method.service in self.app.declared(ActorSpec) else "here"
-        return Callee(method, policy, runs if is_ours else "elsewhere", falls_back(target))
+
+def _passes_on(target: object) -> bool:
+    return any(function_of(target) is each for each in _PASS_ON) or is_ours(target, "Guard.run")
 
 
 def _helper(use: Use) -> Code | None:

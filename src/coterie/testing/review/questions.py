@@ -9,13 +9,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from coterie.services.resilience import Policy, deadline
+from coterie._core.kernel.deadlines import deadline
 from coterie._core.kernel.executions import once
 from coterie._core.kernel.telemetry import otlp
 from coterie._core.kernel.telemetry.tracing import is_tracing
 from coterie._core.ports.guarantees import Durability, Scope
-from coterie.replicated.large.maps import LargeMap
-from coterie.replicated.merged.maps import MergedMap
+from coterie._core.state.strong import StrongMap
+from coterie._core.work.tables import BaseTables
+
+from ..declarations import Declared
 from .engine import EngineFacts
 from .mistakes.clocks import is_unique
 from .program import Part, Program, Use, catches_outages
@@ -30,7 +32,7 @@ _WRITES = {"add", "publish", "publish_many", "start", "update"}
 """The methods of handles that have a further effect each time."""
 _IN_A_PARTITION = {
     "strong": "a node that is cut off from the engine refuses to read or write",
-    "causal": "each side reads and writes, but a session that is ahead of its replica waits; then they merge",
+    "causal": "each side reads and writes, but a token that is ahead of its replica waits; then they merge",
     "eventual": "each side reads and writes its own replicas, which may be stale; then they merge",
     "large": "a node needs one replica, or a majority for counters and steps; without --rows, the Store",
 }
@@ -98,7 +100,8 @@ def _within(use: Use, manager: object) -> Iterator[ast.expr]:
 def _single_point(program: Program, engine: EngineFacts) -> _Said:
     if (store := engine.store) is None:
         return _UNKNOWN, [engine.trouble]
-    log = ["the engine for events was not asked"] if program.config.events and program.app.topics else []
+    has_topics = any(support.has_topics(program.app) for support in program.supports)
+    log = ["the engine for events was not asked"] if program.config.events and has_topics else []
     if store.scope < Scope.NETWORK:
         return f"one {store.scope}", [f"{store.engine} keeps the state, so all nodes must share it", *log]
     if store.durability < Durability.MACHINE_LOSS:
@@ -111,7 +114,7 @@ def _repeats(program: Program) -> _Said:
     retried = [part for part in program.parts if part.is_retried]
     doubts = [doubt for part in retried for doubt in _doubts(program, part)]
     facts = ["what tasks, steps, handlers, schedules and idempotent methods do through handles happens once"]
-    if "tables" in program.app.features:
+    if program.app.declared(BaseTables):
         facts.append("so does the SQL of a db.transaction; what else such a function does was not read")
     if doubts:
         return _UNKNOWN, [*doubts, *facts]
@@ -155,9 +158,11 @@ def _may_leave(use: Use) -> bool:
 def _deadlines(program: Program) -> _Said:
     cut, open_ended = [], []
     for part, use in program.uses():
-        inner_s = use.callee.policy.timeout_s if use.callee else None
+        inner_s = use.callee.timeout_s if use.callee else None
         limits: list[object] = [part.timeout_s]
-        if inner_s != Policy().timeout_s:  # To shorten the default is what `deadline` is for.
+        if not (
+            use.callee and use.callee.has_default_timeout
+        ):  # To shorten the default is what `deadline` is for.
             limits += [up.code.value_of(each) for up in use.chain() for each in _within(up, deadline)]
         outer_s = min((each for each in limits if isinstance(each, int | float)), default=math.inf)
         has = f"{part} has {outer_s:g} s"
@@ -204,9 +209,9 @@ def _capacity(engine: EngineFacts) -> _Said:
 
 
 def _partitions(program: Program) -> _Said:
-    kinds = dict.fromkeys(program.app.maps, "strong")
-    kinds |= {name: each.consistency for name, each in program.app.declared(MergedMap).items()}
-    kinds |= dict.fromkeys(program.app.declared(LargeMap), "large")
+    kinds = dict.fromkeys(program.app.declared(StrongMap), "strong")
+    for support in program.supports:
+        kinds |= support.maps(program.app)
     names = {kind: [name for name in kinds if kinds[name] == kind] for kind in _IN_A_PARTITION}
     counts = ", ".join(f"{len(each)} {kind}" for kind, each in names.items() if each)
     told = [f"{', '.join(each)} ({kind}): {_IN_A_PARTITION[kind]}" for kind, each in names.items() if each]
@@ -215,9 +220,12 @@ def _partitions(program: Program) -> _Said:
 
 def _simulated(program: Program) -> _Said:
     app = program.app
-    if app.target.startswith("coterie.django"):
+    if app.presence.target.startswith("coterie.django"):
         return _UNKNOWN, ["only `manage.py coterie sim` loads the simulation.py of a Django project"]
-    if not app.workloads:
-        return "no", ["it declares no @app.workload, so `coterie sim` has no users to try it with"]
-    declared = f"workloads: {len(app.workloads)}, promises: {len(app.invariants) + len(app.goals)}"
-    return _UNKNOWN, [f"it is ready ({declared}), but `coterie sim {app.target}` keeps no record of its runs"]
+    own = app.state(Declared)
+    if not own.workloads:
+        return "no", ["it declares no @sim.workload, so `coterie sim` has no users to try it with"]
+    declared = f"workloads: {len(own.workloads)}, promises: {len(own.invariants) + len(own.goals)}"
+    return _UNKNOWN, [
+        f"it is ready ({declared}), but `coterie sim {app.presence.target}` keeps no record of its runs"
+    ]

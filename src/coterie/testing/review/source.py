@@ -17,17 +17,25 @@ from functools import cache, partial
 from pathlib import Path
 from types import ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
 
-from coterie.services.resilience import Policy, Retry
-from coterie.errors import CoterieError
-from coterie._core.node import App
 from coterie._core.state.strong import Transaction, Transactional
+from coterie.errors import CoterieError
 
-__all__ = ["Code", "Instance", "code_of", "function_of", "is_installed", "library_of", "names_in", "tree_of"]
+__all__ = [
+    "Code",
+    "Instance",
+    "code_of",
+    "function_of",
+    "is_installed",
+    "is_ours",
+    "library_of",
+    "names_in",
+    "tree_of",
+]
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 _OURS = Transaction
 """Stands for whatever Coterie gives to the program: a transaction, the handle of a run, a stored value."""
-_MAKERS = (App.client, Policy, Retry)
+_MAKERS = ("client", "Policy", "Retry")
 """What is really called to learn its result, if all arguments are known."""
 _CONTAINERS = (dict, list, set, defaultdict, deque)
 
@@ -133,7 +141,7 @@ class Code:
             return partial(function, *map(self.value_of, call.args[1:]))
         if isinstance(maker, MethodType) and maker.__name__ == "for_key":
             return maker.__self__
-        if callable(maker) and any(function_of(maker) is each for each in _MAKERS):
+        if callable(maker) and is_ours(maker, *_MAKERS):
             given = [*call.args, *(each.value for each in call.keywords)]
             if all(isinstance(each, ast.Constant) or self.value_of(each) is not None for each in given):
                 keywords = {str(each.arg): self.value_of(each.value) for each in call.keywords}
@@ -209,6 +217,15 @@ def library_of(value: object) -> str:
     value = function_of(value) if owner is None or isinstance(owner, Instance | ModuleType) else owner
     named = value if inspect.isroutine(value) or isinstance(value, type) else type(value)
     return str(getattr(named, "__module__", "")).partition(".")[0]
+
+
+def is_ours(value: object, *names: str) -> bool:
+    """Return whether `value` is a function or a class of Coterie with one of these qualified names.
+
+    This recognises the names of an extension without importing it.
+    """
+    is_named = isinstance(value, FunctionType | MethodType | type)
+    return is_named and library_of(value) == "coterie" and getattr(value, "__qualname__", "") in names
 
 
 def is_installed(module: str) -> bool:

@@ -10,8 +10,9 @@ from functools import cache
 from pathlib import Path
 from types import FrameType
 
-from coterie.errors import CoterieError, Outcome
 from coterie._core.kernel.synchronous import portal
+from coterie.errors import CoterieError, Outcome
+
 from .loop.scope import running_loop
 
 __all__ = [

@@ -19,14 +19,17 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Protocol, cast, runtime_checkable
 
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.tcp import TcpWire, WireConfig
-from coterie.errors import CoterieError, InvalidArgument, Unsupported
 from coterie._core.kernel import Block, Observer
+from coterie._core.kernel.declarations import Inventory
 from coterie._core.node import App, Node, NodeConfig, Ports, connect
 from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie.errors import CoterieError, InvalidArgument, Unsupported
+
+from ..extensions import settings_for
 from .host.process import Process
 from .network.loop import SimulationLoop
 from .standin import StandIn
@@ -62,6 +65,13 @@ _RESTART_S = 0.5
 """How long a service manager waits before it restarts a node that could not start."""
 
 
+@runtime_checkable
+class _External(Protocol):
+    """A declaration that may refer to a broker outside of the app, such as a topic."""
+
+    def make_internal(self) -> None: ...
+
+
 def load_app(engine: StandIn, app: App | str) -> App:
     """Return the copy of the app that belongs to the calling host."""
     if not isinstance(app, str):
@@ -75,11 +85,9 @@ def load_app(engine: StandIn, app: App | str) -> App:
 
 def _without_brokers(app: App) -> App:
     """Make external topics ordinary ones. A universe must not reach the real brokers of other programs."""
-    for topic in app.topics.values():
-        if topic.at:
-            topic.make_internal()
-    for subscription in app.subscriptions.values():
-        subscription.native = False
+    for _, declared in app.state(Inventory):
+        if isinstance(declared, _External):
+            declared.make_internal()
     return app
 
 
@@ -119,19 +127,19 @@ async def run_node(
 
     With `edge_maps`, it serves those maps to the hosts of `run_edge`.
     """
-    name = socket.gethostname()
+    name, loaded = socket.gethostname(), load_app(engine, app)
     config = NodeConfig(
         name=name,
         listen=f"{name}:{WIRE_PORT}",
         http=f"{name}:{_EDGE_PORT}" if edge_maps else "off",
         http_token=_EDGE_TOKEN if edge_maps else "",
-        edge_maps=edge_maps,
+        extensions=settings_for(loaded, edge_maps=edge_maps),
         workers=0,
         lease_s=lease_s,
         data=DATA,
         cluster_key=_CLUSTER_KEY,
     )
-    await _run(engine, app, config, watch or Watch())
+    await _run(engine, loaded, config, watch or Watch())
 
 
 async def run_edge(
@@ -149,17 +157,18 @@ async def run_edge(
     """
     name, urls = socket.gethostname(), ",".join(f"ws://{host}:{_EDGE_PORT}" for host in centre)
     config = NodeConfig(name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", gossip_s=0)
-    config = replace(config, data=DATA, edge=urls, edge_token=_EDGE_TOKEN, sync=sync, sync_every_s=every_s)
-    await _run(engine, app, config, watch or Watch())
+    loaded = load_app(engine, app)
+    extensions = settings_for(loaded, edge=urls, edge_token=_EDGE_TOKEN, sync=sync, sync_every_s=every_s)
+    await _run(None, loaded, replace(config, data=DATA, extensions=extensions), watch or Watch())
 
 
-async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch) -> None:
-    loaded, stopping = load_app(engine, app), asyncio.Event()
+async def _run(engine: StandIn | None, app: App, config: NodeConfig, watch: Watch) -> None:
+    stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     while not stopping.is_set():
-        async with _forgiving(watch), open_ports(None if config.edge else engine) as ports:
+        async with _forgiving(watch), open_ports(engine) as ports:
             node = Node(
-                loaded,
+                app,
                 config,
                 ports=watch.ports(ports),
                 observers=watch.observers,

@@ -26,6 +26,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from coterie.errors import InvalidArgument
+
 from .errors import ProcessFailed
 from .host.install import installed
 from .host.modules import PrivateModules

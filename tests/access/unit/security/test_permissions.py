@@ -10,11 +10,10 @@ import msgspec
 import pytest
 from safeguards import fails_without
 
-from coterie import App, Principal, Transaction, acting_as, principal, step
+from coterie import App, Authorizer, Node, NodeConfig, Principal, Transaction, acting_as, principal, step
 from coterie._core.cli.main import main
 from coterie._core.node import connect
 from coterie.access import ANYONE, MEMBERS, Role, allow, grant, restrict
-from coterie.access.permissions import Permissions
 from coterie.errors import (
     CoterieError,
     InvalidConfiguration,
@@ -70,9 +69,8 @@ async def ask() -> str:
     return await bank.who()
 
 
-@restrict(app, manage=BOSS)
+@restrict(app, start=CLERK, manage=BOSS)
 @app.workflow
-@allow(CLERK)
 async def report() -> str:
     return await step(ask)
 
@@ -86,6 +84,11 @@ async def misplaced() -> str:
 async def within(txn: Transaction, method: str, *arguments: Any) -> None:
     if reading := getattr(txn, method)(*arguments):
         await reading
+
+
+@app.transactional
+async def publish_within(txn: Transaction) -> None:
+    txn.add(news.event(1))
 
 
 async def first(items: Any) -> None:
@@ -108,7 +111,7 @@ OPERATIONS = [
     lambda: within("scan", hidden),
     lambda: within("put", fixed, "k", 1),
     lambda: within("delete", fixed, "k"),
-    lambda: within("publish", news, 1),
+    publish_within,
     lambda: news.publish(1),
     lambda: news.publish_many([1]),
     lambda: first(news.read(start="earliest")),
@@ -186,12 +189,12 @@ async def test_nobody_is_taken_for_the_app_by_mistake() -> None:
             await misplaced()
 
 
-async def test_strangers_are_denied_by_default(cluster: Cluster) -> None:
-    permissions = cluster.nodes[0].runtime.bindings[Permissions]
-    permissions.check(CHIEF, "call", "Bank.close")
+def test_strangers_are_denied_by_default() -> None:
+    assert not app.authorizer.admit(CHIEF, "call", "Bank.close")
     for target in ("Bank.inner", "Other.method", "Bank.close"):
-        with pytest.raises(PermissionDenied):
-            permissions.check(Principal("service", ADA.name, roles=("members", "clerk")), "call", target)
+        assert app.authorizer.admit(
+            Principal("service", ADA.name, roles=("members", "clerk")), "call", target
+        )
 
 
 @pytest.mark.parametrize(
@@ -204,14 +207,58 @@ async def test_strangers_are_denied_by_default(cluster: Cluster) -> None:
         (lambda app: grant(app, MEMBERS, to=["user:*"]), "cannot be granted"),
         (lambda app: allow(BOSS)(report), "directly above"),
         (lambda app: allow(CLERK)(Base.close), "one @allow"),
-        (lambda app: app.transactional(Base.close), "no effect"),
+        (lambda app: allow(CLERK)(ask), "cannot decorate"),
+        (lambda app: allow(CLERK)(lambda: None), "cannot decorate"),
+        (lambda app: allow(CLERK)(Base), "a class takes allow="),
+        (lambda app: restrict(app, start=CLERK)(ask), "is not a map, a task or a workflow"),
+        (lambda app: restrict(app, "hidden", read=CLERK), "is not a map, a task or a workflow"),
+        (lambda app: restrict(app, Topic(app, "t", int), read=CLERK), "is not a map, a task or a workflow"),
+        (lambda app: app.map("hidden", int) and restrict(app, hidden, read=CLERK), "of the app 'other'"),
+        (lambda app: restrict(app, app.map("m", int), start=CLERK), "has no rule start="),
+        (lambda app: restrict(app, app.task(ask), read=CLERK), "has no rule read="),
+        (lambda app: restrict(app, restrict(app, app.map("m", int), read=CLERK), read=BOSS), "two rules"),
+        (lambda app: app.task(Base().close), "no effect"),
     ],
 )
-def test_a_wrong_rule_is_never_ignored(declare: Any, message: str) -> None:
+async def test_a_wrong_rule_is_never_ignored(declare: Any, message: str) -> None:
     other = App("other")
     grant(other, CLERK)
+
+    async def declare_and_start() -> None:
+        declare(other)
+        await Node(other, NodeConfig(engine="memory:", http="off")).start()
+
     with pytest.raises(InvalidConfiguration, match=message):
-        Permissions(declare(other) and other)
+        await declare_and_start()
+
+
+class Generous(Authorizer):
+    def admit(self, who: Principal, action: str, target: str) -> str:
+        return ""
+
+
+@pytest.mark.parametrize(
+    "declare",
+    [lambda app: restrict(app, app.map("m", int), read=ANYONE), lambda app: grant(app, CLERK)],
+    ids=["rule", "grant"],
+)
+async def test_rules_and_a_custom_authorizer_are_refused_in_either_order(declare: Any) -> None:
+    before, after = App("before"), App("after")
+    before.authorizer = Generous()
+    with pytest.raises(InvalidConfiguration, match="also an authorizer of its own"):
+        declare(before)
+    declare(after)
+    after.authorizer = Generous()
+    with pytest.raises(InvalidConfiguration, match="also an authorizer of its own"):
+        await Node(after, NodeConfig(engine="memory:", http="off")).start()
+
+
+async def test_a_rule_is_refused_once_a_node_runs() -> None:
+    other = App("other")
+    counts = other.map("counts", int)
+    async with Cluster(other, nodes=1, lease_s=30):
+        with pytest.raises(InvalidConfiguration, match="already running"):
+            restrict(other, counts, read=CLERK)
 
 
 @pytest.mark.parametrize(

@@ -3,4 +3,7 @@
 import sys
 from pathlib import Path
 
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("coordination", "processes")]
+sys.path += [
+    str(Path(__file__).parents[3] / folder)
+    for folder in ("core/integration/coordination", "system/integration/processes")
+]

@@ -18,7 +18,7 @@ from lab.servers.proxy import Link, Proxy
 from process_harness import Coterie, command
 from real_engines import ENGINES, engine_url
 
-from coterie import CoterieError
+from coterie import CoterieError, StrongMap
 from coterie._core.kernel import Runtime
 from coterie.actors.admin import actors, reminders
 from coterie.errors import Outcome
@@ -75,7 +75,7 @@ class Writers:
     async def check(self) -> None:
         while await reminders(self.runtime):
             await asyncio.sleep(0.2)
-        saved = {item.key: item.value async for item in app.maps["Diary"].scan()}
+        saved = {item.key: item.value async for item in app.declared(StrongMap)["Diary"].scan()}
         assert all(saved[key][place - 1] == number for (key, number), place in self.places.items())
         for numbers in saved.values():
             assert len(numbers) == len(set(numbers) - self.refused)

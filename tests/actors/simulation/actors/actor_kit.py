@@ -7,11 +7,10 @@ from typing import Any
 
 from virtual import FaultyCluster, simulate, until
 
-from coterie import App
+from coterie import App, StrongMap
 from coterie._core.node import Node
 from coterie._core.ports.store import Entry
-from coterie.actors import Actor, actor, reentrant
-from coterie.actors import admin as admin
+from coterie.actors import Actor, actor, admin, reentrant
 from coterie.services import client
 
 
@@ -155,5 +154,5 @@ class Pads(ActorCluster):
 
         self.cls = Pad
         self.pad = pad = client(app, Pad).for_key
-        self.saved = app.maps["Pad"]
+        self.saved = app.declared(StrongMap)["Pad"]
         super().__init__(app, nodes)

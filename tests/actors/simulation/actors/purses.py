@@ -5,7 +5,7 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import App, Transaction
+from coterie import App, StrongMap, Transaction
 from coterie.actors import Actor, actor, reentrant
 from coterie.errors import CallCycle
 from coterie.events import Topic
@@ -82,7 +82,7 @@ async def pay() -> None:
 
 @simulation.eventually(within_s=900)
 async def each_payment_has_arrived_once() -> None:
-    purses = [each.value async for each in app.maps["Purse"].scan()]
+    purses = [each.value async for each in app.declared(StrongMap)["Purse"].scan()]
     assert sum(each.balance for each in purses) == 0
     assert (
         sum(each.sent for each in purses) == await totals.get("received", 0) == await totals.get("emitted", 0)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from safeguards import fails_without
 from virtual import Fault
 
-from coterie import App, CoterieError, deadline, step
+from coterie import App, CoterieError, StrongMap, deadline, step
 from coterie._core.node import connect
 from coterie._core.ports.wire import Channel, Wire
 from coterie.actors import Actor, actor
@@ -243,4 +243,7 @@ async def test_events_and_workflows_reach_an_actor_once() -> None:
         c.once("/map/", ("lost", 0))
         await (await deposit.start()).result()
         await asyncio.sleep(10)
-        assert {each.key: each.value async for each in app.maps["Sum"].scan()} == {"copy": 5, "source": 5}
+        assert {each.key: each.value async for each in app.declared(StrongMap)["Sum"].scan()} == {
+            "copy": 5,
+            "source": 5,
+        }

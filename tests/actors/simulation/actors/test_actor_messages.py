@@ -13,8 +13,7 @@ from coterie import App, Principal, acting_as, deadline
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.gateway.admin.maps import delete_entry, put_entry
 from coterie.access import Role, grant
-from coterie.actors import Actor, actor
-from coterie.actors import admin as admin
+from coterie.actors import Actor, actor, admin
 from coterie.actors.records import partition_of
 from coterie.errors import (
     CallCycle,
@@ -177,7 +176,7 @@ async def test_a_redirect_is_no_error_in_metrics_or_traces(spans: Any) -> None:
     async with Pads(2) as c:
         pad, leaving = c.pad(await c.key_on(1)), c.nodes[1]
         await asyncio.gather(pad.slow("x", 1), *(pad.add("y") for _ in range(20)), leaving.drain())
-        shown = {family.name: family.samples for family in leaving.collect()}
+        shown = {family.name: family.samples for family in leaving.metrics.collect()}
         assert sum(each.value for each in shown["coterie_calls_total"] if "add" in each.labels[-1]) >= 20
         assert not shown["coterie_calls_failed_total"]
         assert spans()
@@ -370,7 +369,7 @@ def test_a_bad_declaration_says_what_is_wrong(base: Any, members: Any, options: 
     class Base(base): ...
 
     with pytest.raises(InvalidConfiguration, match=message):
-        App("bad").actor(type("Bad", (Base,), {"call": method, **members}), **options)
+        actor(App("bad"), **options)(type("Bad", (Base,), {"call": method, **members}))
 
 
 def test_a_busy_actor_delays_no_reminder_of_another() -> None:
@@ -398,3 +397,8 @@ def test_a_busy_actor_delays_no_reminder_of_another() -> None:
             assert rung.count("busy") == 40
 
     simulate(scenario)
+
+
+def test_the_decorator_without_an_app_says_what_to_write() -> None:
+    with pytest.raises(InvalidConfiguration, match=r"write @actor\(app\)"):
+        actor(Actor)

@@ -8,11 +8,10 @@ import pytest
 from actor_kit import ActorCluster, Refused, outcomes, virtual
 from virtual import Fault
 
-from coterie import App, CoterieError, Principal, acting_as, actors, deadline, step
+from coterie import App, CoterieError, Principal, StrongMap, acting_as, actors, deadline, step
 from coterie._core.kernel.executions import execution
 from coterie._core.ports.context import current
-from coterie.actors import Actor
-from coterie.actors import admin as admin
+from coterie.actors import Actor, admin
 from coterie.errors import Outcome, Unavailable
 from coterie.events import Topic
 from coterie.services import client, idempotency_key, idempotent, service
@@ -107,8 +106,14 @@ class Bank(ActorCluster):
         """Return the balance of `ann` and all the money there is, without waking an actor."""
         await asyncio.sleep(8)
         assert not await admin.reminders(self.nodes[0].runtime)
-        total = sum([each.value for name in ("Account", "paid") async for each in self.app.maps[name].scan()])
-        return await self.app.maps["Account"].get(self.ann.key), total
+        total = sum(
+            [
+                each.value
+                for name in ("Account", "paid")
+                async for each in self.app.declared(StrongMap)[name].scan()
+            ]
+        )
+        return await self.app.declared(StrongMap)["Account"].get(self.ann.key), total
 
     async def crash_during(self, method: Any, *args: Any) -> None:
         """Kill the node of `ann` after the effect. The caller does not try again."""

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from actor_kit import ActorCluster, outcomes, virtual
 
-from coterie import App
+from coterie import App, StrongMap
 from coterie.actors import Actor, actor
 from coterie.actors.admin import reminders
 from coterie.errors import NotFound, Outcome
@@ -49,7 +49,7 @@ class Mixed(ActorCluster):
 
     def __init__(self) -> None:
         self.old, self.new = App("lines"), App("lines")
-        self.old.actor(Old, name="Line")
+        actor(self.old, name="Line")(Old)
         actor(self.new, name="Line")(New)
         super().__init__(self.new, lease_s=10)
 
@@ -62,7 +62,7 @@ class Mixed(ActorCluster):
         return self
 
     async def state(self) -> Any:
-        return await self.new.maps["Line"].get(self.line.key)
+        return await self.new.declared(StrongMap)["Line"].get(self.line.key)
 
 
 @pytest.mark.parametrize(

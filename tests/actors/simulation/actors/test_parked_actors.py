@@ -8,11 +8,10 @@ from actor_kit import ActorCluster, outcomes, virtual
 from payload_codecs import Encrypting
 from virtual import Fault, deploy, until
 
-from coterie import App, Retry
+from coterie import App, Retry, StrongMap
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.ports.context import current
-from coterie.actors import Actor, actor
-from coterie.actors import admin as admin
+from coterie.actors import Actor, actor, admin
 from coterie.errors import Cancelled, Conflict, Outcome, Parked, Unavailable
 from coterie.events import Topic
 from coterie.events.admin import replay_dead_letters
@@ -143,7 +142,7 @@ async def test_ending_the_message_of_a_reminder_ends_that_run(every_s: float | N
         await asyncio.sleep(70)
         assert len(c.runs) == 3
         await asyncio.sleep(20)
-        assert await c.app.maps["Card"].get("ann") == (1 if every_s else None)
+        assert await c.app.declared(StrongMap)["Card"].get("ann") == (1 if every_s else None)
 
 
 @pytest.mark.slow
@@ -202,7 +201,7 @@ async def test_the_doctor_reports_a_reminder_that_waits_after_an_effect() -> Non
         assert "actor_waiting" in await c.findings()
         with pytest.raises(Conflict, match="not parked"):
             await c.resume(UNFINISHED)
-        await until(lambda: c.app.maps["Card"].get("ann"), 10)
+        await until(lambda: c.app.declared(StrongMap)["Card"].get("ann"), 10)
 
 
 @pytest.mark.parametrize("fault", [("slow", 0), ("killed", 0), ("lost", 0)])
@@ -223,7 +222,7 @@ async def test_a_long_journal_is_deleted(fault: Fault, commit: int) -> None:
         async with c.caller():
             await outcomes(c.ann.charge(writes=260))
         await asyncio.sleep(10)
-        assert (await c.charged.get("ann"), await c.app.maps["Card"].get("ann")) == (260, 1)
+        assert (await c.charged.get("ann"), await c.app.declared(StrongMap)["Card"].get("ann")) == (260, 1)
         assert not [key for key in await c.keys() if "/step/" in key or "/reminder/" in key]
 
 
@@ -265,4 +264,4 @@ async def test_the_wait_before_an_attempt_does_not_turn_its_outage_into_a_failur
         await c.ann.later()
         await asyncio.sleep(20)
         c.error = None
-        await until(lambda: c.app.maps["Card"].get("ann"), 20)
+        await until(lambda: c.app.declared(StrongMap)["Card"].get("ann"), 20)

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from postgres_tools import engine_at
 
-from coterie._core.ports.store import Check, Commit, Put, Range, Store
+from coterie._core.ports.store import Check, Commit, KeyRange, Put, Store
 from coterie.errors import Conflict
 
 KEYS = [f"test/map/{name}/{number}" for name in ("a", "b") for number in range(5)]
@@ -20,12 +20,12 @@ async def commits(store: Store, name: str, count: int) -> None:
     """Commit `count` times: changes that rest on what was read, of one key, several, or a whole range."""
     for number in range(count):
         checks: dict[str, int] = {}
-        ranges: tuple[Range, ...] = ()
+        ranges: tuple[KeyRange, ...] = ()
         if random.random() < 0.3:
             prefix = random.choice(("test/map/a/", "test/map/b/"))
             page = await store.scan(prefix)
             checks = {entry.key: entry.version for entry in page.entries}
-            ranges = (Range(prefix, "", len(page.entries), page.revision),)
+            ranges = (KeyRange(prefix, "", len(page.entries), page.revision),)
         for key in random.sample(KEYS, random.randint(0, 2)):
             entry = await store.get(key)
             checks.setdefault(key, 0 if entry is None else entry.version)

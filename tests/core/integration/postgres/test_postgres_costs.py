@@ -11,7 +11,7 @@ from lab import servers as lab
 from postgres_tools import QUICK, back_door, create, engine_at, eventually
 
 from coterie._core.ports.log import Record
-from coterie._core.ports.store import Check, Commit, Put, Range
+from coterie._core.ports.store import Check, Commit, KeyRange, Put
 
 pytestmark = pytest.mark.servers("postgres")
 
@@ -96,7 +96,7 @@ async def test_a_prefix_is_read_only_to_its_end_also_by_a_cached_plan(operation:
                 assert len((await store.scan("a/")).entries) == 1
             elif operation == "range":
                 await store.commit(
-                    Commit(checks=(Check("a/1", version),), ranges=(Range("a/", "", 1, version),))
+                    Commit(checks=(Check("a/1", version),), ranges=(KeyRange("a/", "", 1, version),))
                 )
             else:
                 async with aclosing(store.watch("a/")) as batches:

@@ -1,27 +1,22 @@
-"""Starts, events and signals happen once if their transaction commits, and only then."""
+"""Starts and signals happen once if their transaction commits, and only then."""
 
 from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from own_shop import Shop
+from core.integration.tables.own_shop import Shop
 from payload_codecs import Encrypting
-from safeguards import fails_without
 from sqlalchemy.orm import Session
 
-from coterie import Principal, acting_as, wait_for
+from coterie import wait_for
 from coterie._core.gateway.admin.diagnosis import Finding
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.kernel.questions import TIMEOUT_S
-from coterie._core.ports.background import cancel_and_wait
 from coterie._core.work.tables import TablesBlock, relay
-from coterie.access import Role, grant
-from coterie.errors import InvalidArgument, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.events import Topic
+from coterie.errors import InvalidArgument, NotFound, TooLarge
 
 Urls = tuple[sa.URL, sa.URL]
 
@@ -30,12 +25,7 @@ class Orders(Shop):
     def __init__(self, urls: Urls) -> None:
         super().__init__(urls)
         self.seen: list[str] = []
-        self.events = Topic(self.app, "events", str, key=lambda event: event[0])
         self.paid = paid = self.app.signal("paid", str)
-
-        @self.events.subscribe(group="all")
-        async def handle(event: str) -> None:
-            self.seen.append(event)
 
         @self.app.task
         def note(what: str) -> str:
@@ -54,58 +44,17 @@ async def test_only_what_commits_happens(urls: Urls) -> None:
     shop = Orders(urls)
     async with shop.running(2) as cluster, shop.session() as call:
         lost = await call("start", shop.note, "rolled back")
-        await call("publish", shop.events, "rolled back")
         await call("rollback")
         kept, run = await call("start", shop.note, "kept"), await call("start", shop.order.options(id="7"))
         await call("signal", run, shop.paid, "a")
         await call("signal", run, shop.paid, "b")
-        await call("publish", shop.events, "event")
         await call("commit")
         assert (await kept.result(), await shop.order.handle("7").result()) == ("kept", "ab")
         with pytest.raises(NotFound, match="commit"):
             await lost.result()
         await cluster.run_until_idle()
-    assert sorted(shop.seen) == ["event", "kept"]
+    assert shop.seen == ["kept"]
     assert shop.sql("SELECT id FROM coterie_outbox") == []
-
-
-async def moves_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two further relays run beside the leader's, and every third commit of a batch loses its answer."""
-    shop, commits, commit = Orders(urls), [0], relay.Draft.commit
-    events = [f"{'ab'[n % 2]}{n:03}" for n in range(60)]
-
-    async def losing(self: Any, *args: Any, **kwargs: Any) -> int:
-        version = await commit(self, *args, **kwargs)
-        commits[0] += 1
-        if commits[0] % 3 == 0 and self.events:
-            raise Unavailable("the answer was lost", outcome=Outcome.UNKNOWN)
-        return version
-
-    async def rival(tables: Any) -> None:
-        while True:
-            await asyncio.gather(relay.Relay(tables, shop.db._wakers).run(), return_exceptions=True)
-
-    monkeypatch.setattr(relay.Draft, "commit", losing)
-    async with shop.running() as cluster, shop.session() as call:
-        tables = cluster.nodes[0].runtime.block(TablesBlock).databases[0]
-        rivals = [asyncio.create_task(rival(tables)) for _ in range(2)]
-        for event in events:
-            await call("publish", shop.events, event)
-            await call("commit")
-        await cluster.run_until_idle()
-        await cancel_and_wait(rivals)
-    assert sorted(shop.seen, key=lambda event: event[0]) == sorted(events)
-
-
-@pytest.mark.slow
-async def test_rows_move_once_and_in_order(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
-    await moves_once(urls, monkeypatch)
-
-
-@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
-async def test_without_the_receipt_they_move_twice(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
-    with fails_without("receipts of relays"):
-        await moves_once(urls, monkeypatch)
 
 
 async def test_a_row_that_becomes_visible_late_is_not_skipped(urls: Urls) -> None:
@@ -129,7 +78,7 @@ async def test_an_open_transaction_does_not_hold_up_the_relay(urls: Urls) -> Non
         for size in (1, 2, 30, 5):
             for number in range(size):
                 run = await quick("start", shop.note, str(number))
-                await slow("publish", shop.events, "never")
+                await slow("start", shop.note, "never")
             await quick("commit")
             await run.result()
             while shop.sql("SELECT id FROM coterie_outbox"):
@@ -220,14 +169,6 @@ async def test_rows_that_are_due_for_a_retry_do_not_hold_up_new_ones(
             await asyncio.sleep(0.02)
 
 
-async def test_a_forbidden_event_is_refused_before_the_commit(urls: Urls) -> None:
-    shop = Orders(urls)
-    prices = Topic(shop.app, "prices", int, publish=grant(shop.app, Role("clerk"), to=["user:ada"]))
-    async with shop.running(), shop.session() as call:
-        with acting_as(Principal("user", "bob")), pytest.raises(PermissionDenied):
-            await call("publish", prices, 7)
-
-
 async def test_a_row_keeps_its_secret(urls: Urls) -> None:
     shop = Shop(urls, Encrypting())
 
@@ -251,7 +192,6 @@ async def test_bad_input_is_refused_before_any_sql(urls: Urls) -> None:
             (("start", shop.note, shop), InvalidArgument, "primary key"),
             (("start", shop.note, "x" * 2**26), TooLarge, "the limit is 64"),
             (("start", print), InvalidArgument, "a task or a workflow"),
-            (("publish", shop.events, 7), InvalidArgument, "Expected `str`"),
         ):
             with pytest.raises(error, match=message):
                 await call(*arguments)

@@ -21,7 +21,6 @@ from sqlalchemy.util import await_
 
 from coterie import CoterieError, Retry
 from coterie._core.work.tables import relay
-from coterie.events import Topic
 
 Urls = tuple[sa.URL, sa.URL]
 ONCE = Retry(attempts=1)
@@ -181,9 +180,12 @@ from own_shop import Shop
 
 async def main():
     shop = Shop((sa.make_url(sys.argv[1]), sa.make_url(sys.argv[2])))
-    events = Topic(shop.app, "events", str)
+
+    @shop.app.task
+    async def handle(event: str) -> None: ...
+
     async with shop.session() as call:
-        await call("publish", events, "news")
+        await call("start", handle, "news")
         await call("commit")
 
 asyncio.run(main())
@@ -203,7 +205,7 @@ async def test_another_process_wakes_the_relay_also_after_a_lost_connection(
         monkeypatch.setattr(relay, name, 86_400)
     shop, seen = Shop(urls), asyncio.Queue[str]()
 
-    @Topic(shop.app, "events", str).subscribe(group="all")
+    @shop.app.task
     async def handle(event: str) -> None:
         seen.put_nowait(event)
 

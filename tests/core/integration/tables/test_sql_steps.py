@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import sqlalchemy as sa
-from own_shop import QUICK, Shop, sell
+from core.integration.tables.own_shop import QUICK, Shop, sell
 from safeguards import fails_without
 from sqlalchemy.orm import Session
 
 from coterie import CoterieError, Retry, step
 from coterie._core.work.tables import TablesBlock, sqlalchemy
 from coterie.errors import InvalidConfiguration, RemoteError
-from coterie.events import Topic
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session as OnlyForTypeCheckers
@@ -41,9 +40,8 @@ def lose_answers(monkeypatch: pytest.MonkeyPatch, shop: Shop) -> None:
 
 async def commits_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = Shop(urls)
-    sale, sold = shop.transaction(sell), Topic(shop.app, "sold", str)
+    sale = shop.transaction(sell)
     task = shop.app.task(retry=Retry(attempts=1))(sale)
-    sold.subscribe(group="all", retry=QUICK)(shop.transaction(sell))
 
     async def twice() -> str:
         return await sale("within") + await sale("within")
@@ -56,9 +54,8 @@ async def commits_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     async with shop.running() as cluster:
         results = await asyncio.gather(task("task"), return_exceptions=True)
         results += await asyncio.gather(order(), return_exceptions=True)
-        await sold.publish("event")
         await cluster.run_until_idle()
-    assert shop.sales == ["event", "step", "task", "within", "within"]
+    assert shop.sales == ["step", "task", "within", "within"]
     assert results == ["task", "stepwithinwithin"]
 
 

@@ -7,11 +7,9 @@ from contextvars import ContextVar
 from payload_codecs import Encrypting
 
 from coterie import App, Retry, current_run, principal
-from coterie.access import Role, grant, restrict
 from coterie.errors import NotFound
 
 app = App("ways", payload_codec=Encrypting())
-staff = grant(app, Role("staff"), to=["user:ada"])
 customer = ContextVar("customer", default="nobody")
 RETRY = Retry(attempts=2, base_s=0.001)
 
@@ -43,19 +41,16 @@ def work(order: str) -> dict[str, str]:
     return seen
 
 
-@restrict(app, start=staff)
 @app.task(retry=RETRY)
 async def loop(order: str) -> dict[str, str]:
     return work(order)
 
 
-@restrict(app, start=staff)
 @app.task(retry=RETRY)
 def thread(order: str) -> dict[str, str]:
     return work(order)
 
 
-@restrict(app, start=staff)
 @app.task(retry=RETRY, process=True)
 def process(order: str) -> dict[str, str]:
     return work(order)

@@ -14,26 +14,30 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import httpx
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from coterie import Principal, RunInfo, acting_as
-from coterie._core.gateway import GatewayConfig, create_asgi
-from coterie._core.security.api_keys import ApiKeys
+from coterie import Authorizer, Principal, RunInfo, acting_as
 from coterie.errors import NotFound, PermissionDenied, RemoteError, TooLarge
 from coterie.testing import Cluster
 
 ADA, BOB = Principal("user", "ada"), Principal("user", "bob")
-STARTS = ["direct", "sync", "outbox", "map", "schedule", "http"]
+STARTS = ["direct", "sync", "outbox", "map", "schedule"]
 PLACES = ["loop", "thread", "process"]
 LIMITS = {"schedule": 4096, "http": 2**20}
 """Sizes of arguments in bytes, where they are lower than the 64 MiB of a run. The guides name them."""
 
 
+class OnlyAda(Authorizer):
+    def check(self, who: Principal, action: str, *rest: Any) -> str:
+        return "only Ada may" if action == "start" and who != ADA else super().check(who, action, *rest)
+
+
 class Shop:
     """A fresh copy of the program in `every_way.py`, and one method for each way to start a task."""
+
+    cluster = Cluster
 
     def __init__(self, folder: Path, program: ModuleType, place: str) -> None:
         self.folder, self.app, self.task = folder, program.app, getattr(program, place)
@@ -45,19 +49,18 @@ class Shop:
         self.failures: list[tuple[BaseException, RunInfo]] = []
         self.app.on_failure(lambda error, run: self.failures.append((error, run)))
         self.count = 0
+        self.restrict()
+
+    def restrict(self) -> None:
+        self.app.authorizer = OnlyAda()
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        config = GatewayConfig(api_keys=True, workflows={self.task.name: ()})
-        cluster = Cluster(
+        async with self.cluster(
             self.app, nodes=1, engine=f"sqlite:///{self.folder}/engine.db", lease_s=60, workers=1
-        )
-        async with cluster:
-            node = cluster.nodes[0]
-            self.keys = ApiKeys(node.runtime)
-            transport = httpx.ASGITransport(create_asgi(node, config, runtime=node.runtime))
-            async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as self.web:
-                yield
+        ) as cluster:
+            self.node = cluster.nodes[0]
+            yield
         self.engine.dispose()
 
     async def run(self, start: str, order: str, who: Principal = ADA) -> Any:
@@ -95,28 +98,22 @@ class Shop:
         await self.schedules.remove(name)
         return await self.task.handle(runs[0].id).result()
 
-    async def http(self, order: str, who: Principal) -> Any:
-        headers = {"Authorization": f"Bearer {await self.keys.create(who, 60)}"}
-        body = {"arguments": {"order": order}}
-        answer = await self.web.post(f"/workflows/{self.task.name}/start", json=body, headers=headers)
-        if answer.is_error:
-            raise {403: PermissionDenied, 413: TooLarge}[answer.status_code](answer.text)
-        return await self.task.handle(answer.json()["id"]).result()
 
-
-@pytest.fixture(params=PLACES)
-def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
+def load(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     spec = importlib.util.spec_from_file_location("every_way", Path(__file__).with_name("every_way.py"))
     assert spec is not None
     assert spec.loader is not None
     monkeypatch.setitem(sys.modules, spec.name, program := importlib.util.module_from_spec(spec))
     spec.loader.exec_module(program)
-    return Shop(tmp_path, program, request.param)
+    return program
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("start", STARTS)
-async def test_a_task_behaves_the_same(shop: Shop, start: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.fixture(params=PLACES)
+def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
+    return Shop(tmp_path, load(monkeypatch), request.param)
+
+
+async def behaves_as_always(shop: Shop, start: str, caplog: pytest.LogCaptureFixture) -> None:
     async with shop.running():
         for order, attempt in (("first secret", "1"), ("flaky", "2")):
             seen = await shop.run(start, order)
@@ -152,6 +149,12 @@ async def test_a_task_behaves_the_same(shop: Shop, start: str, caplog: pytest.Lo
         names = [str(each) for each in shop.folder.iterdir() if each.is_file()]
         files = await asyncio.to_thread(subprocess.check_output, ["cat", *names])
         assert (b"first secret" in files, b"look_up_the_rate" in files) == (False, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", STARTS)
+async def test_a_task_behaves_the_same(shop: Shop, start: str, caplog: pytest.LogCaptureFixture) -> None:
+    await behaves_as_always(shop, start, caplog)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from crunching import app, filler, misbehave, noted, square
 
+from coterie import Workflow
 from coterie._core.work.workflows import Progress, chunks
 from coterie.errors import InvalidArgument, TooLarge
 from coterie.testing import Cluster
@@ -62,4 +63,4 @@ async def test_the_results_of_a_chunk_are_bounded(monkeypatch: pytest.MonkeyPatc
         found = [each async for each in (await filler.map([5 << 20, 1, 2], chunk=2)).results()]
         assert [type(each) for each in found] == [bytes, TooLarge, bytes]
         with pytest.raises(InvalidArgument, match="map passes one argument"):
-            await app.workflows["pid"].map([1])
+            await app.declared(Workflow)["pid"].map([1])

@@ -5,20 +5,16 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from coterie import App, CoterieError, Retry, Transaction, deadline, step, step_key
+from coterie import App, CoterieError, Retry, step, step_key
 from coterie._core.kernel.executions import execution
 from coterie._core.ports.context import current
-from coterie.actors import Actor, actor
 from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Parked, RemoteError, TimedOut
-from coterie.events import Topic
-from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
 QUICK = Retry(attempts=3, base_s=0.001, longest_s=0.002)
@@ -61,7 +57,7 @@ async def test_a_task_can_be_started_awaited_used_as_a_step_and_run_here() -> No
 
 async def test_what_a_plain_function_does_through_handles_happens_once() -> None:
     app, attempts = App("jobs"), Counter[str]()
-    counts, told = app.map("counts", int), Topic(app, "told", str)
+    counts = app.map("counts", int)
 
     def count(what: str) -> None:
         assert off_the_loop()
@@ -73,12 +69,7 @@ async def test_what_a_plain_function_does_through_handles_happens_once() -> None
 
     @app.task(retry=QUICK)
     def job() -> None:
-        told.sync.publish("event")
         count("task")
-
-    @told.subscribe(group="all", retry=QUICK)
-    def handle(event: str) -> None:
-        count(event)
 
     async def by_hand() -> None:
         await asyncio.to_thread(count, "to_thread")
@@ -87,21 +78,11 @@ async def test_what_a_plain_function_does_through_handles_happens_once() -> None
     async def flow() -> None:
         await step(by_hand, retry=QUICK)
 
-    @service(app)
-    class Desk:
-        @idempotent
-        def serve(self) -> None:
-            count("method")
-
-    desk = client(app, Desk)
     async with Cluster(app, nodes=2, lease_s=30) as cluster:
         await asyncio.gather(job(), flow())
-        for _ in range(4):
-            with idempotency_key("one"), suppress(RemoteError):
-                await desk.serve()
         await cluster.run_until_idle()
         assert {key: value async for key, value in items(counts)} == dict.fromkeys(attempts, 1)
-    assert attempts.keys() == {"task", "event", "to_thread", "method"}
+    assert attempts.keys() == {"task", "to_thread"}
 
 
 async def items(mapping: object) -> AsyncIterator[tuple[str, int]]:
@@ -136,9 +117,16 @@ async def test_undos_and_schedules_may_be_plain() -> None:
     assert set(done) == {("undo", True), ("tick", True)}
 
 
-async def attempts_never_overlap(kind: str) -> None:
+Declare = Callable[[App, Callable[..., object]], Callable[[], Awaitable[object]]]
+"""Declares a function with a short timeout, and returns what begins it."""
+
+
+def as_task(app: App, function: Callable[..., object]) -> Callable[[], Awaitable[object]]:
+    return app.task(name="slow", timeout_s=0.05, retry=QUICK)(function).start
+
+
+async def attempts_never_overlap(kind: str, declare: Declare = as_task) -> None:
     app, running, most = App("jobs"), list[None](), list[int]()
-    events = Topic(app, "events", int)
 
     def slow(_number: int = 0) -> None:
         running.append(None)
@@ -154,15 +142,14 @@ async def attempts_never_overlap(kind: str) -> None:
         await asyncio.get_running_loop().run_in_executor(pool, slow)
 
     pool, function = ThreadPoolExecutor(3), {"to_thread": by_hand, "own pool": in_a_pool}.get(kind, slow)
-    task = app.task(name="slow", timeout_s=0.05, retry=QUICK)(function)
-    events.subscribe(group="all", timeout_s=0.05, retry=QUICK)(function)
+    begin = declare(app, function)
     async with Cluster(app, nodes=2, lease_s=30):
-        await (events.publish(1) if kind == "handler" else task.start())
+        await begin()
         await until(lambda: len(most) == 3 and not running)
     assert max(most) == 1
 
 
-@pytest.mark.parametrize("kind", ["task", "to_thread", "own pool", "handler"])
+@pytest.mark.parametrize("kind", ["task", "to_thread", "own pool"])
 async def test_a_retry_waits_for_the_thread_of_the_attempt_before(kind: str) -> None:
     await attempts_never_overlap(kind)
 
@@ -175,72 +162,6 @@ async def test_a_caller_finds_its_engine_although_all_threads_are_busy() -> None
         await loop.getaddrinfo("localhost", 5432)
     assert not busy.done()
     may_end.set()
-
-
-async def test_a_retry_waits_for_the_thread_on_an_assistant() -> None:
-    app, running, most = App("jobs"), Counter[int](), list[int]()
-    events, nodes = Topic(app, "events", int, partitions=1), set[str]()
-
-    @events.subscribe(group="all", ordered=False, concurrency=2, timeout_s=0.1, retry=QUICK)
-    def slow(number: int) -> None:
-        nodes.add(current().node)
-        running[number] += 1
-        most.append(running[number])
-        threading.Event().wait(0.5)
-        running[number] -= 1
-
-    async with Cluster(app, nodes=2, lease_s=30):
-        await asyncio.gather(*map(events.publish, range(4)))
-        # An attempt is not counted if the partition begins a new generation just then.
-        await until(lambda: len(most) >= 12 and not running.total())
-    assert (max(most), len(nodes)) == (1, 2)
-
-
-@pytest.mark.parametrize("failures", [0, 1])
-async def test_a_partition_moves_only_when_its_threads_have_ended(failures: int) -> None:
-    app, may_end, attempts = App("jobs"), threading.Event(), Counter[int]()
-    events = Topic(app, "events", int, partitions=2)
-
-    @events.subscribe(group="all", concurrency=8, handover_s=0, retry=QUICK)
-    def slow(number: int) -> None:
-        attempts[number] += 1
-        if attempts[number] <= failures:
-            raise OSError("not yet")
-        may_end.wait(20)
-
-    async with Cluster(app, nodes=1, lease_s=30) as cluster:
-        await asyncio.gather(*(events.publish(number, key=str(number)) for number in range(8)))
-        await until(lambda: attempts.total() == 8 * (1 + failures))
-        await cluster.add()
-        await asyncio.sleep(1)
-        may_end.set()
-        await cluster.run_until_idle()
-    assert set(attempts.values()) == {1 + failures}
-
-
-async def test_the_turn_of_an_actor_lasts_as_long_as_its_thread() -> None:
-    app, ended = App("jobs"), threading.Event()
-
-    @actor(app)
-    class Account(Actor[dict[str, int]]):
-        async def book(self) -> None:
-            def slow() -> None:
-                threading.Event().wait(0.8)
-                self.state["late"] = 1
-                ended.set()
-
-            await asyncio.to_thread(slow)
-
-        async def read(self) -> dict[str, int]:
-            return self.state
-
-    account = client(app, Account).for_key("a")
-    async with Cluster(app, nodes=1, lease_s=30):
-        await account.read()
-        with pytest.raises(CoterieError), deadline(0.3):
-            await account.book()
-        await until(ended.is_set)
-        assert await account.read() == {}
 
 
 async def undo_follows_the_thread() -> None:
@@ -330,28 +251,6 @@ async def test_a_node_takes_only_what_it_has_room_for() -> None:
         await until(lambda: len(began) == 96)
         may_end.set()
         assert [await run.result() for run in runs] == sorted(began) == list(range(100))
-
-
-async def test_long_tasks_leave_threads_for_methods() -> None:
-    app, may_end, began = App("jobs"), threading.Event(), list[None]()
-
-    @app.task
-    def wait() -> None:
-        began.append(None)
-        may_end.wait(20)
-
-    @service(app)
-    class Desk:
-        def release(self) -> None:
-            may_end.set()
-
-    desk = client(app, Desk)
-    async with Cluster(app, nodes=1, lease_s=30) as cluster:
-        for _ in range(50):
-            await wait.start()
-        await until(lambda: len(began) == 32)
-        await desk.release()
-        await cluster.run_until_idle()
 
 
 async def test_tasks_that_pause_between_attempts_leave_their_threads_to_others() -> None:
@@ -509,8 +408,6 @@ def test_what_cannot_work_is_refused_at_the_declaration() -> None:
 
     async def body() -> None: ...
 
-    def handler(event: int, txn: Transaction) -> None: ...
-
     for declare, message in (
         (lambda: app.task(untyped), "needs a type"),
         (lambda: app.task(bound), "leave it out"),
@@ -525,7 +422,6 @@ def test_what_cannot_work_is_refused_at_the_declaration() -> None:
         (lambda: app.task(queue="heavy")(local), r"app.queue\('heavy'\)"),
         (lambda: app.workflow(queue="heavy")(body), r"app.queue\('heavy'\)"),
         (lambda: app.lifespan(local), "yields once"),
-        (lambda: Topic(app, "numbers", int).subscribe(group="all")(handler), "async def"),
     ):
         with pytest.raises(InvalidConfiguration, match=message):
             declare()

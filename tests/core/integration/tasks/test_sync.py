@@ -6,12 +6,9 @@ import asyncio
 import subprocess
 import sys
 import textwrap
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
-from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -21,17 +18,14 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 from coterie import App, Principal, Retry, Transaction, acting_as, current_run, deadline, principal, wait_for
-from coterie._core.kernel.synchronous.forms import BlockingCluster, BlockingHandle
-from coterie.actors import Actor, actor
-from coterie.errors import InvalidArgument, NotRunning, RateLimited
-from coterie.events import Topic
-from coterie.replicated import CausalMap, PNCounter
-from coterie.services import RateLimit, client, service
+from coterie._core.kernel.synchronous.forms import BlockingHandle
+from coterie.errors import InvalidArgument, NotRunning
 from coterie.testing import Cluster, cluster_fixture
+from coterie.testing.forms import BlockingCluster
 
 app = App("shop")
 stock = app.map("stock", int)
-sold, approved = Topic(app, "sold", str), app.signal("approved", bool)
+approved = app.signal("approved", bool)
 cluster = cluster_fixture(app, nodes=2, lease_s=30)
 
 
@@ -50,36 +44,6 @@ async def sell(txn: Transaction, item: str) -> None:
     txn.put(stock, item, await txn.get(stock, item, 0) - 1)
 
 
-@sold.subscribe(group="stock")
-def count(item: str) -> None:
-    sell.sync(item)
-
-
-@service(app)
-class Till:
-    async def total(self, cents: int) -> int:
-        return cents
-
-    def plain(self, cents: int) -> int:
-        return cents
-
-    async def lines(self) -> AsyncIterator[int]:
-        for line in range(3):
-            yield line
-
-
-@dataclass
-class Visits:
-    count: int = 0
-
-
-@actor(app)
-class Door(Actor[Visits]):
-    async def enter(self) -> int:
-        self.state.count += 1
-        return self.state.count
-
-
 @app.workflow
 async def quote() -> int:
     price.set(1)
@@ -92,10 +56,8 @@ def sweep() -> None:
     swept.sync.update("floors", lambda count: count + 1, default=0)
 
 
-till, door = client(app, Till), client(app, Door)
 price, swept = app.query("price", int), app.map("swept", int)
-likes = CausalMap(app, "likes", PNCounter)
-sums, api = app.schedules(add), RateLimit(app, "api", rate=1, per=3600)
+sums = app.schedules(add)
 
 
 def test_runs(cluster: Any) -> None:
@@ -119,18 +81,10 @@ def test_a_task_is_not_lost_for_want_of_sync() -> None:
 
 
 @pytest.mark.slow
-def test_maps_and_topics(cluster: Any) -> None:
+def test_maps(cluster: Any) -> None:
     stock.sync.put_many({"tea": 2, "rum": 5})
-    sold.sync.publish("tea")
-    cluster.run_until_idle()
+    sell.sync("tea")
     assert {item.key: stock.sync.get(item.key) for item in stock.sync.scan()} == {"rum": 5, "tea": 1}
-    assert next(sold.sync.read(start="earliest")).value == "tea"
-
-
-def test_clients(cluster: Any) -> None:
-    assert till.sync.total(1) == app.sync(till.total)(1) == till.plain(1) == till.sync.plain(1) == 1
-    assert list(till.sync.lines()) == [0, 1, 2]
-    assert door.for_key("a").sync.enter() + door.sync.for_key("a").enter() == 3
 
 
 def test_following_a_run(cluster: BlockingCluster) -> None:
@@ -152,21 +106,12 @@ def test_watches(cluster: BlockingCluster) -> None:
     changes.close()
 
 
-def test_merged_maps_in_a_session(cluster: BlockingCluster) -> None:
-    with app.sync.session("") as session:
-        likes.sync.update("tea", lambda likes: likes.add(2))
-    with cluster.on(cluster.nodes[1]), app.sync.session(session.seen, wait_s=30):
-        assert likes.sync.get("tea").value == 2
-        assert next(likes.sync.watch()).key == next(likes.sync.scan()).key == "tea"
-
-
-def test_schedules_and_subscriptions(cluster: BlockingCluster) -> None:
+def test_schedules(cluster: BlockingCluster) -> None:
     sweep.sync.pause()
     sweep.sync.trigger()
     sums.sync.add("one", 1, 2, every_s=3600).pause()
     [stored] = sums.sync.list()
     assert (stored.id, stored.arguments, stored.history()) == ("one", {"a": 1, "b": 2}, [])
-    assert count.sync.lag() == 0
 
 
 def test_coordination(cluster: BlockingCluster) -> None:
@@ -177,9 +122,6 @@ def test_coordination(cluster: BlockingCluster) -> None:
     lock = app.sync.lock("tea", wait_s=0)
     lock.release(lock.acquire())
     lock.release(lock.acquire())
-    api.sync.acquire()
-    with pytest.raises(RateLimited):
-        api.sync.acquire()
 
 
 @pytest.mark.slow
@@ -326,10 +268,8 @@ def test_the_child_of_a_fork_runs_no_finalizers_of_its_parent(tmp_path: Path) ->
 def test_a_forgotten_sync_is_refused_by_every_handle(cluster: BlockingCluster) -> None:
     forgetful: list[Callable[[], object]] = [
         lambda: stock.put("tea", 1),
-        lambda: sold.publish("tea"),
         lambda: sell("tea"),
         lambda: order.start(),  # noqa: PLW0108 - it is the call that is refused
-        lambda: client(app, Till).total(1),
     ]
     for call in forgetful:
         with pytest.raises(InvalidArgument, match=r"would do nothing here.*\.sync"), app.sync:
@@ -343,34 +283,6 @@ async def test_a_view_can_hand_a_call_back_to_the_loop_with_asgiref() -> None:
     async with Cluster(bridged, nodes=1):
         await sync_to_async(lambda: async_to_sync(names.put)("tea", 1))()
         assert await names.get("tea") == 1
-
-
-def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
-    pooled, attempts = App("pooled"), list[list[float]]()
-    counted = pooled.topic("counted", str, partitions=1)
-
-    def count(name: str, delay_s: float) -> None:
-        time.sleep(delay_s)
-        counted.sync.publish(name)
-
-    with ThreadPoolExecutor(4) as pool:  # It outlives the attempts, as one of a module does.
-
-        @pooled.task(retry=Retry(attempts=3, base_s=0.01))
-        def fan_out() -> None:
-            attempts.append(delays_s := [0, 0.02, 0.04, 0.06][:: (-1) ** len(attempts)])
-            list(pool.map(count, "abbc", delays_s))
-            if len(attempts) < 3:
-                raise OSError("not yet")
-
-        with Cluster(pooled, nodes=1).sync:
-            fan_out.sync()
-            fan_out.sync()
-            pool.submit(counted.sync.publish, "c").result()
-            counted.sync.publish("end")
-            read = takewhile(lambda event: event.value != "end", counted.sync.read(start="earliest"))
-            names = sorted(event.value for event in read)
-            del read  # Closes the reader while the node still runs.
-            assert names == list("aabbbbccc")
 
 
 def test_a_thread_that_a_task_starts_is_no_part_of_it_so_a_retry_repeats_its_effects() -> None:

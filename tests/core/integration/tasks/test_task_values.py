@@ -1,4 +1,4 @@
-"""Arguments and results of tasks and services arrive as they were sent, or are refused."""
+"""Arguments and results of tasks arrive as they were sent, or are refused."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ from typing import Annotated
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
-import httpx
 import pytest
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, RootModel
 
 from coterie import App
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.services import client, service
 from coterie.testing import Cluster
 
 app = App("values")
@@ -77,15 +75,6 @@ async def echo_patch(patch: Patch) -> Patch:
     return patch
 
 
-@service(app)
-class Desk:
-    async def echo(self, values: list[Value], unused: int = 0) -> list[Value]:
-        return values
-
-    async def decide(self, decision: Approve | Reject) -> Approve | Reject:
-        return decision
-
-
 @pytest.mark.parametrize(
     "patch",
     [
@@ -103,17 +92,29 @@ async def test_a_model_keeps_which_fields_were_set(patch: Patch) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    "value",
-    [Approve("a"), Reject("a"), Patch(name="a"), Addresses([Address()]), Loose(), Lossy(), Safe("a"), None],
-)
+VALUES = [
+    Approve("a"),
+    Reject("a"),
+    Patch(name="a"),
+    Addresses([Address()]),
+    Loose(),
+    Lossy(),
+    Safe("a"),
+    None,
+]
+
+
+def check_same(got: Value, value: Value) -> None:
+    assert got == value
+    assert type(got) is (str if isinstance(value, str) else type(value))
+    if isinstance(got, BaseModel) and isinstance(value, BaseModel):
+        assert got.model_dump(exclude_unset=True) == value.model_dump(exclude_unset=True)
+
+
+@pytest.mark.parametrize("value", VALUES)
 async def test_each_member_of_a_union_arrives_as_itself(value: Value) -> None:
     async with Cluster(app, nodes=1):
-        for got in (await echo(value), *await client(app, Desk).echo([value])):
-            assert got == value
-            assert type(got) is (str if isinstance(value, str) else type(value))
-            if isinstance(got, BaseModel) and isinstance(value, BaseModel):
-                assert got.model_dump(exclude_unset=True) == value.model_dump(exclude_unset=True)
+        check_same(await echo(value), value)
 
 
 async def test_a_batch_takes_and_returns_unions() -> None:
@@ -133,26 +134,6 @@ async def test_a_model_that_would_arrive_changed_is_refused() -> None:
         }.items():
             with pytest.raises(InvalidArgument, match=f"{name}` would not arrive as it was sent"):
                 await echo(model)
-
-
-async def test_json_names_the_class_unless_the_fields_identify_it() -> None:
-    transport = httpx.ASGITransport(app.asgi())
-    async with (
-        Cluster(app, nodes=1),
-        httpx.AsyncClient(transport=transport, base_url="http://localhost") as http,
-    ):
-
-        async def decide(decision: dict[str, str]) -> httpx.Response:
-            return await http.post("/Desk/decide", json={"decision": decision})
-
-        approved = {"$type": "Approve", "by": "a"}
-        assert (await decide(approved)).json() == approved
-        assert (await decide({"by": "a", "reason": "late"})).json()["$type"] == "Reject"
-        assert "fits several of Approve, Reject" in (await decide({"by": "a"})).text
-        assert "must be one of" in (await decide({"$type": "Other"})).text
-        assert {"Approve", "Patch"} <= (await http.get("/openapi.json")).json()["components"][
-            "schemas"
-        ].keys()
 
 
 def test_a_default_that_does_not_fit_is_refused_at_the_declaration() -> None:

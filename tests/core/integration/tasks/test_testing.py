@@ -12,7 +12,6 @@ from starlette.testclient import TestClient
 
 from coterie import App, step
 from coterie.errors import InvalidConfiguration, Parked
-from coterie.services import service
 from coterie.testing import cluster_fixture
 
 app = App("mailing")
@@ -33,12 +32,6 @@ def send(address: str) -> str:
 @app.workflow
 async def greet(address: str) -> str:
     return await step(deliver, address)
-
-
-@service(app)
-class Office:
-    async def post(self, address: str) -> str:
-        return await send(address)
 
 
 @pytest.mark.parametrize("kind", [Mock, MagicMock, AsyncMock])
@@ -73,9 +66,7 @@ def test_a_client_with_a_loop_of_its_own_reaches_the_cluster(cluster: Any) -> No
 
     with TestClient(api) as client:
         assert [client.get(path).json() for path in ("/plain", "/async")] == ["ada", "bob"]
-    with TestClient(node, base_url="http://localhost") as client:
-        assert client.post("/Office/post", json={"address": "eve"}).json() == "eve"
-    assert len(send.sync.find()) == 3
+    assert len(send.sync.find()) == 2
 
 
 def test_a_schedule_below_a_task_is_refused() -> None:

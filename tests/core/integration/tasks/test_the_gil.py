@@ -6,8 +6,10 @@ import asyncio
 import runpy
 import sys
 from asyncio.subprocess import PIPE
-from contextlib import AsyncExitStack, aclosing
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from servers import postgres_url
@@ -17,10 +19,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
 PROGRAM = """
 import ctypes
 from coterie import App
-from coterie.events import Topic
 
 app = App("reports")
-events = Topic(app, "events", int, partitions=1)
 
 def hold(_event: int = 0) -> None:
     with open("attempts", "a") as file:
@@ -28,13 +28,13 @@ def hold(_event: int = 0) -> None:
     ctypes.PyDLL(None).sleep(8)  # The functions of a PyDLL keep the GIL.
 
 task = app.task(hold)
-events.subscribe(group="all")(hold)
 """
 
 
-@pytest.mark.parametrize(("kind", "most"), [("task", 2), ("handler", 3)])
-async def test_it_does_not_stall_node_after_node(kind: str, most: int, tmp_path: Path) -> None:
-    (program := tmp_path / "reports.py").write_text(PROGRAM)
+@asynccontextmanager
+async def three_nodes(source: str, tmp_path: Path) -> AsyncIterator[dict[str, Any]]:
+    """Run the program `source`, connect to it, and yield what it declares."""
+    (program := tmp_path / "reports.py").write_text(source)
     declared = runpy.run_path(str(program))
     async with AsyncExitStack() as stack:
         engine = postgres_url()
@@ -45,10 +45,10 @@ async def test_it_does_not_stall_node_after_node(kind: str, most: int, tmp_path:
             stack.callback(node.kill)
             assert b"ready" in await node.stdout.readline()
         async with declared["app"].connect(engine), asyncio.timeout(120):
-            if kind == "task":
-                await declared["task"]()
-            else:
-                await declared["events"].publish(1)
-                async with aclosing(declared["events"].dead_letters.read(start="earliest")) as letters:
-                    assert "held the GIL" in str((await anext(letters)).headers)
-    assert len((tmp_path / "attempts").read_text()) <= most
+            yield declared
+
+
+async def test_it_does_not_stall_node_after_node(tmp_path: Path) -> None:
+    async with three_nodes(PROGRAM, tmp_path) as declared:
+        await declared["task"]()
+    assert len((tmp_path / "attempts").read_text()) <= 2

@@ -129,7 +129,7 @@ async def test_an_intruder_is_refused_and_logged_once(
 async def test_other_apps_need_to_be_named(wires: Wires, pki: Pki) -> None:
     other = pki.host("x", app="blog", peers=["*"])
     await wires.listen(credentials=pki.host("a"))
-    await refused(wires, wires.channel(credentials=other), "blog/node/x is not among the tls_peers")
+    await refused(wires, wires.channel(credentials=other), "blog/node/x is not among the members or peers")
     await wires.listen(credentials=pki.host("a", peers=["spiffe://coterie/app/blog/*"]))
     assert await call(wires.channel(credentials=other)) == 1
 
@@ -245,10 +245,13 @@ async def test_certificates_of_another_pki(wires: Wires, tmp_path: Path) -> None
     names = {"shop": "URI:spiffe://example.org/ns/shop", "printer": "DNS:printer.example.org"}
     foreign_pki(tmp_path, names)
     shop = FileCredentials(tmp_path / "shop", clock=SystemClock())
-    printer = FileCredentials(tmp_path / "printer", ["*"], clock=SystemClock())
+    printer = FileCredentials(tmp_path / "printer", clock=SystemClock())
+    printer.peers = ["*"]
     await wires.listen(credentials=shop)
     assert await call(wires.channel(credentials=shop), 0, "who") == "spiffe://example.org/ns/shop"
-    await refused(wires, wires.channel(credentials=printer), "printer.example.org is not among the tls_peers")
+    await refused(
+        wires, wires.channel(credentials=printer), "printer.example.org is not among the members or peers"
+    )
 
 
 async def test_garbage_within_tls_harms_only_its_connection(wires: Wires, pki: Pki) -> None:

@@ -249,7 +249,9 @@ class Pki:
 
     def host(self, name: str, *, age_s: float = 0, app: str = "shop", peers: Any = ()) -> FileCredentials:
         self.authority.issue_files(self.directory / name, app, name, time.time() - age_s)
-        return FileCredentials(self.directory / name, peers, clock=WrongClock())
+        credentials = FileCredentials(self.directory / name, clock=WrongClock())
+        credentials.peers = peers
+        return credentials
 
 
 def from_key(key: str, name: str) -> KeyCredentials:

@@ -14,7 +14,6 @@ from virtual import FaultyCluster, entries, until, virtual
 from coterie import App, Principal, SchedulePolicy, acting_as, principal, step
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.gateway.admin.schedules import pause_schedule, schedules
-from coterie.access import ANYONE
 from coterie.errors import AlreadyExists, InvalidArgument, InvalidConfiguration, NotFound, TooLarge
 
 EVERY_TICK = SchedulePolicy(missed="all", overlap="queue")
@@ -133,7 +132,7 @@ async def test_a_replay_changes_no_schedule_again() -> None:
 @virtual
 async def test_a_schedule_belongs_to_whoever_has_added_it_and_is_as_secret_as_its_runs() -> None:
     ada, eve = Principal("user", "ada"), Principal("user", "eve")
-    async with Post(allow=ANYONE, codec=Encrypting()) as c:
+    async with Post(codec=Encrypting()) as c:
         with acting_as(ada):
             job = await c.letters.add("one", "a secret", every_s=10)
         with acting_as(eve):

@@ -9,11 +9,11 @@ import pytest
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
-HERE = Path(__file__).parent
+SCENARIOS = Path(__file__).with_name("detection_scenarios.py")
 
 
-def verdicts(scenario: str, universes: int) -> list[tuple[Verdict, str]]:
-    target = Target(f"{HERE / 'detection_scenarios.py'}:{scenario}", None, tuple(sys.path))
+def verdicts(file: Path, scenario: str, universes: int) -> list[tuple[Verdict, str]]:
+    target = Target(f"{file}:{scenario}", None, tuple(sys.path))
     found = explore_pinned(target, [Request(seed=seed) for seed in range(universes)], jobs=2)
     return [(result.verdict, f"seed {result.seed}: {result.message}\n{result.detail}") for result in found]
 
@@ -21,8 +21,8 @@ def verdicts(scenario: str, universes: int) -> list[tuple[Verdict, str]]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "universes"),
-    [("a_killed_node", 5), ("a_frozen_node", 5), ("cut_off_from_the_store", 3), ("weather", 12)],
+    [("cut_off_from_the_store", 3), ("weather", 12)],
 )
 def test_it_holds_in_every_universe(scenario: str, universes: int) -> None:
-    for verdict, text in verdicts(scenario, universes):
+    for verdict, text in verdicts(SCENARIOS, scenario, universes):
         assert verdict is Verdict.OK, text

@@ -1,4 +1,4 @@
-"""Code that people write without having read the rules, as each kind of execution."""
+"""Code that people write without having read the rules, within an execution."""
 
 from __future__ import annotations
 
@@ -8,95 +8,45 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
-from uuid import uuid4
 
 import pytest
-from payload_codecs import Encrypting
 from virtual import Fault, FaultyCluster, deploy, entries, increment, virtual
 
-from coterie import (
-    App,
-    CoterieError,
-    Principal,
-    StrongMap,
-    Transaction,
-    Workflow,
-    acting_as,
-    deadline,
-    first,
-    once,
-    principal,
-    sleep,
-    step,
-    wait_for,
-)
-from coterie._core.kernel import read_all
+from coterie import App, StrongMap, Transaction, Workflow, deadline, first, once, sleep, step, wait_for
 from coterie._core.ports.store import Commit, Put
-from coterie.actors import Actor, actor
-from coterie.errors import (
-    Conflict,
-    DeadlineExceeded,
-    InvalidArgument,
-    Overloaded,
-    Parked,
-    TimedOut,
-    Unavailable,
-)
-from coterie.events import Topic
-from coterie.services import Policy, client, fallback, idempotency_key, idempotent, service
+from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
 from coterie.testing import Cluster
 
 Code = Callable[[], Awaitable[None]]
-every_kind = pytest.mark.parametrize("kind", ["step", "call", "message", "handler"])
+Host = Callable[[App, Code], Code]
 
 
-def hosted(app: App, kind: str, code: Code, **options: Any) -> Code:
-    """Declare `code` as an execution. Return what begins it, and gives it a minute."""
-    topic = Topic(app, "events", int, **options)
+def as_step(app: App, code: Code) -> Code:
+    """Declare `code` as a step. Return what begins it, and gives it a minute."""
 
     @app.workflow
     async def work() -> None:
         await step(code)
 
-    @service(app)
-    class Service:
-        @idempotent
-        async def call(self) -> None:
-            await code()
-
-    @actor(app, **options)
-    class Thing(Actor[int]):
-        async def message(self) -> None:
-            await code()
-
-    @topic.subscribe(group="group")
-    async def handle(_event: int) -> None:
-        await code()
-
-    begin: dict[str, Callable[[], Awaitable[object]]] = {
-        "step": work.start,
-        "call": client(app, Service).call,
-        "message": client(app, Thing).for_key("a").message,
-        "handler": lambda: topic.publish(1),
-    }
-
     async def run() -> None:
-        for _ in range(3):  # A caller repeats a call that has failed.
-            with idempotency_key("key"), suppress(CoterieError):
-                await begin[kind]()
-                break
+        await work.start()
         await asyncio.sleep(60)
 
     return run
+
+
+@pytest.fixture
+def host() -> Host:
+    """The kind of execution. tests/system repeats the tests that ask for it with the kinds of extensions."""
+    return as_step
 
 
 async def contents(mapping: StrongMap[Any]) -> dict[str, Any]:
     return {each.key: each.value async for each in mapping.scan()}
 
 
-@every_kind
 @virtual
-async def test_a_task_that_outlives_its_creator_may_only_read(kind: str) -> None:
+async def test_a_task_that_outlives_its_creator_may_only_read(host: Host) -> None:
     app = App("outliving")
     numbers, tasks = app.map("numbers", int), list[asyncio.Task[None]]()
 
@@ -112,7 +62,7 @@ async def test_a_task_that_outlives_its_creator_may_only_read(kind: str) -> None
         tasks.append(asyncio.create_task(late("forgotten")))
         await once(on_purpose)
 
-    run = hosted(app, kind, code)
+    run = host(app, code)
     async with Cluster(app, nodes=1):
         await run()
         with pytest.raises(InvalidArgument, match="may only read once the code that created it has returned"):
@@ -120,10 +70,9 @@ async def test_a_task_that_outlives_its_creator_may_only_read(kind: str) -> None
         assert await contents(numbers) == {"first": 1, "on purpose": 1}
 
 
-@every_kind
 @pytest.mark.parametrize("parent_s", [0.0, 1.0], ids=["the parent waits", "the parent works"])
 @virtual
-async def test_a_task_group_that_fails_is_retried(kind: str, parent_s: float) -> None:
+async def test_a_task_group_that_fails_is_retried(host: Host, parent_s: float) -> None:
     app = App("groups")
     done, attempts = app.map("done", int), itertools.count()
 
@@ -141,16 +90,15 @@ async def test_a_task_group_that_fails_is_retried(kind: str, parent_s: float) ->
             await asyncio.sleep(parent_s)
         await increment(done, "after")
 
-    run = hosted(app, kind, code)
+    run = host(app, code)
     async with Cluster(app, nodes=1):
         await run()
         assert [(each.key, each.value) async for each in done.scan()] == [("after", 1), ("before", 1)]
 
 
-@every_kind
 @pytest.mark.parametrize("how", ["retries", "waits for a worker"])
 @virtual
-async def test_code_that_goes_on_after_an_outage_is_run_again(kind: str, how: str) -> None:
+async def test_code_that_goes_on_after_an_outage_is_run_again(host: Host, how: str) -> None:
     app = App("stubborn")
     done, attempts = app.map("done", int), list[None]()
 
@@ -170,7 +118,7 @@ async def test_code_that_goes_on_after_an_outage_is_run_again(kind: str, how: st
             await finished.wait()
         await done.put("end", 1)
 
-    run = hosted(app, kind, code)
+    run = host(app, code)
     async with FaultyCluster(app, nodes=1) as cluster:
         cluster.once("/done/", ("lost", 0))
         await run()
@@ -178,9 +126,8 @@ async def test_code_that_goes_on_after_an_outage_is_run_again(kind: str, how: st
         assert await contents(done) == {"it": 1, "end": 1}
 
 
-@every_kind
 @virtual
-async def test_a_run_that_has_timed_out_is_no_outage(kind: str) -> None:
+async def test_a_run_that_has_timed_out_is_no_outage(host: Host) -> None:
     app = App("late")
     seen, attempts = app.map("seen", int), itertools.count(1)
 
@@ -194,58 +141,20 @@ async def test_a_run_that_has_timed_out_is_no_outage(kind: str) -> None:
             await slow.options(id="slow", timeout_s=1).run()
         await seen.put("attempts", attempt)
 
-    run = hosted(app, kind, code)
+    run = host(app, code)
     async with Cluster(app, nodes=1):
         await run()
         assert await contents(seen) == {"attempts": 1}
 
 
-@virtual
-async def test_a_call_for_one_principal_is_not_replayed_for_another() -> None:
-    app = App("billing")
-    charged, orders = app.map("charged", int), [["a", "b"], ["b", "a"]]
-
-    @service(app)
-    class Billing:
-        async def charge(self) -> None:
-            await charged.update(principal().name, lambda count: (count or 0) + 1)
-
-    billing = client(app, Billing)
-
-    async def code() -> None:
-        for user in (order := orders[0]):
-            with acting_as(Principal("user", user)):
-                await billing.charge()
-            if len(orders) > 1:
-                orders.remove(order)
-                raise ConnectionError("only this once")
-
-    run = hosted(app, "step", code)
-    async with Cluster(app, nodes=1):
-        await run()
-        for user, times in {"a": 1, "b": 0}.items():  # It has diverged, and is parked.
-            assert await charged.get(user, 0) == times
-
-
-@pytest.mark.parametrize("how", ["a map", "repeatable", "a declared error"])
+@pytest.mark.parametrize("how", ["a map", "repeatable"])
 @virtual
 async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(how: str) -> None:
     app = App("bank")
     receipts, bank = app.map("receipts", int), list[str]()
 
-    @app.error
-    class Closed(Conflict):
-        code = "closed"
-
-    @service(app)
-    class Books:
-        async def post(self) -> None:
-            raise Closed("the books are closed")
-
     async def charge() -> None:
         bank.append("charged")
-        if how == "a declared error":
-            await client(app, Books).post()
         await receipts.put("it", 1, expect=0)
 
     async def refund() -> None:
@@ -260,27 +169,6 @@ async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(ho
         with pytest.raises(Conflict):
             await pay()
         assert bank == ["charged", "refunded"]
-
-
-@virtual
-async def test_no_fallback_hides_the_write_of_a_method_that_then_says_it_is_overloaded() -> None:
-    app = App("shop")
-    charged = app.map("charged", int)
-
-    @service(app)
-    class Shop:
-        async def buy(self) -> str:
-            await increment(charged, "times")
-            raise Overloaded("the bank is busy")
-
-    @fallback(client(app, Shop).buy)
-    async def buy() -> str:
-        return "nothing was charged"
-
-    async with Cluster(app, nodes=1):
-        with pytest.raises(Overloaded):
-            await buy()
-        assert await charged.get("times") == 1
 
 
 @virtual
@@ -333,23 +221,17 @@ async def test_once_gives_each_task_its_own_value_in_any_order(item: Callable[[s
         names.reverse()
         await asyncio.gather(*map(quote, names))
 
-    run = hosted(app, "step", failing_once(code))
+    run = as_step(app, failing_once(code))
     async with Cluster(app, nodes=1):
         await run()
         assert await contents(prices) == {name: f"the price of {item(name)}" for name in names}
         assert not await app.declared(Workflow)["work"].find("parked", "running", "failed")
 
 
-@pytest.mark.parametrize("how", ["a slow parent", "a cache of a call"])
 @virtual
-async def test_deterministic_code_does_not_diverge(how: str) -> None:
+async def test_a_parent_that_is_slower_in_its_replay_does_not_diverge() -> None:
     app = App("fine")
-    done, cache, ends = app.map("done", int), list[int](), list[None]()
-
-    @service(app)
-    class Rates:
-        async def rate(self) -> int:
-            return 2
+    done, ends = app.map("done", int), list[None]()
 
     async def child() -> None:
         await increment(done, "child")
@@ -357,69 +239,19 @@ async def test_deterministic_code_does_not_diverge(how: str) -> None:
         await increment(done, "child")
 
     async def code() -> None:
-        if how == "a slow parent":
-            task = asyncio.create_task(child())
-            await asyncio.sleep(0.1)
-            await asyncio.sleep(15 if not ends else 45)
-            await increment(done, "parent")
-            await task
-        else:
-            if not cache:
-                cache.append(await client(app, Rates).rate())
-            await increment(done, "parent", cache[0])
+        task = asyncio.create_task(child())
+        await asyncio.sleep(0.1)
+        await asyncio.sleep(15 if not ends else 45)
+        await increment(done, "parent")
+        await task
         ends.append(None)
 
-    run = hosted(app, "step", failing_once(code))
+    run = as_step(app, failing_once(code))
     async with Cluster(app, nodes=1):
         await run()
         await asyncio.sleep(60)
         assert len(ends) == 2
-        assert await done.get("parent") == (1 if how == "a slow parent" else 2)
-
-
-@pytest.mark.slow
-@virtual
-async def test_a_method_that_has_answered_does_not_run_again_after_a_crash() -> None:
-    app = App("orders")
-    orders, ended = app.map("orders", int), list[str]()
-
-    @service(app)
-    class Orders:
-        async def create(self) -> str:
-            await orders.put(key := uuid4().hex, 1)
-            return key
-
-    async def code() -> None:
-        key = await client(app, Orders).create()
-        await asyncio.sleep(70)
-        ended.append(key)
-
-    run = hosted(app, "step", code)
-    async with FaultyCluster(app, nodes=1) as cluster:
-        await run()
-        await cluster.replace()
-        await asyncio.sleep(100)
-        assert [*await contents(orders)] == ended
-
-
-@pytest.mark.parametrize("kind", ["message", "handler"])
-@virtual
-async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str) -> None:
-    app = App("secrets", payload_codec=Encrypting())
-
-    async def code() -> None:
-        await once(lambda: "the token")
-        stored.append(await once(everything))
-
-    async def everything() -> bytes:
-        return b"".join(entry.value for entry in await read_all(cluster.store, "secrets/"))
-
-    stored = list[bytes]()
-    run = hosted(app, kind, code)
-    async with FaultyCluster(app, nodes=1) as cluster:
-        await run()
-        assert b"effect" in stored[0], "a page is stored"
-        assert b"the token" not in stored[0]
+        assert await done.get("parent") == 1
 
 
 @virtual
@@ -458,11 +290,9 @@ async def test_an_effect_is_not_taken_for_a_similar_one(what: str, monkeypatch: 
     app = App("similar")
     maps, names = {name: app.map(name, int) for name in "ab"}, ["a", "b"]
 
-    @service(app)
-    class Shipping:
-        async def ship(self, order: Order) -> None:
-            name = "ab"[min(order.lines)] if order.lines else order.buyer
-            await maps[name].update("times", lambda count: (count or 0) + 1)
+    @app.task
+    async def ship(order: Order) -> None:
+        await increment(maps["ab"[min(order.lines)] if order.lines else order.buyer], "times")
 
     async def count_in(counts: StrongMap[int]) -> None:
         @app.transactional
@@ -477,14 +307,12 @@ async def test_an_effect_is_not_taken_for_a_similar_one(what: str, monkeypatch: 
             if what == "a captured map":
                 await count_in(maps[name])
             else:
-                await shipping.ship(
-                    Order() if what == "a varying default" else Order({"ab".index(name): 1}, "")
-                )
+                await ship(Order() if what == "a varying default" else Order({"ab".index(name): 1}, ""))
             if names[0] == "a":
                 names.reverse()
                 raise ConnectionError("only this once")
 
-    shipping, run = client(app, Shipping), hosted(app, "step", code)
+    run = as_step(app, code)
     async with Cluster(app, nodes=1):
         await run()
         assert await maps["a"].get("times") == 1
@@ -522,43 +350,22 @@ async def test_a_replay_sees_caught_errors_tokens_and_results_as_they_were() -> 
         await fill(found := list[int]())
         seen.append((caught.value.status, lease.token, found, await untyped()))
 
-    run = hosted(app, "step", failing_once(code))
+    run = as_step(app, failing_once(code))
     async with Cluster(app, nodes=1):
         await run()
         assert seen == [(500, await numbers.get("token"), [0], (Order(), {1}))] * 2
 
 
 @virtual
-async def test_a_step_returns_the_type_of_its_method_or_is_refused() -> None:
+async def test_a_step_is_refused_if_its_method_does_not_name_the_type_of_its_result() -> None:
     app = App("types")
     orders = app.map("orders", Order)
-
-    @actor(app)
-    class Cart(Actor[int]):
-        async def order(self) -> Order:
-            return Order()
-
-    @service(app)
-    class Shop:
-        @idempotent(by_nature=True)
-        async def order(self) -> Order:
-            await asyncio.sleep(1000)
-            raise AssertionError
-
-    @fallback(client(app, Shop, policy=Policy(timeout_s=1)).order)
-    async def usual() -> Order:
-        return Order()
-
-    @app.workflow
-    async def typed() -> bool:
-        return await step(client(app, Cart).for_key("a").order) == await step(usual) == Order()
 
     @app.workflow
     async def untyped() -> None:
         await step(orders.get, "it")
 
     async with Cluster(app, nodes=1):
-        assert await asyncio.wait_for(typed(), 100)
         await orders.put("it", Order())
         with pytest.raises(Parked, match="its Order would come back changed"):
             await untyped()
@@ -571,15 +378,11 @@ def putting(maps: dict[str, StrongMap[int]], name: str) -> Callable[[str, int], 
     return put
 
 
-@pytest.mark.parametrize("how", ["actor", "map", "lambda", "closure", "factory"])
+@pytest.mark.parametrize("how", ["map", "lambda", "closure", "factory"])
 @virtual
 async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> None:
     app = App("targets")
     maps, names = {name: app.map(name, int) for name in "ab"}, ["a"]
-
-    @actor(app)
-    class Cart(Actor[int]):
-        async def add(self, _key: str, _count: int) -> None: ...
 
     @app.workflow
     async def work() -> None:
@@ -589,7 +392,6 @@ async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> No
             await maps[name].put(key, count)
 
         functions: dict[str, Any] = {
-            "actor": client(app, Cart).for_key(name).add,
             "map": maps[name].put,
             "lambda": lambda key, count: maps[name].put(key, count),  # noqa: PLW0108
             "closure": put,
@@ -630,9 +432,8 @@ async def test_a_step_that_is_declared_beside_its_workflow_may_capture_other_set
         assert await continued.handle("a").result() == "old new"
 
 
-@every_kind
 @virtual
-async def test_code_may_stop_waiting_for_a_run_and_go_on(kind: str) -> None:
+async def test_code_may_stop_waiting_for_a_run_and_go_on(host: Host) -> None:
     app = App("impatient")
     seen = app.map("seen", str)
 
@@ -648,42 +449,10 @@ async def test_code_may_stop_waiting_for_a_run_and_go_on(kind: str) -> None:
         except DeadlineExceeded:
             await seen.put("run", "still running")
 
-    run = hosted(app, kind, code)
+    run = host(app, code)
     async with Cluster(app, nodes=1):
         await run()
         assert await contents(seen) == {"run": "still running"}
-
-
-@virtual
-async def test_no_fallback_hides_the_write_of_an_earlier_attempt_at_repeatable_code() -> None:
-    app = App("shop")
-    calls = itertools.count()
-
-    @service(app)
-    class Shop:
-        async def buy(self) -> str:
-            if 0 < next(calls) < 20:
-                raise Overloaded("the bank is busy")
-            return "charged"
-
-    @fallback(client(app, Shop, policy=Policy(retry=None)).buy)
-    async def buy() -> str:
-        return "nothing was charged"
-
-    answers: list[str] = []
-
-    async def order() -> None:
-        answers.append(await buy())
-        if len(answers) == 1:
-            raise ConnectionError
-
-    @app.workflow
-    async def work() -> None:
-        await step(order, repeatable=True)
-
-    async with Cluster(app, nodes=1):
-        await work()
-        assert answers == ["charged", "charged"]
 
 
 @pytest.mark.parametrize(("start", "said"), [(False, "cannot be read"), (True, "is not readable")])
@@ -707,24 +476,3 @@ async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str)
         with pytest.raises(Parked, match=said):
             await work()
         assert await counts.get("times") == 1
-
-
-@virtual
-async def test_an_event_whose_journal_is_damaged_holds_up_no_other() -> None:
-    app = App("damaged")
-    counts, topic = app.map("counts", int), Topic(app, "events", int, partitions=1)
-
-    @topic.subscribe(group="group")
-    async def handle(event: int) -> None:
-        await increment(counts, str(event))
-        if event == 1:
-            for entry in await entries(cluster.store, app):
-                if entry.key.endswith("/000000001"):
-                    await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
-            raise ConnectionError
-
-    async with FaultyCluster(app) as cluster:
-        await topic.publish(1, key="a")
-        await topic.publish(2, key="a")
-        await asyncio.sleep(120)
-        assert [await counts.get("1"), await counts.get("2")] == [1, 1]

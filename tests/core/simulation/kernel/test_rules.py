@@ -23,11 +23,7 @@ from coterie import App, Retry, Transaction, once, step
 from coterie._core.kernel.executions import execution
 from coterie._core.state.strong import Transactional
 from coterie._core.work.workflows.history import restart
-from coterie.actors import Actor, actor
-from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError, Unavailable
-from coterie.events import Topic
-from coterie.replicated import EventualMap, PNCounter
-from coterie.services import client, idempotent, service
+from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError
 from coterie.testing import Cluster
 
 
@@ -76,13 +72,10 @@ class Twice:
 async def test_every_kind_of_read_is_replayed() -> None:
     app = App("reads")
     twice, numbers, done = Twice(app), app.map("numbers", int), app.map("done", bool)
-    likes = EventualMap(app, "likes", PNCounter)
 
     async def change() -> None:
         key = uuid4().hex
         await numbers.put_many({"a": time.time_ns(), key: 0})
-        await likes.update("a", PNCounter.add)
-        await likes.update(key, PNCounter.add)
 
     async def look() -> object:
         seen = (
@@ -90,8 +83,6 @@ async def test_every_kind_of_read_is_replayed() -> None:
             await numbers.get_many(["a", "b"]),
             await numbers.get_many(["a", "b"], atomic=True),
             [each async for each in numbers.scan()],
-            (await likes.get("a")).value,
-            [(each.key, each.value.value) async for each in likes.scan()],
         )
         return seen, await done.put("done", True)
 
@@ -157,12 +148,11 @@ async def test_code_that_reads_too_much_is_refused_its_effect_unless_it_is_repea
         assert await numbers.get("count") == (100 if repeatable else None)
 
 
-@pytest.mark.parametrize("how", ["put", "update", "transaction", "closure", "publish", "start", "merged"])
+@pytest.mark.parametrize("how", ["put", "update", "transaction", "closure", "start"])
 @virtual
 async def test_an_effect_with_a_value_from_outside_is_not_made_twice(how: str) -> None:
     app, numbers = App("outside"), itertools.count(1)
-    twice, sums, topic = Twice(app), app.map("sums", int), Topic(app, "numbers", int, partitions=1)
-    likes = EventualMap(app, "likes", PNCounter)
+    twice, sums = Twice(app), app.map("sums", int)
 
     @app.transactional
     async def add(txn: Transaction, amount: int) -> None:
@@ -182,9 +172,7 @@ async def test_an_effect_with_a_value_from_outside_is_not_made_twice(how: str) -
             "update": lambda: sums.update("sum", lambda total: total + amount, default=0),
             "transaction": lambda: add(amount),
             "closure": Transactional(captured),
-            "publish": lambda: topic.publish(amount),
             "start": lambda: other.start(amount),
-            "merged": lambda: likes.update("sum", lambda count: count.add(amount)),
         }[how]()
 
     async with Cluster(app, nodes=1):
@@ -254,36 +242,6 @@ async def test_the_body_of_a_workflow_cannot_use_once() -> None:
             await flow()
 
 
-@pytest.mark.parametrize("inside_once", [False, True])
-@virtual
-async def test_code_cannot_go_on_after_an_outage_except_inside_of_once(
-    caplog: pytest.LogCaptureFixture, inside_once: bool
-) -> None:
-    app, outages = App("prices"), [Unavailable("not yet")]
-    twice, prices = Twice(app), app.map("prices", int)
-
-    @service(app)
-    class Prices:
-        async def price(self) -> int:
-            if outages:
-                raise outages.pop()
-            return 7
-
-    async def ask() -> int:
-        try:
-            return await client(app, Prices).price()
-        except Unavailable:
-            return 0
-
-    async def store() -> None:
-        await prices.put("tea", await (once(ask) if inside_once else ask()))
-
-    async with Cluster(app, nodes=1):
-        await twice(store)
-        assert await prices.get("tea") == (0 if inside_once else 7)
-        assert ("went on after an outage" in caplog.text) is not inside_once
-
-
 @virtual
 async def test_a_lock_that_is_not_free_is_an_answer() -> None:
     app = App("locks")
@@ -302,47 +260,12 @@ async def test_a_lock_that_is_not_free_is_an_answer() -> None:
         assert [each.key async for each in notes.scan()] == ["busy"]
 
 
-@virtual
-async def test_a_callee_that_has_failed_continues_where_it_was() -> None:
-    app, failures = App("callee"), [ConnectionError("the bank is away")]
-    twice, sums = Twice(app), app.map("sums", int)
-
-    @service(app)
-    class Bank:
-        async def pay(self) -> None:
-            await sums.update("paid", lambda total: total + 1, default=0)
-            if failures:
-                raise failures.pop()
-
-    async with Cluster(app, nodes=1):
-        await twice(client(app, Bank).pay)
-        assert await sums.get("paid") == 1
-
-
-@pytest.mark.parametrize("how", ["put", "publish", "start", "transaction", "service", "idempotent", "actor"])
+@pytest.mark.parametrize("how", ["put", "start", "transaction"])
 @pytest.mark.parametrize("caller", ["node", "program"])
 @virtual
 async def test_a_transaction_may_read_through_handles_but_not_act(how: str, caller: str) -> None:
     app = App("atomic")
-    numbers, topic = app.map("numbers", int), Topic(app, "topic", int, partitions=1)
-
-    @service(app)
-    class Shop:
-        async def write(self) -> None:
-            await numbers.put("a", 1)
-
-        @idempotent
-        async def write_once(self) -> None:
-            await numbers.put("a", 1)
-
-        async def read(self) -> int:
-            return await numbers.get("a", 0)
-
-    @actor(app)
-    class Wallet(Actor[int]):
-        async def add(self, amount: int) -> int:
-            self.state += amount
-            return self.state
+    numbers = app.map("numbers", int)
 
     @app.workflow
     async def flow() -> None: ...
@@ -351,20 +274,15 @@ async def test_a_transaction_may_read_through_handles_but_not_act(how: str, call
     async def inner(txn: Transaction) -> None:
         txn.put(numbers, "a", 1)
 
-    shop, wallet = client(app, Shop), client(app, Wallet).for_key("ann")
     effects: dict[str, Callable[[], Awaitable[object]]] = {
         "put": lambda: numbers.put("a", 1),
-        "publish": lambda: topic.publish(1),
         "start": flow.start,
         "transaction": inner,
-        "service": shop.write,
-        "idempotent": shop.write_once,
-        "actor": lambda: wallet.add(1),
     }
 
     @app.transactional
     async def look(txn: Transaction) -> int:
-        return await numbers.get("a", 0) + await shop.read() + await wallet.add(0)
+        return await numbers.get("a", 0)
 
     @app.transactional
     async def act(txn: Transaction) -> None:
@@ -408,20 +326,14 @@ async def test_what_comes_from_an_encrypted_map_is_not_readable_in_a_journal() -
 
 
 @virtual
-async def test_reads_take_no_commit_and_a_call_takes_one() -> None:
+async def test_reads_take_no_commit_and_a_write_takes_one() -> None:
     app = App("costs")
     numbers, costs = app.map("numbers", int), dict[str, int]()
-
-    @service(app)
-    class Shop:
-        async def write(self) -> None:
-            await numbers.put("b", 1)
 
     async def measure() -> None:
         for name, act in {
             "read": lambda: numbers.get("a"),
             "write": lambda: numbers.put("a", 1),
-            "call that writes": client(app, Shop).write,
         }.items():
             before = len(cluster.writes)
             await act()
@@ -433,7 +345,7 @@ async def test_reads_take_no_commit_and_a_call_takes_one() -> None:
 
     async with FaultyCluster(app) as cluster:
         await flow()
-        assert costs == {"read": 0, "write": 1, "call that writes": 2}
+        assert costs == {"read": 0, "write": 1}
         assert not [each.key for each in await entries(cluster.store, app) if "/log/" in each.key]
 
 

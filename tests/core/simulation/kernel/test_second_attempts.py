@@ -7,27 +7,18 @@ import dataclasses
 import itertools
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from types import MappingProxyType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from payload_codecs import Encrypting
-from virtual import FaultyCluster, deploy, entries, increment, until, virtual
+from virtual import FaultyCluster, entries, increment, virtual
 
-from coterie import App, Principal, Retry, Transaction, acting_as, deadline, once, services, sleep, step
-from coterie._core.kernel import NodeConfig
-from coterie._core.kernel.commits import erase
-from coterie._core.node import Node
+from coterie import App, Principal, Retry, Transaction, acting_as, deadline, once, sleep, step
 from coterie._core.node.moved import Move, write_move
-from coterie.actors import Actor, actor
 from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
-from coterie.events import Event, Topic, Tumbling, View
-from coterie.events.dead_letters import DeadLetters
-from coterie.replicated import AddWinsSet, EventualMap, PNCounter
-from coterie.services import idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
 
@@ -49,62 +40,6 @@ def as_step(app: App, code: Callable[[], Awaitable[None]]) -> Any:
         await step(code, retry=Retry(base_s=4), name="code")
 
     return work
-
-
-async def replay_letters(cluster: Cluster, topic: Topic[Any]) -> list[str]:
-    """Replay all dead letters; return the errors of those that are open ten seconds later."""
-    letters = DeadLetters(cluster.nodes[0].runtime, topic)
-    for letter in [each async for each in letters.open()]:
-        await letters.replay(letter)
-    await asyncio.sleep(10)
-    return [dict(each.stored.record.headers)["error"] async for each in letters.open()]
-
-
-class Forgetful(Cluster):
-    """Keeps replies for a minute."""
-
-    async def _start(self, config: NodeConfig) -> Node:
-        return await super()._start(dataclasses.replace(config, replies_s=60))
-
-
-@virtual
-async def test_a_scan_does_not_find_what_the_code_has_written_behind_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("coterie._core.kernel.executions.steps._SCAN_ITEMS", 4)
-    app, fail, seen = App("scans"), failing_once(), list[str]()
-    merged = EventualMap(app, "merged", PNCounter)
-
-    async def code() -> None:
-        seen.clear()
-        async for each in merged.scan():
-            seen.append(each.key)
-            await merged.put("a", 1)
-            fail()
-
-    work = as_step(app, code)
-    async with Cluster(app, nodes=1):
-        for key in "bcdefg":
-            await merged.put(key, 1)
-        await work()
-    assert seen == list("bcdefg")
-
-
-@virtual
-async def test_one_removal_from_an_eventual_map_is_not_taken_for_another() -> None:
-    app, fail, orders = App("roles"), failing_once(), [("ann", "bob"), ("bob", "ann")]
-    roles = EventualMap(app, "roles", AddWinsSet[str])
-
-    async def revoke() -> None:
-        for who in orders.pop(0):
-            await roles.update("admins", lambda admins: admins.remove(who))  # noqa: B023
-            fail()
-
-    work = as_step(app, revoke)
-    async with Cluster(app, nodes=1):
-        await roles.put("admins", ["ann", "bob"])
-        with pytest.raises(Parked, match="with other values"):
-            await work()
 
 
 @pytest.mark.parametrize(
@@ -232,133 +167,6 @@ async def test_a_task_that_a_failed_attempt_has_left_behind_is_no_other_holder()
         assert isinstance(left[0].exception(), InvalidArgument)
 
 
-@virtual
-async def test_a_handler_that_becomes_a_transaction_does_not_repeat_its_effect() -> None:
-    old, new = App("bank"), App("bank")
-    paid, paid_now = old.map("paid", int), new.map("paid", int)
-    topic, topic_now = old.topic("orders", int), Topic(new, "orders", int)
-
-    @topic.subscribe(group="billing")
-    async def bill(cents: int) -> None:
-        await paid.update("ann", lambda before: before + cents, default=0)
-        raise Unavailable("not now")
-
-    @topic_now.subscribe(group="billing")
-    async def bill_at_once(cents: int, txn: Transaction) -> None:
-        txn.put(paid_now, "ann", await txn.get(paid_now, "ann", 0) + cents)
-
-    async with Cluster(old, nodes=1) as cluster:
-        await topic.publish(10)
-        await asyncio.sleep(3)
-        await deploy(cluster, new)
-        await asyncio.sleep(30)
-        (error,) = await replay_letters(cluster, topic_now)
-        assert "takes a transaction now" in error
-        assert await paid_now.get("ann") == 10
-
-
-@virtual
-async def test_a_call_whose_key_has_expired_is_not_sent_again() -> None:
-    app, bugs = App("bank"), [KeyError("a bug")]
-    paid, topic = app.map("paid", int), Topic(app, "orders", int)
-
-    @service(app)
-    class Bank:
-        @idempotent
-        async def pay(self, cents: int) -> None:
-            await increment(paid, "ann", cents)
-            if bugs:
-                raise bugs[0]
-
-    @topic.subscribe(group="billing")
-    async def bill(cents: int) -> None:
-        with idempotency_key("order-1"):
-            await services.client(app, Bank).pay(cents)
-
-    async with Forgetful(app, nodes=1) as cluster:
-        await topic.publish(10)
-        await asyncio.sleep(300)
-        bugs.clear()
-        (error,) = await replay_letters(cluster, topic)
-        assert "has expired" in error
-        assert await paid.get("ann") == 10
-
-
-@virtual
-async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of_a_run() -> None:
-    app, bugs = App("bank"), [KeyError("a bug")]
-    notes, topic = app.map("notes", str), Topic(app, "orders", int)
-
-    @app.workflow
-    async def charge() -> str:
-        return "receipt"
-
-    @topic.subscribe_events(group="billing")
-    async def bill(event: Event[int]) -> None:
-        await notes.put("event", f"{event.time} {event.offset} {event.headers}")
-        receipt = await charge()
-        if bugs:
-            raise bugs[0]
-        await notes.put("receipt", receipt)
-
-    async with FaultyCluster(app) as cluster:
-        await topic.publish(10)
-        await asyncio.sleep(100)
-        runs = [each.key for each in await entries(cluster.store, app) if "/workflow/" in each.key]
-        await erase(cluster.store, runs)  # As a week later.
-        bugs.clear()
-        assert await replay_letters(cluster, topic) == []
-        assert await notes.get("receipt") == "receipt"
-
-
-@virtual
-async def test_the_journal_of_an_encrypted_event_is_encrypted() -> None:
-    app = App("cards", payload_codec=Encrypting())
-    seen, topic = app.map("seen", int), Topic(app, "orders", int)
-
-    @service(app)
-    class Vault:
-        async def card(self) -> str:
-            return "4111-secret"
-
-        async def cards(self) -> AsyncIterator[str]:
-            yield "4111-secret"
-
-    @topic.subscribe(group="billing")
-    async def bill(_cents: int) -> None:
-        await services.client(app, Vault).card()
-        assert [card async for card in services.client(app, Vault).cards()]
-        await increment(seen, "cards")
-        await asyncio.sleep(10)
-
-    async with FaultyCluster(app) as cluster:
-        await topic.publish(10)
-        await until(lambda: seen.get("cards"))
-        stored = b"".join(each.value for each in await entries(cluster.store, app))
-    assert b"effect" in stored, "a page is stored"
-    assert b"4111-secret" not in stored
-
-
-@virtual
-async def test_a_callback_of_a_view_that_exits_does_not_end_its_node() -> None:
-    app, exits = App("windows"), [SystemExit()]
-    topic, closed = Topic(app, "clicks", str, key=lambda page: page), app.map("closed", int)
-
-    def close(txn: Transaction, key: str, count: int) -> None:
-        if exits:
-            raise exits.pop()
-        txn.put(closed, key, count)
-
-    into = app.map("counts", int)
-    View(app, topic, into=into, fold=lambda count, _: count + 1, initial=0, window=Tumbling(10), then=close)
-    async with Cluster(app, nodes=1):
-        for _ in range(5):
-            await topic.publish("home")
-            await asyncio.sleep(30)
-        assert not exits
-        assert [each async for each in closed.scan()]
-
-
 @pytest.mark.parametrize("imported", [False, True])
 @virtual
 async def test_a_replay_may_add_a_read_of_old_data_unless_an_import_has_renumbered_it(imported: bool) -> None:
@@ -392,11 +200,11 @@ class Withdrawal:
     cents: int
 
 
-@pytest.mark.parametrize("what", ["principal", "header", "attribute", "class"])
+@pytest.mark.parametrize("what", ["principal", "attribute", "class"])
 @virtual
 async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what: str) -> None:
     app, fail, orders = App("details"), failing_once(), ["ab", "ba"]
-    counts, topic = app.map("counts", int), Topic(app, "events", int)
+    counts = app.map("counts", int)
 
     @app.workflow
     async def child() -> None: ...
@@ -411,7 +219,6 @@ async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what
 
     effects: dict[str, Callable[[str], Awaitable[object]]] = {
         "principal": as_user,
-        "header": lambda name: topic.publish(1, headers=MappingProxyType({"to": name})),
         "attribute": lambda name: child.options(attributes={"for": name}).start(),
         "class": lambda name: book(Deposit(5) if name == "a" else Withdrawal(5)),
     }
@@ -501,37 +308,6 @@ async def test_the_lock_of_an_earlier_attempt_is_not_taken_for_somebody_at_work(
         assert await done.get("work") == 1
 
 
-@pytest.mark.parametrize("how", ["actor", "actor that calls", "eventual"])
-@virtual
-async def test_a_write_that_does_no_harm_twice_makes_earlier_reads_final(how: str) -> None:
-    app, fail = App("bonus"), failing_once()
-    numbers, seen = app.map("numbers", int), EventualMap(app, "seen", PNCounter)
-
-    @service(app)
-    class Marks:
-        async def mark(self) -> None:
-            await numbers.put("marked", 1)
-
-    @actor(app, repeatable=True)
-    class Marker(Actor[int]):
-        async def mark(self) -> None:
-            await (numbers.put("marked", 1) if how == "actor" else services.client(app, Marks).mark())
-
-    async def code() -> None:
-        if not await numbers.get("marked") and not (await seen.get("ann")).value:
-            if how == "eventual":
-                await seen.update("ann", lambda count: count.add(1), once=False)
-            else:
-                await services.client(app, Marker).for_key("ann").mark()
-            fail()
-            await numbers.put("bonus", 10)
-
-    work = as_step(app, code)
-    async with Cluster(app, nodes=1):
-        await work()
-        assert await numbers.get("bonus") == 10
-
-
 @virtual
 async def test_a_run_that_was_terminated_is_not_retried_and_a_match_validates() -> None:
     app = App("runs")
@@ -584,36 +360,6 @@ async def test_once_knows_an_item_however_the_function_has_got_it(how: str) -> N
     async with Cluster(app, nodes=1):
         with pytest.raises(Parked, match="with other values"):
             await work()
-
-
-@virtual
-async def test_once_may_use_the_event_the_service_a_lease_and_a_client_that_logs_in() -> None:
-    app, fail, fail_too = App("shop"), failing_once(), failing_once()
-    done, topic = app.map("done", int), Topic(app, "orders", int)
-
-    @service(app)
-    class Bank:
-        served = 0
-
-        async def pay(self) -> None:
-            self.served += 1
-            await once(lambda: self.served)
-            fail()
-
-    @topic.subscribe_events(group="billing")
-    async def bill(event: Event[int]) -> None:
-        client = SimpleNamespace(token="")
-        async with app.lock("orders") as lease:
-            await once(lambda: setattr(client, "token", "new"))
-            await once(lambda: f"{event.value} {lease.token} {client.token}")
-            await services.client(app, Bank).pay()
-            fail_too()
-        await done.put("attempts", event.attempt)
-
-    async with Cluster(app, nodes=1):
-        await topic.publish(10)
-        await asyncio.sleep(10)
-        assert await done.get("attempts") == 3
 
 
 @virtual
@@ -688,27 +434,3 @@ async def test_a_recorded_timeout_is_not_waited_out() -> None:
         with pytest.raises(TimedOut):
             await run.result()
         assert await counts.get("audits") == 1
-
-
-@virtual
-async def test_many_failing_calls_do_not_cost_a_healthy_one_its_claim() -> None:
-    app = App("bank")
-
-    @service(app)
-    class Bank:
-        @idempotent
-        async def pay(self, seconds: float) -> None:
-            if not seconds:
-                raise ConnectionError("the bank is closed")
-            await asyncio.sleep(seconds)
-
-    async def pay(key: int, seconds: float) -> None:
-        with idempotency_key(str(key)):
-            await services.client(app, Bank).pay(seconds)
-
-    async with FaultyCluster(app) as cluster:
-        cluster.fault = lambda _: ("slow", 0.02)
-        ends = await asyncio.gather(
-            pay(0, 4), *(pay(key, 0) for key in range(1, 100)), return_exceptions=True
-        )
-        assert ends[0] is None

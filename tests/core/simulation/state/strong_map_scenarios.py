@@ -10,13 +10,12 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
-from coterie import App, CoterieError, Transaction, services
+from coterie import App, CoterieError, Transaction
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.kernel.reading import read_all
 from coterie._core.ports.context import current
 from coterie._core.state.strong.catalog import Catalog
 from coterie.errors import Unavailable
-from coterie.services import idempotency_key, idempotent, service
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -179,7 +178,7 @@ async def wrong_clock_alone(u: Universe) -> None:
 
 
 async def killed_at_a_commit(u: Universe) -> int:
-    """The node dies at the commit that the seed names: in a call or a sweep."""
+    """The node dies at the commit that the seed names: in a task or a sweep."""
     p, commits = Program(), list[object]()
 
     @p.app.transactional
@@ -187,15 +186,13 @@ async def killed_at_a_commit(u: Universe) -> int:
         txn.put(p.seats, "brief", 90, ttl_s=1)
         txn.put(p.total, "n", await txn.get(p.total, "n", 0) + 100)
 
-    @service(p.app)
-    class Desk:
-        @idempotent
-        async def book(self) -> None:
-            await p.total.update("n", lambda count: count + 1, default=0)
-            await both()
-            await p.seats.put_many({"x": 60, "y": 70}, atomic=False)
-            await p.seats.update("a", lambda seat: seat + 1, default=0, ttl_s=1000)
-            await p.total.get("n")
+    @p.app.task
+    async def book() -> None:
+        await p.total.update("n", lambda count: count + 1, default=0)
+        await both()
+        await p.seats.put_many({"x": 60, "y": 70}, atomic=False)
+        await p.seats.update("a", lambda seat: seat + 1, default=0, ttl_s=1000)
+        await p.total.get("n")
 
     def strike(batch: object) -> None:
         commits.append(batch)
@@ -208,8 +205,8 @@ async def killed_at_a_commit(u: Universe) -> int:
     await u.node("node", p)
     async with u.caller(p):
         for _ in range(20):
-            with suppress(CoterieError), idempotency_key("once"):
-                await services.client(p.app, Desk).book()
+            with suppress(CoterieError):
+                await book.options(id="once").run()
                 break
             await asyncio.sleep(1)
         await asyncio.sleep(10)

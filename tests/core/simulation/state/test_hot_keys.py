@@ -13,14 +13,13 @@ from itertools import count
 from typing import Any
 
 import pytest
-from virtual import FaultyCluster, simulate, until, virtual
+from virtual import FaultyCluster, simulate, virtual
 
 from coterie import App, CoterieError, Transaction, step
 from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.context import enter, leave
 from coterie._core.ports.store import Fence
 from coterie.errors import DeadlineExceeded, Fenced, Outcome, Overloaded, TooLarge
-from coterie.events import Topic
 
 app = App("hot")
 numbers = app.map("numbers", int)
@@ -195,30 +194,6 @@ async def test_a_long_one_that_only_reads_one_key_holds_nobody_up(refuses: bool)
 async def test_long_ones_that_begin_at_the_same_moment_get_through_one_after_the_other() -> None:
     async with FaultyCluster(app, nodes=2) as cluster, Crowd(cluster, partial(add_soon, "a"), 0, 1):
         await asyncio.wait_for(asyncio.gather(*(add("a", 0.2) for _ in range(3))), 3)
-
-
-@virtual
-async def test_the_handlers_of_events_let_it_through_as_well() -> None:
-    busy = App("busy")
-    counts, ticks = busy.map("counts", int), Topic(busy, "ticks", int, partitions=1)
-
-    @ticks.subscribe(group="counting")
-    async def handle(_tick: int, txn: Transaction) -> None:
-        txn.put(counts, "a", await txn.get(counts, "a", 0) + 1)
-
-    @busy.transactional
-    async def reset(txn: Transaction) -> None:
-        await txn.get(counts, "a")
-        await asyncio.sleep(0.2)
-        txn.put(counts, "a", 0)
-
-    async def publish() -> None:
-        await asyncio.sleep(0.02)
-        await ticks.publish(0)
-
-    async with FaultyCluster(busy) as cluster, Crowd(cluster, publish, 1):
-        await until(partial(counts.get, "a"))
-        await asyncio.wait_for(reset(), 2)
 
 
 @virtual

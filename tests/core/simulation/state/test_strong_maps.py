@@ -10,20 +10,16 @@ from functools import wraps
 from typing import Any
 
 import pytest
-from payload_codecs import Encrypting
 
-from coterie import App, Item, Principal, Transaction, acting_as
+from coterie import App, Item, Transaction
 from coterie._core.kernel.reading import read_all
 from coterie._core.state.strong import MapBinding, StateBlock
-from coterie.access import Role, grant, restrict
 from coterie.errors import (
     Conflict,
     Fenced,
     InvalidArgument,
-    PermissionDenied,
     TooLarge,
 )
-from coterie.events import Topic, View
 from coterie.testing import Cluster
 from coterie.testing.simulation.world import run
 
@@ -198,47 +194,6 @@ async def test_batches_are_atomic_unless_they_say_otherwise() -> None:
             await users.get_many(many, atomic=True)
 
 
-@pytest.mark.slow
-@virtual
-async def test_handlers_that_share_a_commit_keep_deadlines() -> None:
-    club = App("club")
-    seats, total, requests = club.map("seats", int), club.map("total", int), Topic(club, "requests", int)
-
-    @requests.subscribe(group="seating")
-    async def seat(event: int, txn: Transaction) -> None:
-        txn.put(seats, str(event), event, ttl_s=900)
-        txn.put(total, "seats", await txn.get(total, "seats", 0) + 1)
-
-    async with Cluster(club, nodes=1, lease_s=30) as cluster:
-        await requests.publish_many(range(20))
-        await asyncio.sleep(600)
-        assert sorted([item.value async for item in seats.scan()]) == list(range(20))
-        assert await total.get("seats") == 20
-        await asyncio.sleep(910)
-        assert await stored(cluster, "map/seats/") == []
-        assert await stored(cluster, "expiry/") == []
-
-
-@virtual
-async def test_rules_apply_and_encrypted_values_stay_hidden() -> None:
-    club = App("club", payload_codec=Encrypting())
-    staff = grant(club, Role("staff"), to=["user:ada"])
-    notes = restrict(club, club.map("notes", str), read=staff, write=staff)
-    async with Cluster(club, nodes=1) as cluster:
-        await notes.put("of a", "diagnosis", ttl_s=60)
-        assert await keys(notes.scan()) == ["of a"]
-        everything = repr(await read_all(cluster.nodes[0].runtime.ports.store, ""))
-        assert "diagnosis" not in everything
-        with acting_as(Principal("user", "eve")):
-            for refused in (
-                lambda key: notes.get_many([key]),
-                lambda key: notes.put_many({key: ""}),
-                lambda key: notes.put(key, "", ttl_s=1),
-            ):
-                with pytest.raises(PermissionDenied):
-                    await refused("of a")
-
-
 @virtual
 async def test_a_lost_lease_fences_every_kind_of_write() -> None:
     async with Cluster(app, nodes=1):
@@ -281,25 +236,6 @@ async def test_renewing_an_entry_leaves_few_timers_and_expires_it_on_time() -> N
         assert await stored(cluster, "map/")
         await asyncio.sleep(1.2)
         assert await stored(cluster, "map/") == await stored(cluster, "expiry/") == []
-
-
-@virtual
-async def test_a_new_version_of_a_view_replaces_all_entries_of_its_map() -> None:
-    def program(version: int) -> tuple[App, Any, Any]:
-        club = App("club")
-        scores, events = club.map("scores", int), Topic(club, "events", int, key=str)
-        View(club, events, into=scores, initial=0, fold=lambda _, n: 1000 * version + n, version=version)
-        return club, events, scores
-
-    club, events, _ = program(1)
-    async with Cluster(club, nodes=1) as cluster:
-        await events.publish_many(range(80))
-        await asyncio.sleep(30)
-        cluster.app, _, scores = program(2)
-        await cluster.add()
-        await cluster.kill(0)
-        await asyncio.sleep(60)
-        assert sorted([item.value async for item in scores.scan()]) == list(range(2000, 2080))
 
 
 @virtual

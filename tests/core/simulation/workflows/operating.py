@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from coterie import App
+from coterie import App, Workflow
 from coterie._core.node import Connection, NodeConfig, connect
 from coterie.testing.simulation import Violation
 from coterie.testing.simulation.nodes import open_ports
@@ -25,6 +25,6 @@ async def check_nothing_is_left(engine: StandIn, app: App) -> None:
     after = ""
     while entries := (await engine.memory.store.scan(f"{app.name}/", after=after)).entries:
         for entry in entries:
-            if not entry.lease and any(f"/{name}/" in entry.key for name in app.workflows):
+            if not entry.lease and any(f"/{name}/" in entry.key for name in app.declared(Workflow)):
                 raise Violation(f"all runs have ended, and {entry.key} is left", promise="nothing is left")
         after = entries[-1].key

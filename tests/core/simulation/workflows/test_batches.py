@@ -11,17 +11,15 @@ from dataclasses import dataclass
 import pytest
 from virtual import FaultyCluster, entries, increment, on_cluster, simulate, until, virtual
 
-from coterie import App, Principal, Retry, acting_as, step
+from coterie import App, Retry, step
 from coterie._core.ports.context import current
 from coterie._core.work.workflows import Progress
-from coterie.access import Role, allow, grant, restrict
 from coterie.errors import (
     Cancelled,
     Conflict,
     InvalidArgument,
     KeyReused,
     NotFound,
-    PermissionDenied,
     RemoteError,
     TimedOut,
 )
@@ -269,24 +267,3 @@ async def test_inputs_that_expire_fail_in_their_places() -> None:
         batch = await slow.map(range(4))
         assert [type(each) async for each in batch.results()] == [int, int, TimedOut, TimedOut]
         assert await batch.progress() == Progress(done=2, failed=2, total=4)
-
-
-@virtual
-async def test_rules_hold_for_each_input_and_for_none() -> None:
-    program = App("guarded")
-    staff = grant(program, Role("staff"), to=["user:ann"])
-
-    async def pay(cents: int) -> None: ...
-
-    plain = restrict(program, program.task(name="plain")(pay), start=allow(staff))
-    small = restrict(
-        program, program.task(name="small")(pay), start=allow(staff, when=lambda q: q.arguments["cents"] < 10)
-    )
-    async with FaultyCluster(program):
-        for who, task, inputs in (("eve", plain, []), ("eve", small, []), ("ann", small, [1, 50])):
-            with acting_as(Principal("user", who)), pytest.raises(PermissionDenied):
-                await task.map(inputs, chunk=2)
-        with acting_as(Principal("user", "ann")):
-            batch = await plain.map([1, 50])
-        with acting_as(Principal("user", "eve")), pytest.raises(NotFound):
-            await batch.cancel()

@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-import abc
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from coterie import App, Transaction, services
+from coterie import App, Transaction
 from coterie._core.node import load_app
 from coterie._core.work.schedules import Schedule
 from coterie.errors import InvalidConfiguration
-from coterie.services import service
-
-
-class Greeter:
-    async def greet(self, name: str) -> str:
-        return f"hello {name}"
 
 
 @pytest.mark.parametrize("name", ["", "1a", "a b", "a/b", "x" * 65, None, "é"])
@@ -32,52 +25,8 @@ def test_names_are_checked(name: str) -> None:
 def test_nothing_is_declared_twice() -> None:
     app = App("a")
     app.map("m", int)
-    service(app)(Greeter)
     with pytest.raises(InvalidConfiguration, match="map 'm' twice"):
         app.map("m", str)
-    with pytest.raises(InvalidConfiguration, match="service 'Greeter' twice"):
-        service(app)(Greeter)
-
-
-def test_a_service_may_have_another_name() -> None:
-    app = App("a")
-    assert service(app, name="Hello")(Greeter) is Greeter
-    assert list(app.services) == ["Hello"]
-
-
-def test_a_client_of_a_service_shares_its_declaration() -> None:
-    app = App("a")
-    service(app)(Greeter)
-    client = services.client(app, Greeter)
-    assert app.clients["Greeter"] is app.services["Greeter"]
-    assert client.greet.__name__ == "greet"
-
-
-class Opened:
-    def __init__(self, path: str) -> None:
-        self.path = path
-
-    async def read(self) -> str:
-        return self.path
-
-
-class Unfinished(abc.ABC):
-    async def read(self) -> str:
-        return self._path()
-
-    @abc.abstractmethod
-    def _path(self) -> str: ...
-
-
-def test_a_service_that_no_node_can_make_is_refused() -> None:
-    with pytest.raises(
-        InvalidConfiguration, match=r"Opened is made without .*: missing a required arg.* 'path'"
-    ):
-        App("a").service(Opened)
-    with pytest.raises(InvalidConfiguration, match="Unfinished is abstract: it lacks _path"):
-        App("a").service(Unfinished)
-    for elsewhere in (Opened, Unfinished):
-        App("a").client(elsewhere)  # Others may run it, under this name.
 
 
 def test_what_runs_by_itself_must_be_async_and_take_what_it_gets() -> None:

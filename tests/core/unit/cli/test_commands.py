@@ -15,21 +15,13 @@ from commands import Ran, coterie
 from coterie._core.cli.operators import commands
 from coterie._core.engines.sqlite.lock import WriterLock
 
-PROGRAM = '''
-from coterie import App, CoterieError
-from coterie.services import service
-from coterie.errors import InvalidArgument
+PROGRAM = """
+from coterie import App
 
 app = App("sample")
 numbers = app.map("numbers", int)
 notes = app.map("notes", str)
-
-@service(app)
-class Sums:
-    async def add(self, a: int, b: int = 1) -> int:
-        """Add them."""
-        return a + b
-'''
+"""
 
 
 Run = Callable[..., Ran]
@@ -47,7 +39,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 COMMANDS = (
-    "run", "up", "services call", "status", "config", "check",
+    "run", "up", "status", "config", "check",
     "schedules pause", "schedules backfill",
     "maps get", "maps put", "maps delete", "maps scan", "data copy",
 )  # fmt: skip
@@ -81,29 +73,22 @@ def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
         assert word in ran.stdout
     sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", ran.stdout, re.MULTILINE))
     listed = {
-        title: " ".join(re.findall(r"^  (\w+)  ", text, re.MULTILINE)) for title, text in sections.items()
+        title: " ".join(re.findall(r"^  (\w[\w-]*)  ", text, re.MULTILINE))
+        for title, text in sections.items()
     }
     assert {title: names for title, names in listed.items() if names} == {
-        "Develop": "init run up sim check",
+        "Develop": "init run up check check-history sim",
         "Look": "doctor status logs",
-        "Manage": "services workflows schedules topics maps actors locks config security ledger",
-        "Engines": "lab verify data",
+        "Manage": "config data locks maps schedules security workflows",
     }
     assert set(commands()) <= set(" ".join(listed.values()).split())
-
-
-def test_an_edge_takes_only_some_commands_of_a_group(run: Run) -> None:
-    Path("coterie.toml").write_text('program = "sample_for_commands.py"')
-    edge = ("--edge", "wss://centre.invalid")
-    assert "Sums.add" in run("services", "call", *edge).stdout
-    assert "`coterie services breakers` does not work on an edge" in run("services", "breakers", *edge).stderr
 
 
 @pytest.mark.parametrize(
     ("shell", "line", "offered"),
     [
-        ("bash", "coterie se", "plain,services plain,security"),
-        ("bash", "coterie maps co", "plain,copies"),
+        ("bash", "coterie s", "plain,sim plain,status"),
+        ("bash", "coterie maps sc", "plain,scan"),
         ("bash", "coterie maps get sample", "file,sample"),
         ("bash", "coterie jobs x", ""),
         ("bash", "coterie locks --js", "plain,--json"),
@@ -178,15 +163,12 @@ def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp
     assert (ran.returncode, "did you mean report?" in ran.stderr) == (1, True)
 
 
-CALL = ("services", "call", "APP")
 WRONG = [
     (("statsu", "APP"), "no such command 'statsu'. Did you mean 'status'?", "coterie --help"),
-    (("brekers", "APP"), "Did you mean 'services breakers'?", "coterie --help"),
     (("unprak", "APP"), "Did you mean 'schedules unpark'?", "coterie --help"),
     (("log-levl", "APP"), "Did you mean 'logs level'?", "coterie --help"),
     (("schedules", "puase", "APP", "sweep"), "Did you mean 'pause'?", "coterie schedules --help"),
     (("maps", "get", "numbers", "x"), "TARGET is missing", 'program = "shop.py"'),
-    (("services", "call", "Sums.add"), "there is no module 'Sums.add'", "first, or in coterie.toml"),
     (("zzz",), "no such command 'zzz'. There are: init, run, up,", "coterie --help"),
     (("run",), "TARGET is missing", "coterie run shop.py"),
     (("run", "APP", "--htp", "x"), "no such option '--htp'", "coterie run --help"),
@@ -203,19 +185,8 @@ WRONG = [
     (("run", "./"), "is a folder, not a program", "sample_for_commands.py"),
     (("run", "APP:numbers"), "is a StrongMap, not a coterie.App", "APP:app"),
     (("run", "APP:ap"), "has no attribute 'ap'", "APP:app"),
-    ((*CALL, "Sums.ad"), "no method 'Sums.ad'", "did you mean Sums.add?"),
-    ((*CALL, "Sum.add"), "no method 'Sum.add'", "did you mean Sums.add?"),
-    ((*CALL, "add"), "no method 'add'", "did you mean Sums.add?"),
-    ((*CALL, "qqq"), "no method 'qqq'", "there are: Sums.add"),
-    ((*CALL, "Sums.add", "{a: 1}"), "ARGUMENTS is not JSON", """'{"a": ..., "b": ...}'"""),
-    ((*CALL, "Sums.add", "3"), "expected `object`, got `int`", "it takes (a: int, b: int)"),
-    ((*CALL, "Sums.add", '{"b": 1}'), "missing required field `a`", "it takes"),
-    ((*CALL, "Sums.add", '{"a": "1"}'), "expected `int`, got `str` at parameter `a`", "it takes"),
-    ((*CALL, "Sums.add", '{"a": 1, "c": 1}'), "unknown field `c`", "it takes"),
-    ((*CALL, "Sums.add", '{"a": 1}', "--timeout", "0"), "0.0 is not in the range", "--help"),
     (("maps", "gett"), "no such command 'gett'. Did you mean 'get'?", "coterie maps --help"),
-    (("maps", "follow"), "no such command 'follow'. There are: copies, delete", "coterie maps --help"),
-    (("lab", "start"), "no such command 'start'. There are: history,", "coterie lab --help"),
+    (("maps", "follow", "APP"), "no such command 'follow'. There are: delete,", "coterie maps --help"),
     (("maps", "get", "APP", "number", "x"), "no map 'number'", "did you mean numbers?"),
     (("maps", "get", "APP", "qqq", "x"), "no map 'qqq'", "there are: notes, numbers"),
     (("maps", "put", "APP", "numbers", "x", "ten"), "VALUE is not JSON", "quotes"),
@@ -229,6 +200,10 @@ WRONG = [
 def test_what_is_wrong_is_told_to_people_and_machines(
     run: Run, words: tuple[str, ...], message: str, hint: str
 ) -> None:
+    check_refusal(run, words, message, hint)
+
+
+def check_refusal(run: Run, words: tuple[str, ...], message: str, hint: str) -> None:
     hint = hint.replace("APP", "sample_for_commands.py")
     ran = run(*words)
     assert (ran.returncode, ran.stdout) == (2, "")
@@ -237,7 +212,7 @@ def test_what_is_wrong_is_told_to_people_and_machines(
     assert message in first
     assert hint in "\n".join(rest)
     assert "\x1b" not in ran.stderr
-    if words[0] in {"maps", "lab"} and len(words) == 2:
+    if words[0] == "maps" and len(words) == 2:
         return  # There is no command yet that could know --json.
     ran = run(*words, "--json")
     assert (ran.returncode, ran.stderr) == (2, "")
@@ -247,28 +222,11 @@ def test_what_is_wrong_is_told_to_people_and_machines(
     assert error["outcome"] == "not_applied"
 
 
-@pytest.mark.parametrize("words", [(), ("maps",), ("lab",)], ids=["coterie", "maps", "lab"])
+@pytest.mark.parametrize("words", [(), ("maps",)], ids=["coterie", "maps"])
 def test_a_group_alone_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
     ran = run(*words)
     assert (ran.returncode, ran.stdout) == (2, "")
     assert ran.stderr.startswith(f"Usage: {' '.join(('coterie', *words))} [OPTIONS] COMMAND")
-
-
-def test_a_call_says_where_it_found_nobody(run: Run) -> None:
-    ran = run(
-        "services",
-        "call",
-        "APP",
-        "Sums.add",
-        '{"a": 1}',
-        "--engine",
-        "sqlite:///other.db",
-        "--timeout",
-        "0.1",
-    )
-    assert ran.returncode == 1
-    assert ran.stderr.startswith("error: no node of sample runs on sqlite:///other.db\n")
-    assert "name the engine of the nodes that run: --engine or COTERIE_ENGINE" in ran.stderr
 
 
 @pytest.mark.parametrize(
@@ -323,22 +281,6 @@ def test_long_values_are_neither_cut_nor_wrapped_without_a_terminal(run: Run) ->
     assert "x" * 5000 in run("maps", "scan", "APP", "notes").stdout
 
 
-def test_methods_are_listed(run: Run) -> None:
-    assert run("services", "call", "APP").stdout.splitlines()[1].split("  ") == [
-        "Sums.add(a: int, b: int = 1) -> int",
-        "Add them.",
-    ]
-    [method] = run("services", "call", "APP", "--json").json["methods"]
-    assert method == {"method": "Sums.add", "signature": "(a: int, b: int = 1) -> int", "doc": "Add them."}
-
-
-def test_an_app_without_services_and_a_file_with_two_apps(run: Run, tmp_path: Path) -> None:
-    (tmp_path / "two.py").write_text("from coterie import App\na, b = App('a'), App('b')\n")
-    assert run("services", "call", "two.py:a").stdout == "the app 'a' has no service\n"
-    assert run("services", "call", "two.py:a", "--json").json == {"app": "a", "methods": []}
-    assert "name one of its apps: two.py:a, two.py:b" in run("services", "call", "two.py").stderr
-
-
 def test_data_moves(run: Run) -> None:
     run("maps", "put", "APP", "numbers", "a", "1")
     there = "sqlite:///there.db"
@@ -356,13 +298,18 @@ def test_no_node_is_told(run: Run) -> None:
     assert run("status", "APP", "--json").json == {"app": "sample", "nodes": []}
 
 
-@pytest.mark.servers("postgres")
 def test_a_folder_that_cannot_be_used_is_no_bug_of_coterie(run: Run, tmp_path: Path) -> None:
     (tmp_path / "taken").write_text("")
-    ran = run("lab", "up", "postgres", "--folder", "taken/x")
+    ran = run("init", "taken/x")
     assert ran.returncode == 1
-    assert f"error: {tmp_path}/taken/x cannot be used: Not a directory\ntry:   may this user" in ran.stderr
+    assert "taken/x cannot be used: Not a directory\ntry:   may this user" in ran.stderr
     assert "Traceback" not in ran.stderr
+
+
+def test_a_file_with_two_apps_needs_the_name_of_one(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "two.py").write_text("from coterie import App\na, b = App('a'), App('b')\n")
+    assert run("status", "two.py:a", "--json").json["app"] == "a"
+    assert "name one of its apps: two.py:a, two.py:b" in run("status", "two.py").stderr
 
 
 def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Path) -> None:

@@ -16,13 +16,11 @@ from coterie._core.node import NodeConfig
 from coterie._core.node.settings import resolve
 
 PAGE = (Path(__file__).parents[4] / "docs/configuration.md").read_text()
-CLUSTER = {"engine", "store", "events", "rows", "data", "cluster_key", "certificates", "tls"}
-CLUSTER |= {"tls_members", "tls_peers", "edge"}
+CLUSTER = {"engine", "store", "events", "data", "cluster_key", "certificates", "tls", "tls_members"}
 TAKES = {
     "run": set(OPTIONS),
     "config list": set(OPTIONS),
     "up": set(OPTIONS) - {"name"},
-    "services call": CLUSTER,
     "status": CLUSTER,
     "maps get": CLUSTER,
     "maps put": CLUSTER,
@@ -47,12 +45,14 @@ def test_each_command_takes_the_settings_that_the_page_says(command: str) -> Non
 
 def test_each_setting_has_a_row() -> None:
     rows = re.findall(r"^\|[^|]*\| `(\w+)` \| `(--[\w-]+)` \| `(COTERIE_\w+)` \|", PAGE, re.MULTILINE)
-    assert rows == [(name, option.flag, option.environment) for name, option in OPTIONS.items()]
+    assert [row for row in rows if row[0] in OPTIONS] == [
+        (name, option.flag, option.environment) for name, option in OPTIONS.items()
+    ]
 
 
 def test_only_what_says_where_the_data_is_has_no_table() -> None:
     above = [name for name, option in OPTIONS.items() if not option.table]
-    assert above == ["engine", "store", "events", "rows", "data"]
+    assert above == ["engine", "store", "events", "data"]
     assert not OPTIONS.keys() & set(GatewayConfig.__struct_fields__)
 
 
@@ -75,34 +75,19 @@ def test_the_sample_program_is_right() -> None:
     assert isinstance(names["config"], NodeConfig)
 
 
-EDGE = ("edge", "sync", "sync_every_s", "local_services")
-
-
-# These settings exclude each other.
-@pytest.mark.parametrize(
-    "without",
-    [
-        EDGE,
-        ("engine", "store", "events", "rows", "edge_maps"),
-        ("certificates", "tls", "tls_members", "tls_peers", *EDGE),
-    ],
-)
-def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[str, ...]) -> None:
+def test_each_setting_can_be_given_in_each_place(tmp_path: Path) -> None:
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "events": "sqlite:///c.db",
-        "certificates": "c", "tls": "always", "tls_peers": "*",
-        "tls_members": "m", "rows": "cassandra://h",
+        "certificates": "c", "tls": "always",
+        "tls_members": "m",
         "listen": "127.0.0.1:1", "http": "[::1]:2", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
-        "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
+        "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "runs_s": 7200.0,
         "queues": "default", "threads": 3, "workers": 2,
-        "zone": "east", "weight": 2.0, "advertise": "host", "shutdown_delay_s": 1.0,
-        "log_level": "info", "release": "1.4", "grpc": "127.0.0.1:9000",
+        "zone": "east", "advertise": "host", "shutdown_delay_s": 1.0,
+        "log_level": "info",
         "log_format": "json",
-        "edge_maps": "m", "edge": "wss://c", "sync": "m=a/", "sync_every_s": 60.0, "edge_token": "t",
-        "edge_ca": "ca.pem", "edge_certificate": "edge.pem", "local_services": "Display",
     }  # fmt: skip
     assert set(values) == set(OPTIONS)
-    values = {name: value for name, value in values.items() if name not in without}
     assert not any(getattr(NodeConfig(), name) == value for name, value in values.items())
     environ = {OPTIONS[name].environment: str(value) for name, value in values.items()}
     lines = [f"{OPTIONS[name].table}.{name} = {value!r}".lstrip(".") for name, value in values.items()]

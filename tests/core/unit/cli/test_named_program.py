@@ -35,7 +35,7 @@ def nothing_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(target: str) -> None:
         raise InvalidConfiguration(f"chose <{target}>")
 
-    monkeypatch.setattr("coterie._core.cli.options.load_app", refuse)
+    monkeypatch.setattr("coterie._core.cli.extensions.load_app", refuse)
 
 
 def test_commands_work_without_their_target(run: Run) -> None:
@@ -51,10 +51,8 @@ def test_commands_work_without_their_target(run: Run) -> None:
         ("run --name other.py", "named.py"),
         ("check", "named.py"),
         ("locks --json", "named.py"),
-        ("topics email", "named.py"),  # No module of Python itself is a program.
+        ("schedules email", "named.py"),  # No module of Python itself is a program.
         ("schedules letter:7", "named.py"),
-        ("security can user:ada Shop.buy", "named.py"),
-        ("services call Shop.buy {}", "named.py"),
         ("workflows cancel checkout/1 checkout/2", "named.py"),
         ("maps get stock other.py", "named.py"),
         ("locks release --force -- -x", "named.py"),
@@ -63,8 +61,8 @@ def test_commands_work_without_their_target(run: Run) -> None:
         ("schedules pause stock:1", "named.py"),
         ("run absent", "absent"),
         ("maps get --json stock stock tea", "stock"),
-        ("topics named", "named"),
-        ("topics absent.py", "absent.py"),
+        ("schedules named", "named"),
+        ("schedules absent.py", "absent.py"),
         ("workflows cancel absent:app checkout/1", "absent:app"),
         ("workflows cancel stock:api checkout/1", "stock:api"),
     ],
@@ -78,7 +76,7 @@ def test_which_program_is_chosen(run: Run, line: str, chosen: str) -> None:
     ("line", "error"),
     [
         ("workflows cancel stock checkout/1", "not clear which program"),
-        ("topics stock", "not clear which program"),
+        ("schedules stock", "not clear which program"),
         ("security login stock:api", "not clear which program"),
         ("security login absent:app", "missing argument 'NAME'"),
         ("data copy stock.py", "missing argument 'URL'"),

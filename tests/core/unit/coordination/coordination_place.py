@@ -12,13 +12,13 @@ from typing import Any
 from virtual import virtual
 
 from coterie import App
-from coterie._core.engines.memory.network import MemoryNetwork
 from coterie._core.gateway.admin.locks import Locks, locks
 from coterie._core.node import Node, NodeConfig, Ports, open_engine
 from coterie._core.ports.store import Entry, Store
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import Outcome, Unavailable
 from coterie.testing import Cluster
+from coterie.testing.memory.network import MemoryNetwork
 
 app = App("app")
 numbers = app.map("numbers", int)

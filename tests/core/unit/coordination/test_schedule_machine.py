@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie._core.ports.store import Batch, Change
+from coterie._core.ports.store import Change, ChangeBatch
 from coterie._core.work.schedules import Every, Run, SchedulePolicy, TickStatus
 from coterie._core.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, replaced
 
@@ -177,9 +177,9 @@ def test_a_snapshot_that_was_under_way_takes_back_nothing_that_this_node_wrote_s
     mine = ScheduleRecord(tick=10.0, runs=(run,))
     view = ScheduleView(record=mine, version=7, alive={10.0: 7})
     for changes in ((), (Change("p/record", encode(ScheduleRecord(tick=0.0)), 5),)):
-        view.apply(Batch(6, changes, snapshot=True), "p/")
+        view.apply(ChangeBatch(6, changes, snapshot=True), "p/")
         assert (view.record, view.version, view.alive) == (mine, 7, {10.0: 7})
-    view.apply(Batch(8, (Change("p/record", encode(mine), 7),), snapshot=True), "p/")
+    view.apply(ChangeBatch(8, (Change("p/record", encode(mine), 7),), snapshot=True), "p/")
     assert (view.record, view.alive) == (mine, {})
-    view.apply(Batch(9, (), snapshot=True), "p/")
+    view.apply(ChangeBatch(9, (), snapshot=True), "p/")
     assert view.record is None

@@ -1,7 +1,7 @@
 """The protocol as a golden transcript: three nodes, one of which falls silent and comes back; line by line.
 
-After a wanted change run this file: `python tests/core/unit/detection/test_detection_transcript.py` writes the
-transcript anew. Read the difference.
+After a wanted change run this file: `python tests/core/unit/detection/test_detection_transcript.py` writes
+the transcript anew. Read the difference.
 """
 
 from __future__ import annotations

@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 
 from coterie._core.kernel.members import View
 from coterie._core.kernel.membership import EventKind, Member, MemberState
-from coterie._core.ports.store import Batch, Change
+from coterie._core.ports.store import Change, ChangeBatch
 
 encode = msgspec.msgpack.encode
 
 
 def member(id_: str, **facts: object) -> Member:
-    given_facts = {"name": id_, "address": f"host-{id_}:1", "services": ("S",), "state": MemberState.SERVING}
+    given_facts = {"name": id_, "address": f"host-{id_}:1", "state": MemberState.SERVING}
     return Member(id=id_, **{**given_facts, **facts})  # type: ignore[arg-type]
 
 
@@ -32,17 +32,17 @@ def kinds(events: list) -> list[tuple[str, str]]:
 
 def test_members_join_change_and_leave() -> None:
     view = View("app/member/")
-    assert kinds(view.apply(Batch(1, (change(member("a")),), snapshot=True))) == [("joined", "a")]
+    assert kinds(view.apply(ChangeBatch(1, (change(member("a")),), snapshot=True))) == [("joined", "a")]
     draining = member("a", state=MemberState.DRAINING)
-    assert kinds(view.apply(Batch(2, (change(draining),)))) == [("changed", "a")]
-    assert view.apply(Batch(3, (change(draining),))) == []
-    assert kinds(view.apply(Batch(4, (gone("a"), gone("never there"))))) == [("left", "a")]
+    assert kinds(view.apply(ChangeBatch(2, (change(draining),)))) == [("changed", "a")]
+    assert view.apply(ChangeBatch(3, (change(draining),))) == []
+    assert kinds(view.apply(ChangeBatch(4, (gone("a"), gone("never there"))))) == [("left", "a")]
 
 
 def test_a_snapshot_replaces_what_was_known() -> None:
     view = View("app/member/")
-    view.apply(Batch(1, (change(member("a")), change(member("b"))), snapshot=True))
-    events = view.apply(Batch(9, (change(member("b")), change(member("c"))), snapshot=True))
+    view.apply(ChangeBatch(1, (change(member("a")), change(member("b"))), snapshot=True))
+    events = view.apply(ChangeBatch(9, (change(member("b")), change(member("c"))), snapshot=True))
     assert kinds(events) == [("left", "a"), ("joined", "c")]
 
 
@@ -52,25 +52,10 @@ def test_a_record_that_cannot_be_read_is_left_out_and_harms_nobody() -> None:
     no_text = Change(
         "app/member/y", encode(member("y", name="name")).replace(b"name", b"\xff\xff\xff\xff"), 1
     )
-    events = view.apply(Batch(1, (bad, no_text, change(member("a"))), snapshot=True))
+    events = view.apply(ChangeBatch(1, (bad, no_text, change(member("a"))), snapshot=True))
     assert kinds(events) == [("joined", "a")]
-    assert kinds(view.apply(Batch(2, (Change("app/member/a", b"\xc1", 2),)))) == [("left", "a")]
-    assert kinds(view.apply(Batch(3, (change(member("a")),)))) == [("joined", "a")]
-
-
-def test_only_those_that_serve_are_called() -> None:
-    view = View("app/member/")
-    members = [
-        member("b"),
-        member("a"),
-        member("c", state=MemberState.DRAINING),
-        member("d", state=MemberState.STARTING),
-        member("e", address=""),
-        member("f", services=("T",)),
-    ]
-    view.apply(Batch(1, tuple(change(m) for m in members), snapshot=True))
-    serving = {service: [m.id for m in found] for service, found in view.serving().items()}
-    assert serving == {"S": ["a", "b"], "T": ["f"]}
+    assert kinds(view.apply(ChangeBatch(2, (Change("app/member/a", b"\xc1", 2),)))) == [("left", "a")]
+    assert kinds(view.apply(ChangeBatch(3, (change(member("a")),)))) == [("joined", "a")]
 
 
 @given(
@@ -84,22 +69,22 @@ def test_the_view_is_what_a_plain_dict_would_be(steps: list[tuple[str, str]]) ->
     for number, (id_, step) in enumerate(steps, 1):
         state = MemberState.DRAINING if step == "drain" else MemberState.SERVING
         if step == "snapshot":
-            view.apply(Batch(number, tuple(change(m) for m in model.values()), snapshot=True))
+            view.apply(ChangeBatch(number, tuple(change(m) for m in model.values()), snapshot=True))
         elif step == "leave":
             model.pop(id_, None)
-            view.apply(Batch(number, (gone(id_),)))
+            view.apply(ChangeBatch(number, (gone(id_),)))
         else:
             model[id_] = member(id_, state=state)
-            events = view.apply(Batch(number, (change(model[id_]),)))
+            events = view.apply(ChangeBatch(number, (change(model[id_]),)))
             assert all(event.kind in {EventKind.JOINED, EventKind.CHANGED} for event in events)
         assert view.members == model
 
 
 def test_records_of_other_versions_are_read() -> None:
-    """An older node writes no `release`, and a newer one writes fields that this one does not know."""
-    record = msgspec.to_builtins(member("a", release="1.4"))
-    older = {name: value for name, value in record.items() if name != "release"}
+    """An older node writes no `zone`, and a newer one writes fields that this one does not know."""
+    record = msgspec.to_builtins(member("a", zone="east"))
+    older = {name: value for name, value in record.items() if name != "zone"}
     view = View("app/member/")
-    for written, release in ((older, ""), ({**record, "colour": "red"}, "1.4")):
-        view.apply(Batch(1, (Change("app/member/a", encode(written), 1),)))
-        assert view.members == {"a": member("a", release=release)}
+    for written, zone in ((older, ""), ({**record, "colour": "red"}, "east")):
+        view.apply(ChangeBatch(1, (Change("app/member/a", encode(written), 1),)))
+        assert view.members == {"a": member("a", zone=zone)}

@@ -86,7 +86,7 @@ def test_no_message_shows_a_secret(tmp_path: Path) -> None:
         ("lease_s = 5", r"has lease_s above all tables.*move it under \[node\]"),
         ("[work]\ncluster_key_file = 'k'", r"has cluster_key_file under \[work\].*under \[security\]"),
         ("[gateway]\nengine = 'memory:'", "move it above all tables"),
-        ("[nod]", "unknown key 'nod'.*did you mean 'node'"),
+        ("[nod]", r"unknown table \[nod\].*did you mean 'node'"),
         ("node = 3", "node must be a table"),
         ("gateway.http = 'everywhere'", "http must be HOST:PORT, or off.*http from .*coterie.toml"),
     ],

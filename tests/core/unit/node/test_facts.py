@@ -9,15 +9,13 @@ import pytest
 from coterie._core.gateway.admin.facts import NodeFacts, status_of
 from coterie._core.kernel.membership import Member, MemberState
 
-SERVICES = {"calls": 1, "pending": 0}
-
 
 @pytest.mark.parametrize(
     "blocks",
     [
         {},
-        {"services": {"calls": "many", "pending": 0}, "membership": {"members": 1}},
-        {"services": SERVICES, "membership": {"members": 1}, "detection": {"suspects": 3}},
+        {"membership": {"members": "many"}},
+        {"membership": {"members": 1}, "detection": {"suspects": 3}},
     ],
 )
 def test_a_node_of_another_version_is_listed(blocks: dict[str, dict[str, Any]]) -> None:
@@ -32,7 +30,7 @@ def test_a_node_of_another_version_is_listed(blocks: dict[str, dict[str, Any]]) 
         engines={},
         blocks=blocks,
     )
-    member = Member(id="1", name="a", address="elsewhere:1", services=(), state=MemberState.SERVING)
+    member = Member(id="1", name="a", address="elsewhere:1", state=MemberState.SERVING)
     status = status_of(member, facts)
     assert status.facts is None
     assert "9.9" in status.error

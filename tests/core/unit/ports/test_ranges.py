@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pytest
 
-from coterie._core.ports.ranges import DAY_S, Count, Form, Range, Share, Timeout, check_fields, fields_of
+from coterie._core.ports.ranges import DAY_S, Count, Form, Range, Share, Timeout, check_fields, field_rules
 from coterie.errors import InvalidConfiguration
 
 
@@ -59,5 +59,5 @@ def test_the_bounds_themselves_are_allowed() -> None:
 
 def test_text_becomes_a_value_of_the_field() -> None:
     given = {"last_s": "1.5", "tries": "3", "sync": "off", "prefix": "12", "share": "half"}
-    parsed = [fields_of(Sample)[name].parse(name, text) for name, text in given.items()]
+    parsed = [field_rules(Sample)[name].parse(name, text) for name, text in given.items()]
     assert parsed == [1.5, 3, False, "12", "half"]

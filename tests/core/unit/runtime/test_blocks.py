@@ -9,14 +9,13 @@ from typing import Any
 from coterie import App
 from coterie._core.cli.status import block_lines
 from coterie._core.engines.memory.engine import open_engine as open_memory
-from coterie._core.engines.memory.network import MemoryNetwork
 from coterie._core.kernel import Block, Runtime
 from coterie._core.kernel.telemetry import Family, gauge
 from coterie._core.node import Node, NodeConfig, NodeStatus, Ports, connect
 from coterie._core.ports.background import Background
 from coterie._core.ports.context import bound
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie.services import client, service
+from coterie.testing.memory.network import MemoryNetwork
 
 
 class Tally:
@@ -71,14 +70,10 @@ app = App("toy")
 words = app.declare("tally", Tally("words"))
 
 
-@service(app)
-class Speech:
-    async def say(self, text: str) -> None:
-        for word in text.split():
-            words.add(word)
-
-
-speech = client(app, Speech)
+@app.task
+async def say(text: str) -> None:
+    for word in text.split():
+        words.add(word)
 
 
 async def test_a_block_of_one_s_own_is_declared_bound_run_drained_measured_and_shown() -> None:
@@ -100,13 +95,13 @@ async def test_a_block_of_one_s_own_is_declared_bound_run_drained_measured_and_s
     node = Node(app, config, ports=ports("one"), blocks=blocks)
     await node.start()
     async with connect(app, config=config, ports=ports("caller"), blocks=blocks) as connection:
-        await speech.say("less code is better code")
+        await say("less code is better code")
         (status,) = await connection.status()
         assert list(block_lines([status])) == ["tally on one: words 5"]
         assert isinstance(status, NodeStatus)
-    await speech.say("one more")
+    await say("one more")
     assert await node.drain() == 0
-    (measured,) = [family for family in node.collect() if family.name == "tally_words"]
+    (measured,) = [family for family in node.metrics.collect() if family.name == "tally_words"]
     assert measured.samples[0].value == 7
     await node.close()
     await engine.close()

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from coterie import App, CoterieError, Lease, Tick, Transaction
-from coterie._core.kernel import Observer, Operation, Operations
-from coterie._core.kernel.operations import KINDS
-from coterie.errors import NotFound, Outcome, PermissionDenied
-from coterie.services import client, service
+from coterie import App, CoterieError, Lease, StrongMap, Tick, Transaction
+from coterie._core.gateway.extension import Extension
+from coterie._core.kernel import Observer, Operation, Operations, Runtime
+from coterie._core.kernel import operations as documented
+from coterie.errors import Outcome, PermissionDenied
 from coterie.testing import Cluster
 
 
@@ -34,21 +33,28 @@ class Seen(Observer):
         return [(each.kind, each.name, each.outcome) for each in self.ended_]
 
 
+def observe(app: App, *observers: Observer) -> None:
+    """Let `observers` watch the nodes of `app`."""
+
+    class Watching(Extension):
+        name = "watching"
+
+        def __init__(self, runtime: Runtime) -> None:
+            super().__init__(runtime)
+            for observer in observers:
+                runtime.operations.observe(observer)
+
+    app.use(Watching)
+
+
 def program() -> tuple[App, Any, Any, asyncio.Event]:
     app = App("shop")
     stock = app.map("stock", int)
     ran = asyncio.Event()
 
-    @service(app)
-    class Shop:
-        async def buy(self, sku: str) -> int:
-            if sku == "gold":
-                raise NotFound("no gold")
-            return await stock.update(sku, lambda n: n - 1, default=10)
-
-        async def list(self) -> AsyncIterator[str]:
-            async for item in stock.scan():
-                yield item.key
+    @app.task
+    async def buy(sku: str) -> int:
+        return await stock.update(sku, lambda n: n - 1, default=10)
 
     @app.transactional
     async def move(txn: Transaction, source: str, target: str) -> None:
@@ -61,17 +67,15 @@ def program() -> tuple[App, Any, Any, asyncio.Event]:
     async def sweep(_tick: Tick) -> None:
         ran.set()
 
-    return app, client(app, Shop), move, ran
+    return app, buy, move, ran
 
 
 async def test_every_kind_of_operation_is_seen_with_its_outcome() -> None:
-    app, shop, move, ran = program()
-    seen = app.observe(Seen())
+    app, buy, move, ran = program()
+    observe(app, seen := Seen())
     async with Cluster(app, nodes=1) as cluster:
-        assert await shop.buy("tea") == 9
-        with pytest.raises(NotFound):
-            await shop.buy("gold")
-        assert [sku async for sku in shop.list()] == ["tea"]
+        assert await buy("tea") == 9
+        assert [item.key async for item in app.declared(StrongMap)["stock"].scan()] == ["tea"]
         await move("tea", "mate")
         async with app.lock("till"):
             pass
@@ -80,11 +84,7 @@ async def test_every_kind_of_operation_is_seen_with_its_outcome() -> None:
         assert cluster.nodes[0].pending == 0
     found = set(seen.names())
     assert found >= {
-        ("call", "Shop.buy", "ok"),
-        ("serve", "Shop.buy", "ok"),
-        ("call", "Shop.buy", "not_applied"),
-        ("serve", "Shop.buy", "not_applied"),
-        ("serve", "Shop.list", "ok"),
+        ("play", "buy", "ok"),
         ("scan", "stock", "ok"),
         ("read", "stock", "ok"),
         ("commit", "stock", "ok"),
@@ -93,30 +93,28 @@ async def test_every_kind_of_operation_is_seen_with_its_outcome() -> None:
         ("run", "sweep", "ok"),
         ("lead", "boss", "ok"),
     }
-    assert {kind for kind, _, _ in found} <= KINDS
-    served = next(each for each in seen.ended_ if each.kind == "serve")
-    assert served.call is not None
-    assert served.call.node == "shop-1"
-    assert served.deadline is not None
-    assert served.duration_s >= 0
+    assert all(f"\n    {kind} " in documented.__doc__ for kind, _, _ in found)
+    step = next(each for each in seen.ended_ if each.kind == "step")
+    assert step.call is not None
+    assert step.call.node == "shop-1"
+    assert step.duration_s >= 0
     assert len(seen.began_) == len(seen.ended_)
 
 
 async def test_an_observer_can_refuse_an_operation() -> None:
-    app, shop, _, _ = program()
+    app, _, move, _ = program()
 
     class Guard(Observer):
-        kinds = frozenset({"serve"})
+        kinds = frozenset({"transaction"})
 
         def began(self, operation: Operation) -> None:
             raise PermissionDenied(f"nobody may call {operation.name}", outcome=Outcome.NOT_APPLIED)
 
-    seen = app.observe(Seen())
-    app.observe(Guard())
+    observe(app, seen := Seen(), Guard())
     async with Cluster(app, nodes=1):
-        with pytest.raises(PermissionDenied, match=r"Shop\.buy"):
-            await shop.buy("tea")
-    assert ("serve", "Shop.buy", "not_applied") in seen.names(), (
+        with pytest.raises(PermissionDenied, match="move"):
+            await move("tea", "mate")
+    assert ("transaction", "program.<locals>.move", "not_applied") in seen.names(), (
         "who was told of the begin is told of the end"
     )
     assert not [each for each in seen.ended_ if each.kind == "commit" and "stock" in each.name]
@@ -130,19 +128,11 @@ async def test_an_observer_that_fails_harms_nothing(caplog: pytest.LogCaptureFix
         def ended(self, operation: Operation) -> None:
             raise ZeroDivisionError
 
-    app, shop, _, _ = program()
-    app.observe(Broken())
+    app, buy, _, _ = program()
+    observe(app, Broken())
     async with Cluster(app, nodes=1):
-        assert await shop.buy("tea") == 9
+        assert await buy("tea") == 9
     assert "an observer failed" in caplog.text
-
-
-async def test_a_call_in_process_is_counted() -> None:
-    app, shop, _, _ = program()
-    async with Cluster(app, nodes=1) as cluster:
-        for _ in range(3):
-            await shop.buy("tea")
-        assert cluster.nodes[0].facts().calls == 3
 
 
 def test_what_nobody_observes_costs_no_object() -> None:

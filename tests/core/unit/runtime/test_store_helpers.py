@@ -12,7 +12,7 @@ from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.kernel import Attempts, Retention, StoreLease, follow, read_all
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
-from coterie._core.ports.store import Batch, Commit, Put
+from coterie._core.ports.store import ChangeBatch, Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import DeadlineExceeded, LeaseLost, Outcome
 
@@ -90,10 +90,10 @@ async def test_all_entries_are_read_over_any_number_of_pages(store: MemoryStore)
 
 
 async def test_a_prefix_is_followed(store: MemoryStore) -> None:
-    seen: list[Batch] = []
+    seen: list[ChangeBatch] = []
     changed = asyncio.Event()
 
-    def apply(batch: Batch) -> None:
+    def apply(batch: ChangeBatch) -> None:
         seen.append(batch)
         changed.set()
 

@@ -17,7 +17,7 @@ from coterie._core.kernel.telemetry.log_output import LogFormatter, LogHandler
 from coterie._core.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
 from coterie._core.node.settings import resolve
 from coterie._core.ports.bindings import Bindings
-from coterie._core.ports.context import CURRENT, Call, Metadata, Principal
+from coterie._core.ports.context import CURRENT, Call, Metadata, Principal, context_of
 from coterie._core.ports.repeats import Repeats
 from coterie.errors import InvalidConfiguration
 
@@ -50,7 +50,7 @@ class Sink(io.StringIO):
 def test_a_line_has_the_context_of_its_call_and_its_extra_fields() -> None:
     sink = Sink()
     metadata = Metadata(
-        {"traceparent": f"00-{'a' * 32}-{'b' * 16}-00"}, principal=Principal("user", "ada"), request_id="r1"
+        context_of({"traceparent": f"00-{'a' * 32}-{'b' * 16}-00"}, Principal("user", "ada"), "r1")
     )
     token = CURRENT.set(Call("shop-1", Bindings(), None, metadata))
     sink.log.info("sold %s", "tea", extra={"pieces": 3, "principal": "forged"})

@@ -9,12 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.kernel.telemetry import Counter, Histogram, Meter, Reading
+from coterie._core.kernel.telemetry import Counter, Histogram, Meter, Reading, WorkKind
 from coterie._core.kernel.telemetry.history import MetricHistory, Period, Snapshot
 from coterie._core.kernel.telemetry.metrics import LATENCY_BUCKETS_S, MAX_SERIES
 from coterie._core.ports.usage import Usage
 
 BUY = ("method", "Shop", "Shop.buy")
+KIND = WorkKind(name="method", labels=(), count=("", ""), errors=("", ""), duration=("", ""))
 
 
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=30), st.integers(0, 30), st.integers(1, 30))
@@ -46,13 +47,13 @@ def test_the_fullest_queues_come_first() -> None:
 
 @given(st.lists(st.floats(1e-6, 60), min_size=1).map(sorted))
 def test_the_median_lies_in_the_bucket_of_the_true_one(durations: list[float]) -> None:
-    meter = Meter("method")
+    meter = Meter(KIND)
     for each in durations:
         meter.ended(each)
     true = durations[(len(durations) - 1) // 2]
     lower = max(bound for bound in (0, *LATENCY_BUCKETS_S) if bound < true)
     upper = min(bound for bound in LATENCY_BUCKETS_S if bound >= true)
-    assert lower < meter.reading().quantile_s("method", 0.5) <= upper + 1e-9
+    assert lower < meter.reading().quantile_s(KIND, 0.5) <= upper + 1e-9
 
 
 @pytest.mark.parametrize("max_bytes", [100_000, 10**9])

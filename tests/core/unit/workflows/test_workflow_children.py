@@ -15,7 +15,6 @@ from virtual import FaultyCluster, deploy, entries, on_cluster, simulate, virtua
 from coterie import App, CoterieError, Retry, Transaction, first, once, sleep, step, step_key
 from coterie._core.node import Node, NodeConfig
 from coterie.errors import Cancelled, DeadlineExceeded, NotFound, Parked
-from coterie.events import Topic
 from coterie.testing import Cluster, run_workflow
 
 if TYPE_CHECKING:
@@ -310,22 +309,6 @@ async def draw(kind: str) -> int:
 async def test_whatever_can_be_called_is_a_step_and_keeps_the_type_of_its_result(kind: str) -> None:
     assert (await queue_up(kind), len(told)) == (3, 2)
     assert await draw(kind) == 1
-
-
-@Topic(app, "notes", str).subscribe(group="telling")
-async def tell(note: str) -> None:
-    told.append(note)
-
-
-@app.workflow
-async def telling() -> None:
-    await step(tell, "hello")
-
-
-@on_cluster(app)
-async def test_a_subscriber_can_be_a_step() -> None:
-    await telling()
-    assert told == ["hello"]
 
 
 @app.workflow

@@ -11,8 +11,7 @@ from virtual import on_cluster, simulate, until, virtual
 from coterie import App, Retry, gather, step, wait_for
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.store import Commit, Store
-from coterie.errors import Cancelled, Conflict, NotFound, Outcome, Parked, RemoteError, Unavailable
-from coterie.services import client, service
+from coterie.errors import Cancelled, Conflict, NotFound, Parked, RemoteError, Unavailable
 from coterie.testing import Cluster, run_workflow
 
 app = App("sagas")
@@ -181,24 +180,6 @@ async def test_a_step_of_a_cancelled_run_cannot_start_a_child() -> None:
         await run.result()
     with pytest.raises(NotFound):
         await two_pivots.handle("late").result()
-
-
-@service(app)
-class Desk:
-    async def order(self) -> None:
-        effects.append("order")
-        await stubborn.options(after_s=3600).start()
-        await stubborn.handle("never started").result()
-
-
-desk = client(app, Desk)
-
-
-@on_cluster(app)
-async def test_code_that_has_started_a_run_does_not_count_as_safe_to_retry() -> None:
-    with pytest.raises(NotFound) as caught:
-        await desk.order()
-    assert (caught.value.outcome, effects) == (Outcome.UNKNOWN, ["order"])
 
 
 async def download() -> bytes:

@@ -15,7 +15,7 @@ import pytest
 from payload_codecs import Encrypting
 from virtual import simulate
 
-from coterie import App, gather, now, patched, sleep, step, wait_for
+from coterie import App, Workflow, gather, now, patched, sleep, step, wait_for
 from coterie._core.gateway.admin.workflows import runs_of
 from coterie.errors import InvalidArgument
 from coterie.testing import Cluster, replay_workflows
@@ -75,7 +75,7 @@ def recorded(folder: Path, app: App, *runs: tuple[Any, ...]) -> Path:
 
     async def record() -> RecordedRuns:
         async with Cluster(app, nodes=1) as cluster:
-            checkout, runtime = app.workflows["checkout"], cluster.nodes[0].runtime
+            checkout, runtime = app.declared(Workflow)["checkout"], cluster.nodes[0].runtime
             handles = [
                 await checkout.options(id=str(number)).start(*given) for number, given in enumerate(runs)
             ]

@@ -11,11 +11,9 @@ from virtual import FaultyCluster, entries, on_cluster, until, virtual
 from coterie import App, Transaction, step, wait_for
 from coterie._core.gateway.admin.workflows import show_run
 from coterie.errors import Conflict, InvalidArgument, KeyReused, NotFound, TooLarge, Unavailable
-from coterie.events import Topic
 
 app = App("post")
 orders = app.map("orders", int)
-placed = Topic(app, "placed", int, key=str)
 added = app.signal("added", int, validate=lambda number: number >= 0)
 one_by_one = app.queue("one-by-one", concurrency=1)
 shipped: list[str] = []
@@ -48,12 +46,6 @@ async def collect(count: int) -> list[int]:
 
 @app.workflow
 async def instant() -> None: ...
-
-
-@placed.subscribe(group="shipping")
-async def on_placed(number: int, txn: Transaction) -> None:
-    txn.start(ship, f"order {number}")
-    txn.start(collect.options(id="all").with_signal(added, number, id=str(number)), 30)
 
 
 @on_cluster(app)
@@ -137,18 +129,6 @@ async def test_a_transaction_does_not_commit_if_its_start_or_signal_is_refused(
     assert not [
         each for each in await entries(cluster.nodes[0].runtime.ports.store, app) if "/large/" in each.key
     ]
-
-
-@pytest.mark.slow
-@virtual
-async def test_handlers_that_share_commits_start_and_signal_once() -> None:
-    async with FaultyCluster(app) as cluster:
-        cluster.once("/signal/", ("lost", 0.0))
-        await asyncio.gather(*map(placed.publish, range(30)))
-        await until(lambda: len(shipped) >= 30)
-        assert sorted(await collect.handle("all").result()) == list(range(30))
-        assert sorted(shipped) == sorted(f"order {number}" for number in range(30))
-        assert any(write.count("/receipt/") > 1 for write in cluster.writes)
 
 
 @virtual

@@ -7,17 +7,13 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
 
-from coterie import App, sleep, step, wait_for
+from coterie import App, acting_as, sleep, step, wait_for
 from coterie._core.gateway.admin.workflows import run_counts
 from coterie._core.ports.context import Principal
-from coterie.access import ANYONE, Role, grant, restrict
-from coterie.access.rules import acting_as
 from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Parked
 from coterie.testing import Cluster
 
 app = App("office")
-clerk = Role("clerk")
-grant(app, clerk, to=["user:clara"])
 go = app.signal("go", bool)
 other = app.signal("other", bool)
 single = app.queue("single", concurrency=1)
@@ -41,7 +37,6 @@ async def take_long() -> None:
     await asyncio.sleep(60)
 
 
-@restrict(app, start=ANYONE, manage=clerk)
 @app.workflow
 async def errand(delay: str) -> str:
     await step(do, "first", undo=undo)
@@ -134,5 +129,3 @@ async def test_a_caller_sees_only_the_runs_that_it_may_use() -> None:
         assert [each.id for each in await errand.find()] == ["ada"]
         with pytest.raises(NotFound):
             await errand.handle("bob").status()
-    with acting_as(Principal("user", "clara")):
-        assert sorted(each.id for each in await errand.find()) == ["ada", "bob"]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from virtual import deploy, virtual
 
-from coterie import App, patched, step, wait_for
+from coterie import App, Workflow, patched, step, wait_for
 from coterie._core.gateway.admin.workflows import show_run
 from coterie.errors import InvalidConfiguration, Parked
 from coterie.testing import Cluster
@@ -77,7 +77,7 @@ async def test_a_run_stays_with_its_version_and_its_patches() -> None:
         await wait_for(go_on)
         return word
 
-    old_greet = old.workflows["greet"]
+    old_greet = old.declared(Workflow)["greet"]
 
     @new.workflow(name="greet", version=2)
     async def greet_again() -> str:

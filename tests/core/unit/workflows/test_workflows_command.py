@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from commands import coterie
 
-from coterie import App
+from coterie import App, Workflow
 from coterie._core.gateway.admin.workflows import notes_of
 from coterie._core.node import NodeConfig, connect, load_app
 from coterie._core.ports.context import current
@@ -75,7 +75,7 @@ def settle(*cents: int) -> None:
 
     async def work() -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
-            buy = app.workflows["buy"]
+            buy = app.declared(Workflow)["buy"]
             for each in cents:
                 await buy.options(id=str(each)).start(each)
             for each in (5, 13, 500, *cents):
@@ -147,7 +147,7 @@ def test_a_task_that_waits_for_a_thread_counts_as_waiting(run: Run) -> None:
 
     async def start() -> None:
         async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
-            await app.workflows["mail"].start()
+            await app.declared(Workflow)["mail"].start()
 
     Path(".coterie").mkdir()
     asyncio.run(start())
@@ -169,7 +169,7 @@ def test_a_person_answers_a_run_that_waits(run: Run) -> None:
 
     async def work(*, until_done: bool) -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
-            handle = await app.workflows["ask"].options(id="1").start()
+            handle = await app.declared(Workflow)["ask"].options(id="1").start()
             while not until_done and (await handle.workflow.runs().read(handle.path)).status != "due":
                 await asyncio.sleep(0.01)
             if until_done:
@@ -254,7 +254,7 @@ def settle_one(target: str) -> None:
 
     async def work() -> None:
         async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
-            await app.workflows["ask"].options(id="1").start()
+            await app.declared(Workflow)["ask"].options(id="1").start()
 
     asyncio.run(work())
 
@@ -322,10 +322,10 @@ def test_batches_show_their_progress(run: Run) -> None:
 
     async def work() -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/sums.db"):
-            async for _ in (await app.workflows["half"].map(range(4), id="first")).results():
+            async for _ in (await app.declared(Workflow)["half"].map(range(4), id="first")).results():
                 pass
         async with app.connect():
-            await app.workflows["half"].map(range(9), id="second")
+            await app.declared(Workflow)["half"].map(range(9), id="second")
 
     Path(".coterie").mkdir()
     asyncio.run(work())

@@ -14,7 +14,7 @@ from coterie import App
 from coterie._core.node import NodeConfig, connect
 from coterie.engines.cassandra.rows import CassandraRows
 from coterie.errors import InvalidConfiguration, Outcome, TooLarge, Unavailable
-from coterie.replicated import AddWinsSet, LargeMap, PNCounter, Record, Register
+from coterie.replicated import AddWinsSet, LargeMap, LargeMapSettings, PNCounter, Record, Register
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1500)]
 
@@ -31,7 +31,10 @@ sets = LargeMap(app, "sets", AddWinsSet[str])
 
 
 def caller(folder: Path, rows: str) -> AbstractAsyncContextManager[object]:
-    return connect(app, config=NodeConfig(engine=f"sqlite:///{folder}/shop.db", rows=rows))
+    return connect(
+        app,
+        config=NodeConfig(engine=f"sqlite:///{folder}/shop.db", extensions=(LargeMapSettings(rows=rows),)),
+    )
 
 
 async def read_soon(key: str, *, fresh: bool) -> AddWinsSet[str]:

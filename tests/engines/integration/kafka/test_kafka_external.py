@@ -20,7 +20,7 @@ from lab import servers as lab
 
 from coterie import App, Transaction
 from coterie.errors import NotFound, Unsupported
-from coterie.events import CloudEvents, Event, Topic
+from coterie.events import CloudEvents, Event, Subscription, Topic
 from coterie.testing import Cluster
 
 pytestmark = [
@@ -163,7 +163,9 @@ async def test_bad_events_become_dead_letters_and_aborted_ones_are_skipped(clust
     await owner.write({"key": b"\0", "value": b"x" * 2_000_000})
     async with Cluster(app, nodes=1, lease_s=60):
         await asyncio.to_thread(transactions)
-        while not events or await app.subscriptions["collectors/clicks"].lag():  # A marker is no lag.
+        while (
+            not events or await app.declared(Subscription)["collectors/clicks"].lag()
+        ):  # A marker is no lag.
             await asyncio.sleep(0.1)
         assert [each.value for each in events] == [Click("kept")]
         dead = clicks.dead_letters.binding()

@@ -320,7 +320,7 @@ async def test_each_message_counts_once_while_nodes_and_the_broker_are_killed(
         for _ in range(2):
             await cluster.kill(0)
             await cluster.add()
-        await app.topics["jobs"].publish(Job(900), id="last")
+        await app.declared(Topic)["jobs"].publish(Job(900), id="last")
         assert sorted(await up_to(900)) == list(range(901))
 
 

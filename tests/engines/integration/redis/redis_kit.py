@@ -12,7 +12,7 @@ from lab import servers as lab
 from lab.conformance.store.fixture import view
 from redis.asyncio import Redis
 
-from coterie._core.ports.store import Batch, Commit, Put, Store, Watch
+from coterie._core.ports.store import ChangeBatch, Commit, Put, Store, Watch
 from coterie._core.ports.system import SystemEntropy
 from coterie.engines.redis.config import RedisConfig
 from coterie.engines.redis.engine import RedisEngine
@@ -92,7 +92,7 @@ class Writers:
         assert not self.refused & halves[0], f"refused, yet there: {sorted(self.refused & halves[0])[:5]}"
 
 
-async def follow(watch: Watch, state: dict[str, bytes], until: str) -> list[Batch]:
+async def follow(watch: Watch, state: dict[str, bytes], until: str) -> list[ChangeBatch]:
     """Apply batches to `state` until it has the key `until`; return them."""
     batches = []
     async with asyncio.timeout(300):

@@ -14,7 +14,7 @@ from record_server import Site, running
 from virtual import simulate, virtual
 
 from coterie._core.ports.store import Check as Expect
-from coterie._core.ports.store import Commit, Fence, Put, Range, Store
+from coterie._core.ports.store import Commit, Fence, KeyRange, Put, Store
 from coterie.engines.records import Record
 from coterie.errors import CorruptData, CoterieError, LeaseLost, Outcome, Unavailable
 
@@ -42,7 +42,7 @@ async def take_seats(seed: int) -> None:
             try:
                 page, token = await store.scan("app/map/seats/"), next(tokens) // 5
                 checks = tuple(Expect(each.key, each.version) for each in page.entries)
-                read = (Range("app/map/seats/", "", len(checks), page.revision),)
+                read = (KeyRange("app/map/seats/", "", len(checks), page.revision),)
                 put = Put(key, b"%d %d" % (len(checks), token))
                 await store.commit(Commit((put,), (), checks, (Fence("lock", token),), read))
                 told[None].add(key)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.engines import all_engines, find_engine, load
+from coterie._core.engines import all_engines, find_engine, load_reference
 from coterie._core.node import open_engine
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
@@ -25,7 +23,6 @@ ENGINE = EngineDescriptor(
     open="toy_engine.engine:open_engine",
     guarantees="coterie._core.engines.memory.guarantees:CONFIGURATIONS",
     requirement="toy-engine[client]",
-    servers={"toy": "toy_engine.lab:Toy"},
 )
 """
 ENGINE = """
@@ -35,17 +32,9 @@ from coterie._core.engines.memory.engine import MemoryEngine
 async def open_engine(url, *, clock, entropy):
     return MemoryEngine(clock=clock)
 """
-DRIVER = """
-from lab.servers import Driver, Recipe
-
-class Toy(Driver):
-    name = "toy"
-    recipe = Recipe(program="toy-server", debian="toy-server")
-"""
 FILES = {
     "toy_engine/__init__.py": DESCRIPTOR,
     "toy_engine/engine.py": ENGINE,
-    "toy_engine/lab.py": DRIVER,
     "toy_engine-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: toy-engine\nVersion: 1.0\n",
     "toy_engine-1.0.dist-info/entry_points.txt": "[coterie.engines]\ntoy = toy_engine:ENGINE\n",
 }
@@ -72,25 +61,15 @@ async def test_another_package_adds_an_engine_by_its_descriptor(site: Path) -> N
     engine = await opened("toys://here")
     assert await engine.store.get("key") is None
     await engine.close()
-    with pytest.raises(InvalidConfiguration, match=r"'quux'.*redis.*toys"):
+    with pytest.raises(InvalidConfiguration, match=r"'quux'.*postgres.*toys"):
         find_engine("quux:")
-
-
-@pytest.mark.slow
-def test_the_command_line_lists_an_engine_that_another_package_adds(site: Path) -> None:
-    path = os.pathsep.join([str(site), *sys.path])
-    command = [sys.executable, "-m", "coterie", "lab", "list", "--json"]
-    ran = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, stdout=subprocess.PIPE, check=True)
-    rows = {row["engine"]: row for row in json.loads(ran.stdout)}
-    assert {"etcd", "toy"} < rows.keys()
-    assert rows["toy"]["origin"] == "toy-server is not installed"
 
 
 @pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
 def test_what_a_descriptor_refers_to_is_there(engine: Any) -> None:
     references = engine.open, engine.describe, engine.open_topic, engine.open_rows, engine.guarantees
-    for reference in (*references, *engine.servers.values()):
-        assert not reference or load(engine, reference) is not None
+    for reference in references:
+        assert not reference or load_reference(engine, reference) is not None
 
 
 @pytest.mark.slow
@@ -112,7 +91,7 @@ for engine in all_engines():
 """
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     hints = [line.partition("pip install ")[2].rstrip(")") for line in ran.stdout.splitlines()]
-    assert hints == [
+    assert sorted(hints) == [
         f"'coterie[{name}]'"
-        for name in ("etcd", "postgres", "redis", "kafka", "rabbitmq", "cassandra", "spanner")
+        for name in ("cassandra", "etcd", "kafka", "postgres", "rabbitmq", "redis", "spanner")
     ]

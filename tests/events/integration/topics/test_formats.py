@@ -30,14 +30,13 @@ from grpc_tools import protoc
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from coterie import App
+from coterie import App, Retry
 from coterie._core.engines import find_engine
 from coterie._core.ports.external import as_bytes, as_text
 from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
 from coterie.events.formats import when_ready
-from coterie.services.resilience import Retry
 from coterie.testing import Cluster
 
 
@@ -100,7 +99,7 @@ def client(registry: Registry) -> Iterator[Any]:
 
 
 def topic_of(tp: Any, format_: Format, scheme: str = "kafka") -> Topic[Any]:
-    return App("shop").topic("ours", tp, at=f"{scheme}://broker/orders", format=format_)
+    return Topic(App("shop"), "ours", tp, at=f"{scheme}://broker/orders", format=format_)
 
 
 def context() -> Any:

@@ -25,4 +25,6 @@ MUTANTS = {
 def mutated(safeguard: str) -> Any:
     """Return the scenario of `coterie sim`, without a safeguard."""
     switch_off(safeguard)
-    return scenario(Trial(app="courier:app", faults=MUTANTS[safeguard].faults, duration_s=30))
+    return scenario(
+        Trial(app="courier:app", judges="lab.judges", faults=MUTANTS[safeguard].faults, duration_s=30)
+    )

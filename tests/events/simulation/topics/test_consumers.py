@@ -26,7 +26,9 @@ TWICE = Retry(attempts=2)
 
 def memory_used(cluster: FaultyCluster) -> float:
     """Return how full the memory for events is in the first node's consumers: 1 at its limit."""
-    (ratios,) = (each for each in cluster.nodes[0].collect() if each.name == "coterie_saturation_ratio")
+    (ratios,) = (
+        each for each in cluster.nodes[0].metrics.collect() if each.name == "coterie_saturation_ratio"
+    )
     return max(each.value for each in ratios.samples if each.labels[0] == "consumer")
 
 
@@ -466,7 +468,7 @@ async def test_idle_partitions_cost_nothing() -> None:
         ({"start": {1: 0}}, "partitions 0 to 0"),
         ({"timeout_s": 0}, "timeout_s"),
         ({"dead_letter": "failed"}, "cannot go to"),
-        ({"dead_letter": App("post").topic("words", str)}, "cannot go to"),
+        ({"dead_letter": Topic(App("post"), "words", str)}, "cannot go to"),
     ],
 )
 def test_options_that_make_no_sense_are_refused(options: dict[str, Any], message: str) -> None:

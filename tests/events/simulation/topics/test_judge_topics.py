@@ -15,7 +15,11 @@ from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 
 HERE = Path(__file__).parent
-PATH = (str(HERE.parents[2] / "testing/simulation/program/programs"), str(HERE.parents[3] / "examples"), *sys.path)
+PATH = (
+    str(HERE.parents[2] / "testing/simulation/program/programs"),
+    str(HERE.parents[3] / "examples"),
+    *sys.path,
+)
 FAULTS = ("crash", "pause", "scale", "partition", "engine")
 
 
@@ -25,7 +29,10 @@ FAULTS = ("crash", "pause", "scale", "partition", "engine")
 )
 def test_topics_keep_their_promises(app: str, universes: int) -> None:
     campaign = Campaign(
-        Trial(app=app, faults=FAULTS, duration_s=30), path=PATH, seeds=range(universes), jobs=1
+        Trial(app=app, judges="lab.judges", faults=FAULTS, duration_s=30),
+        path=PATH,
+        seeds=range(universes),
+        jobs=1,
     )
     for _ in campaign.run():
         assert campaign.failing is None, campaign.failing.message

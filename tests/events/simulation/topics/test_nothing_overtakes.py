@@ -14,7 +14,7 @@ import pytest
 from numbers_topic import collect, declare, values
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
-from coterie import App, Retry, Transaction
+from coterie import App, Retry, StrongMap, Transaction
 from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, Unavailable
 from coterie.events import Event, Topic, View
@@ -116,7 +116,7 @@ async def grow(sizes: Sequence[int]) -> None:
             await cluster.kill(0)
 
     async def everything(name: str) -> list[int]:
-        return [number async for item in app.maps[name].scan() for number in item.value]
+        return [number async for item in app.declared(StrongMap)[name].scan() for number in item.value]
 
     async def is_done() -> bool:
         return len(await everything("seen")) >= count

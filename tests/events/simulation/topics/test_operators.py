@@ -225,7 +225,7 @@ async def test_parked_keys_and_open_windows_survive_a_move_to_another_engine() -
         await asyncio.sleep(5)
         stuck.clear()
         new = MemoryEngine(clock=SystemClock())
-        await move("post", old, new)
+        await move(app, old, new)
     async with node(new, app):
         await until(lambda: results)
     assert values(results) == [sum(range(EVENTS + 1))]

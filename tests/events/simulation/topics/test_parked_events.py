@@ -287,7 +287,7 @@ async def test_the_journal_of_a_letter_moves_to_another_engine() -> None:
         await old.nodes.pop().close()
         await asyncio.sleep(5)
         new = MemoryEngine(clock=SystemClock())
-        await move("post", old, new)
+        await move(old.app, old, new)
     old.broken.clear()
     async with node(new, old.app) as moved:
         assert await replay_dead_letters(moved.runtime, "numbers", all_=True) == 3

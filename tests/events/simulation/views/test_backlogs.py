@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pytest
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
-from coterie import App, Transaction
+from coterie import App, StrongMap, Transaction
 from coterie.errors import InvalidConfiguration, Unavailable
 from coterie.events import Hopping, Join, Latest, SessionWindow, Sliding, Topic, Tumbling, View
 from coterie.events.dead_letters import DeadLetters
@@ -121,17 +121,17 @@ async def compare(how: str) -> None:
             id_, random.choice("abcd"), random.choice("xxy"), clock + random.randint(0, 2) + id_ / 256
         )
         sent[side := random.choice([*sent])].append(item)
-        plan.append((clock, app.topics[side], item))
+        plan.append((clock, app.declared(Topic)[side], item))
     calls, sliding = expected(**sent)
 
     async def found(name: str) -> dict[str, Any]:
-        return {item.key: item.value async for item in app.maps[name].scan()}
+        return {item.key: item.value async for item in app.declared(StrongMap)[name].scan()}
 
     async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
         if how == "backlog":
             await cluster.stop(0)
             for side, items in sent.items():
-                await app.topics[side].publish_many(items)
+                await app.declared(Topic)[side].publish_many(items)
             await cluster.add()
         else:
             before = 0.0
@@ -247,10 +247,10 @@ async def test_a_rebuild_that_lacks_events_has_to_be_asked_for() -> None:
         with pytest.raises(InvalidConfiguration, match="retention has deleted events"):
             await cluster.add()
         await asyncio.sleep(2)
-        assert await app.maps["counts"].get("a") == 3
+        assert await app.declared(StrongMap)["counts"].get("a") == 3
         await deploy(cluster, asked := version(version=2, partial_rebuild=True)[0])
         await asyncio.sleep(10)
-        assert await asked.maps["counts"].get("a") == 1
+        assert await asked.declared(StrongMap)["counts"].get("a") == 1
 
 
 @virtual
@@ -332,7 +332,7 @@ async def test_a_rebuild_gets_through_more_events_than_a_buffer_holds(before: An
         await deploy(cluster, new)
         await more.publish(reading("b"))
         await asyncio.sleep(100)
-        assert (await new.views["counts"].status()).ready
+        assert (await new.declared(View)["counts"].status()).ready
 
 
 @virtual
@@ -424,7 +424,7 @@ async def test_the_watermark_of_an_old_node_waits_for_added_partitions() -> None
             await readings.publish_many(reading(f"sensor {number}") for number in range(8))
             await asyncio.sleep(0.5)
         await asyncio.sleep(30)
-        assert sum([item.value async for item in app.maps["counts"].scan()]) == 480
+        assert sum([item.value async for item in app.declared(StrongMap)["counts"].scan()]) == 480
 
 
 @virtual
@@ -471,7 +471,7 @@ async def test_a_call_that_runs_at_once_holds_up_only_its_key(window: Any) -> No
             if turn == 20:
                 down.clear()
         assert await reports.get("bad") == await reports.get("good") == [*range(1, 41)]
-        assert not [each async for each in app.views["counts"].tables.calls.scan()]
+        assert not [each async for each in app.declared(View)["counts"].tables.calls.scan()]
 
 
 @pytest.mark.slow
@@ -491,7 +491,7 @@ async def test_a_partition_waits_when_too_many_calls_do(sensors: int) -> None:
     async with FaultyCluster(app):
         await readings.publish_many(reading(str(number % sensors)) for number in range(1200))
         await asyncio.sleep(20)
-        assert 0 < (await app.views["counts"].status()).lag < 1200
+        assert 0 < (await app.declared(View)["counts"].status()).lag < 1200
         down.clear()
         await asyncio.sleep(100)
         assert [each.value async for each in last.scan()] == [count] * sensors
@@ -517,12 +517,12 @@ async def test_a_join_with_another_window_takes_over_and_reports_each_lone_event
     old, new = version(1, Sliding(before)), version(2, Sliding(after, most=20))
     async with FaultyCluster(old) as cluster:
         for number in range(70):
-            await old.topics["left"].publish(number)
+            await old.declared(Topic)["left"].publish(number)
             await asyncio.sleep(1)
         await deploy(cluster, new)
         await asyncio.sleep(120)
-        assert (await new.views["paid"].status()).ready
-        assert [each.value async for each in new.maps["alone"].scan()] == [1] * 70
+        assert (await new.declared(View)["paid"].status()).ready
+        assert [each.value async for each in new.declared(StrongMap)["alone"].scan()] == [1] * 70
 
 
 def matching(version: int, window: Sliding | Latest) -> App:
@@ -546,13 +546,13 @@ async def test_each_order_gets_one_call_when_the_window_of_its_join_changes(
     old, new = matching(1, Sliding(before)), matching(2, Sliding(after))
     async with FaultyCluster(old) as cluster:
         for number in range(60):  # Each payment comes 4 s after its order.
-            await old.topics["orders"].publish(number)
-            await old.topics["payments"].publish(number - 16)
+            await old.declared(Topic)["orders"].publish(number)
+            await old.declared(Topic)["payments"].publish(number - 16)
             await asyncio.sleep(0.25)
         await deploy(cluster, new)
         await asyncio.sleep(120)
-        assert (await new.views["paid"].status()).ready
-        assert [len(each.value) async for each in new.maps["calls"].scan()] == [1] * 60
+        assert (await new.declared(View)["paid"].status()).ready
+        assert [len(each.value) async for each in new.declared(StrongMap)["calls"].scan()] == [1] * 60
 
 
 @pytest.mark.parametrize(("before", "after"), [(Sliding(5), Latest()), (Latest(), Sliding(5))], ids=repr)
@@ -560,7 +560,7 @@ async def test_each_order_gets_one_call_when_the_window_of_its_join_changes(
 async def test_a_join_cannot_change_its_kind(before: Sliding | Latest, after: Sliding | Latest) -> None:
     old = matching(1, before)
     async with FaultyCluster(old) as cluster:
-        await old.topics["orders"].publish(1)
+        await old.declared(Topic)["orders"].publish(1)
         await asyncio.sleep(1)
         with pytest.raises(InvalidConfiguration, match="cannot take over from a join with a"):
             await deploy(cluster, matching(2, after))

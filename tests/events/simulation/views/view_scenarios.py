@@ -17,9 +17,9 @@ from itertools import count
 from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
 
-from coterie import App, CoterieError, Transaction
+from coterie import App, CoterieError, StrongMap, Transaction
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.ports.store import Batch
+from coterie._core.ports.store import ChangeBatch
 from coterie.events import Join, Sliding, Topic, Tumbling, View
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
@@ -62,7 +62,8 @@ class Program:
 
         # The thousands of a value are the version that has computed it.
         view: Any = partial(
-            app.view,
+            View,
+            app,
             self.sales,
             key=customer,
             fold=lambda n, _: n + 1,
@@ -96,7 +97,7 @@ class Program:
         txn.put(self.calls, call, await txn.get(self.calls, call, 0) + 1)
 
     async def send(self, name: str, partition: int, duration_s: float) -> list[Sale]:
-        topic = self.app.topics[name]
+        topic = self.app.declared(Topic)[name]
         route = next(key for key in map(str, count()) if crc32(key.encode()) % topic.partitions == partition)
         events = [(random.choice("xyz"), 2 * n + random.randint(0, LATE_S)) for n in range(EVENTS)]
         sales = [
@@ -132,7 +133,7 @@ class Program:
         return results | {f"calls: {call}": 1 for call in calls}
 
     async def found(self) -> dict[str, int]:
-        maps = self.app.maps.items()
+        maps = self.app.declared(StrongMap).items()
         return {f"{name}: {item.key}": item.value for name, each in maps async for item in each.scan()}
 
 
@@ -215,11 +216,13 @@ async def racing(world: World) -> None:
             if number == 20:
                 await world.start("new", run_node, engine, program(2))
                 world.link("new", engine.name, latency_s=(0.02, 0.06))
-            await app.topics["sales"].publish_many("x" * (100 if number == 0 else 1))
+            await app.declared(Topic)["sales"].publish_many("x" * (100 if number == 0 else 1))
             await asyncio.sleep(0.2)
-        assert (await app.views["totals"].status()).ready, "the takeover waits for the events to stop"
+        assert (await app.declared(View)["totals"].status()).ready, (
+            "the takeover waits for the events to stop"
+        )
         await asyncio.sleep(15)
-        assert await app.maps["calls"].get("x") == list(range(1, 200))
+        assert await app.declared(StrongMap)["calls"].get("x") == list(range(1, 200))
 
 
 async def dying(world: World) -> int:
@@ -227,7 +230,7 @@ async def dying(world: World) -> int:
     engine, version, commits = StandIn(world), 1, 0
 
     class Killer(MemoryWatch):
-        def offer(self, batch: Batch) -> None:
+        def offer(self, batch: ChangeBatch) -> None:
             nonlocal commits
             commits += 1
             if commits == world.tape.seed:
@@ -264,11 +267,13 @@ async def dying(world: World) -> int:
     async with connected(engine, program()) as app:
         for version in (1, 2, 3):
             world.restart("node")
-            await app.topics["sales"].publish_many([version] * version)  # This closes the previous window.
+            await app.declared(Topic)["sales"].publish_many(
+                [version] * version
+            )  # This closes the previous window.
             await asyncio.sleep(20)
-        assert await app.maps["calls"].get("all") == [21, 32]
-        assert [item.value async for item in app.maps["totals"].scan()] == [31, 32, 33]
+        assert await app.declared(StrongMap)["calls"].get("all") == [21, 32]
+        assert [item.value async for item in app.declared(StrongMap)["totals"].scan()] == [31, 32, 33]
         assert {
-            int(item.key.partition("/")[0]) async for item in app.views["totals"].tables.cells.scan()
+            int(item.key.partition("/")[0]) async for item in app.declared(View)["totals"].tables.cells.scan()
         } == {2, 3}
     return commits

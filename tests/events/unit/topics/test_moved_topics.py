@@ -16,7 +16,6 @@ from virtual import virtual
 
 from coterie import App, Transaction
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie._core.engines.memory.network import MemoryNetwork
 from coterie._core.node import Node, NodeConfig, Ports, connect
 from coterie._core.node.data import copy_data
 from coterie._core.node.engines import open_engine
@@ -27,6 +26,7 @@ from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic
 from coterie.testing import Cluster
+from coterie.testing.memory.network import MemoryNetwork
 
 app = App("shop")
 orders = Topic(app, "orders", int, key=lambda number: str(number % 7), partitions=2)
@@ -87,7 +87,7 @@ async def until_sold(numbers: set[int]) -> None:
     assert sorted(found) == sorted(numbers)
 
 
-async def move(name: str, old: Engine | Cluster, new: Engine) -> None:
+async def move(app: App, old: Engine | Cluster, new: Engine) -> None:
     """Run `copy_data` on engines that are open already, such as those in memory, and leave them open."""
     sides = {"memory://old": old, "memory://new": new}
 
@@ -95,7 +95,7 @@ async def move(name: str, old: Engine | Cluster, new: Engine) -> None:
         return SimpleNamespace(store=sides[url].store, log=sides[url].log, close=AsyncMock())
 
     with patch("coterie._core.node.engines.open_engine", opened):
-        await copy_data(name, NodeConfig(engine="memory://old"), "memory://new")
+        await copy_data(app, NodeConfig(engine="memory://old"), "memory://new")
 
 
 async def check_move(old: Engine, new: Engine, last: Engine) -> None:
@@ -116,13 +116,13 @@ async def check_move(old: Engine, new: Engine, last: Engine) -> None:
         waiting |= {number for number in range(60, 70) if number % 7 in {2, 3}}
         await until_sold(set(range(70)) - waiting)
         await running.drain(5.0)
-    await move("shop", old, new)
+    await move(app, old, new)
     async with node(new) as running:
         await orders.publish_many(range(70, 80))
         waiting |= {number for number in range(70, 80) if number % 7 in {2, 3}}
         await until_sold(set(range(80)) - waiting)
         await running.drain(5.0)
-    await move("shop", new, last)
+    await move(app, new, last)
     stuck.clear()
     async with node(last):
         await orders.publish_many(range(80, 90))
@@ -166,7 +166,7 @@ async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
     async with connect(app, engine=old):
         for number in numbers[::3]:
             await publish_three(number)
-    await copy_data("shop", NodeConfig(engine=old), new)
+    await copy_data(app, NodeConfig(engine=old), new)
     running = Node(app, NodeConfig(engine=new, http="off", lease_s=1.0))
     await running.start()
     try:
@@ -189,7 +189,7 @@ async def test_a_cluster_sees_copied_data_as_nodes_do(
         await running.drain(5.0)
     for partition in range(2):
         await old.log.trim("shop.orders", partition, 5)
-    await move("shop", old, await engines("new"))
+    await move(app, old, await engines("new"))
     async with Cluster(app, nodes=1, engine=f"sqlite:///{tmp_path}/new.db"):
         await orders.publish_many(range(20, 30))
         await until_sold(set(range(30)))
@@ -201,7 +201,7 @@ async def test_a_header_cannot_pass_for_that_of_a_move() -> None:
     old, new = (MemoryEngine(clock=SystemClock()) for _ in range(2))
     async with node(old):
         await orders.publish(0, headers={"coterie-moved": "yes"})
-    await move("shop", old, new)
+    await move(app, old, new)
     async with node(new):
         await orders.publish(7, headers={"coterie-moved": "yes"})
         async with aclosing(orders.read(start="earliest")) as events:

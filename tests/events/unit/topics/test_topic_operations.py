@@ -53,12 +53,14 @@ async def test_an_old_consumer_loses_no_newer_event(ending: str) -> None:
     seen: list[Any] = []
     old, new = version(Old, seen), version(New, seen)
     async with Cluster(old, nodes=1) as cluster:
-        await old.topics["sales"].publish(Old("book"))
+        await old.declared(Topic)["sales"].publish(Old("book"))
         await until(lambda: seen)
         cluster.app = new
         old_node, new_node = cluster.nodes[0], await cluster.add()
         with cluster.on(new_node):
-            await new.topics["sales"].publish_many([New("book", 1), New("record", 2), New("book", 3)])
+            await new.declared(Topic)["sales"].publish_many(
+                [New("book", 1), New("record", 2), New("book", 3)]
+            )
         assert not await letters_of(old_node, "sales")
         if ending == "upgrade":
             await cluster.stop(0)
@@ -169,7 +171,9 @@ async def test_a_stuck_event_shows_in_lag_age_rates_and_metrics() -> None:
         assert (partition.offset, partition.end, partition.lag, partition.node) == (2, 10, 1, node.name)
 
         def samples(unit: str) -> Any:
-            return next(each.samples for each in node.collect() if each.name == f"coterie_group_lag_{unit}")
+            return next(
+                each.samples for each in node.metrics.collect() if each.name == f"coterie_group_lag_{unit}"
+            )
 
         await until(lambda: samples("events"))
         assert [(each.labels, each.value) for each in samples("events")] == [(("audit", "numbers", "0"), 1)]

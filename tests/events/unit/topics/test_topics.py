@@ -213,7 +213,10 @@ async def test_whoever_reads_gets_all_from_where_he_begins() -> None:
 async def test_what_makes_no_sense_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="not a valid str"):
         await alerts.publish(3)  # type: ignore[arg-type]
+    other = App("other")  # Nothing can be declared on an app that runs.
+    warnings = Topic(other, "warnings", str)
+    warnings.subscribe(group="alarm")(asyncio.Queue[str]().put)
     with pytest.raises(InvalidConfiguration, match="twice"):
-        alerts.subscribe(group="alarm")(asyncio.Queue[str]().put)
+        warnings.subscribe(group="alarm")(asyncio.Queue[str]().put)
     with pytest.raises(InvalidConfiguration, match=r"partitions of the topic .* between 1 and 1024"):
-        Topic(app, "none", str, partitions=-1)
+        Topic(other, "none", str, partitions=-1)

@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 from commands import coterie
 
+from coterie import StrongMap
 from coterie._core.node import load_app
+from coterie.events import Subscription, Topic
 from coterie.testing import Cluster
 
 pytestmark = pytest.mark.slow
@@ -59,11 +61,11 @@ def work(met: Callable[[dict[str, int]], bool], dead: int = 0) -> None:
 
     async def main() -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/news.db"), asyncio.timeout(60):
-            while not met({item.key: item.value async for item in app.maps["read"].scan()}):
+            while not met({item.key: item.value async for item in app.declared(StrongMap)["read"].scan()}):
                 await asyncio.sleep(0.01)
-            while any([await each.lag() for each in app.subscriptions.values()]):
+            while any([await each.lag() for each in app.declared(Subscription).values()]):
                 await asyncio.sleep(0.05)
-            async with app.topics["posts"].dead_letters.binding().tail.reader("earliest") as letters:
+            async with app.declared(Topic)["posts"].dead_letters.binding().tail.reader("earliest") as letters:
                 for _ in range(dead):
                     await letters.next()
 

@@ -14,6 +14,7 @@ import psutil
 import pytest
 from lab import servers as lab
 from lambda_emulator import Emulator, until
+from requirements import not_tested
 from serverless import app, opened, paid
 
 from coterie._core.kernel.membership import MembershipBlock
@@ -110,7 +111,10 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
 @pytest.mark.exhaustive
 @pytest.mark.servers("postgres")
 async def test_azure_functions_serve_it_through_their_adapter(tmp_path: Path) -> None:
-    from azure import functions
+    try:
+        from azure import functions
+    except ModuleNotFoundError:
+        not_tested("azure-functions is not installed; run pip install azure-functions")
 
     async with lab.start("postgres") as server:
         served = app.asgi(

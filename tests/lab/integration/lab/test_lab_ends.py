@@ -14,9 +14,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import lab
 import psutil
 import pytest
-from lab import servers as lab
 from lab.servers import LabError
 
 pytestmark = pytest.mark.servers("valkey", "postgres")

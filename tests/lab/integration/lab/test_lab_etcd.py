@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import httpx
+import lab
 import pytest
-from lab import servers as lab
 from lab.servers import NetworkKind
 from lab_clients import Etcd, eventually
 

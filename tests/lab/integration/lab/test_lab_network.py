@@ -7,8 +7,8 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
+import lab
 import pytest
-from lab import servers as lab
 from lab.servers import Cluster, LabError, NetworkKind
 from lab.servers.admin import redis_command
 from lab.servers.registry import PROGRAMS, find
@@ -179,7 +179,7 @@ def test_a_program_that_is_missing_is_named_with_the_command_that_installs_it(
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("COTERIE_LAB_HOME", str(tmp_path))
-    with pytest.raises(LabError, match=r"etcd is not installed \(.*coterie lab install etcd, or"):
+    with pytest.raises(LabError, match=r"etcd is not installed \(.*python -m lab install etcd, or"):
         find("etcd")
     monkeypatch.setenv("COTERIE_LAB_VALKEY", str(tmp_path / "valkey-server"))
     with pytest.raises(LabError, match=r"COTERIE_LAB_VALKEY=.* is not an executable program"):

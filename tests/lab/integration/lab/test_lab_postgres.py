@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import asyncpg
+import lab
 import pytest
-from lab import servers as lab
 from lab.servers import Cluster, LabError
 from lab_clients import eventually
 

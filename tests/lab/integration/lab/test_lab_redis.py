@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import lab
 import pytest
-from lab import servers as lab
 from lab.servers import Cluster, LabError, NetworkKind
 from lab_clients import eventually
 from redis.asyncio import Redis

@@ -15,29 +15,26 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-COMMAND = [sys.executable, "-m", "coterie", "verify"]
+COMMAND = [sys.executable, "-m", "lab", "verify"]
 
 
-def coterie(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+def verify(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *arguments], cwd=folder, capture_output=True, text=True, check=False)
 
 
 def test_people_are_told_what_was_found_and_where_it_is(tmp_path: Path) -> None:
-    ran = coterie(
-        tmp_path, "memory:", "--time", "1s", "--workload", "set,bank", "--seed", "4", "--report", "r.html"
-    )
+    ran = verify(tmp_path, "memory:", "--time", "1s", "--workload", "set,bank", "--seed", "4")
     assert ran.returncode == 0, ran.stderr
     assert ran.stderr == "memory: 1 s of work; Ctrl-C judges what there is\n"
     for expected in (
         "memory, as it runs, seed 4",
         "left out: kill, pause, partition, restart: cannot be done to memory",
         "no element lost",
-        "coterie lab history .coterie/verify/memory-4/set.jsonl --model set",
-        "coterie verify memory: --workload set,bank --time 1s --seed 4",
+        "coterie check-history .coterie/verify/memory-4/set.jsonl --model set",
+        "python -m lab verify memory: --workload set,bank --time 1s --seed 4",
         "Every promise was kept.",
     ):
         assert expected in ran.stdout
-    assert "Every promise was kept" in (tmp_path / "r.html").read_text()
     line = next(line for line in ran.stdout.splitlines() if "bank.jsonl" in line)
     again = subprocess.run(
         f"{sys.executable} -m {line.strip()}",
@@ -51,7 +48,7 @@ def test_people_are_told_what_was_found_and_where_it_is(tmp_path: Path) -> None:
 
 
 def test_machines_are_told_in_one_object(tmp_path: Path) -> None:
-    ran = coterie(tmp_path, "memory:", "--time", "1s", "--workload", "log", "--json", "--history", "h.jsonl")
+    ran = verify(tmp_path, "memory:", "--time", "1s", "--workload", "log", "--json", "--history", "h.jsonl")
     told = json.loads(ran.stdout)
     assert (ran.returncode, told["verdict"], told["exit_code"]) == (0, "ok", 0)
     assert told["workloads"][0]["history"] == "h.jsonl"
@@ -66,7 +63,7 @@ def test_machines_are_told_in_one_object(tmp_path: Path) -> None:
         (["sqlite", "--faults", "flood"], "no class of faults 'flood'"),
         (["sqlite", "--time", "soon"], "'soon' is no time"),
         (["sqlite", "--set", "nonsense"], "NAME=VALUE"),
-        (["sqlite", "--report", "no/such/folder.html"], "no folder"),
+        (["sqlite", "--history", "no/such/folder.jsonl"], "no folder"),
         (["postgres", "--conformance"], "need the URL of a server"),
         (["sqlite:///shop.db", "--conformance"], "need the URL of a server"),
         (["sqlite", "--only", "lease"], "checks of --conformance"),
@@ -74,7 +71,7 @@ def test_machines_are_told_in_one_object(tmp_path: Path) -> None:
     ],
 )
 def test_wrong_use_exits_with_2(arguments: list[str], said: str, tmp_path: Path) -> None:
-    ran = coterie(tmp_path, *arguments)
+    ran = verify(tmp_path, *arguments)
     assert ran.returncode == 2
     assert said in ran.stderr
     assert list(tmp_path.iterdir()) == []

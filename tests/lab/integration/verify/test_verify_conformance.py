@@ -1,4 +1,4 @@
-"""`coterie verify URL --conformance` runs the suites beside the data that a server has."""
+"""`python -m lab verify URL --conformance` runs the suites beside the data that a server has."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import json
 import subprocess
 import sys
 
+import lab
 import pytest
-from lab import servers as lab
 from lab.conformance import store_fixture
 from lab.conformance.store.fixture import contents, put
 from lab.verify.suites import Places
@@ -27,7 +27,7 @@ async def test_each_check_has_a_new_place_and_what_is_there_stays() -> None:
         await put(shop.store, "key", b"mine")
         command = ["verify", f"{cluster.url}?schema=shop", "--conformance", "--only", "closing_one", "--json"]
         told = json.loads(
-            await asyncio.to_thread(subprocess.check_output, [sys.executable, "-m", "coterie", *command])
+            await asyncio.to_thread(subprocess.check_output, [sys.executable, "-m", "lab", *command])
         )
         assert told["store"]["kept"] == told["log"]["kept"] == ["closing_one_client_leaves_the_others"]
         assert await contents(shop.store) == {"key": b"mine"}

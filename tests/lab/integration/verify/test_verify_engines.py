@@ -63,7 +63,7 @@ async def test_an_engine_keeps_its_promises(
 
 @pytest.mark.servers("redis")
 async def test_a_running_engine_is_left_as_it_was(tmp_path: Path) -> None:
-    from lab import servers as lab
+    import lab
 
     from coterie._core.ports.system import SystemClock, SystemEntropy
     from coterie.engines.redis.engine import open_engine

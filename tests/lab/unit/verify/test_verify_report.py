@@ -1,52 +1,15 @@
-"""What machines and the page tell of a run."""
+"""What a report says about a run."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import replace
-from html.parser import HTMLParser
 
 import pytest
 from lab.verify.judge import judge
-from lab.verify.page import render
 from verify_kit import FAILOVER, TERMS, report
 
 from coterie.testing.history import History
-
-VOID = {"meta", "br", "hr", "img", "input", "link"}
-
-
-class Checker(HTMLParser):
-    """Notes text, and what a page would load; raises if elements do not nest."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.open: list[str] = []
-        self.text: list[str] = []
-        self.loads: list[str] = []
-        self.ids: list[str] = []
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        if tag not in VOID:
-            self.open.append(tag)
-        self.loads += [value or "" for name, value in attrs if name in {"src", "href", "xlink:href"}]
-
-    def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        del tag, attrs
-
-    def handle_endtag(self, tag: str) -> None:
-        assert self.open.pop() == tag
-
-    def handle_data(self, data: str) -> None:
-        self.text.append(data)
-
-
-def page(**options: object) -> Checker:
-    checker = Checker()
-    checker.feed(render(report(**options), command="coterie verify redis --seed 7"))  # type: ignore[arg-type]
-    checker.close()
-    assert checker.open == []
-    return checker
 
 
 @pytest.mark.parametrize(
@@ -72,12 +35,12 @@ def test_a_run_whose_faults_could_not_be_done_decides_nothing() -> None:
     tried = replace(FAILOVER, happened=False, trouble="no replica runs")
     told = report(faults=(tried,))
     assert (told.verdict, told.exit_code()) == ("inconclusive", 3)
-    assert "none of the faults could be done" in " ".join(page(faults=(tried,)).text)
+    assert "none of the faults could be done" in told.headline
     assert report(faults=(tried, FAILOVER)).exit_code() == 0
 
 
-def test_the_page_of_a_run_that_was_interrupted_says_so_first() -> None:
-    assert "Interrupted: no promise was seen broken until then" in page(interrupted=True).text
+def test_the_headline_of_an_interrupted_run_says_so() -> None:
+    assert report(interrupted=True).headline == "Interrupted: no promise was seen broken until then"
 
 
 def test_machines_read_all_of_it() -> None:
@@ -111,27 +74,9 @@ def test_what_was_left_out_is_told_by_its_reason() -> None:
     assert report().remarks == [*left_out, "note: A <note>."]
 
 
-def test_the_page_needs_nothing_else_and_tells_all() -> None:
-    checker = page(lost=True, faults=(FAILOVER,))
-    assert checker.loads == []
-    text = " ".join(checker.text)
-    for expected in (
-        "redis 7.0",
-        "seed 7",
-        "appendfsync=no",
-        "coterie verify redis --seed 7",
-        "not promised: violated",
-        "lost-element",
-        "failover of member 0, the leader",
-        'add "s0" 7',
-        "A <note>.",
-    ):
-        assert expected in text, expected
-
-
 @pytest.mark.parametrize(
     ("lost", "headline"),
     [(True, "A promise was broken: set, no element lost"), (False, "Every promise was kept")],
 )
-def test_the_page_begins_with_the_verdict(lost: bool, headline: str) -> None:
-    assert headline in page(lost=lost).text
+def test_the_headline_is_the_verdict(lost: bool, headline: str) -> None:
+    assert report(lost=lost).headline == headline

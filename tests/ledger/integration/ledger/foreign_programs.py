@@ -20,6 +20,7 @@ from virtual import until
 from coterie import App
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import CURRENT
+from coterie.ledger import LedgerSettings
 
 
 class Answer(msgspec.Struct):
@@ -64,10 +65,15 @@ class Programs:
 
 
 @asynccontextmanager
-async def running(app: App, data: Path, **gateway: object) -> AsyncIterator[Node]:
+async def running(app: App, data: Path, ledgers: tuple[str, ...] = ()) -> AsyncIterator[Node]:
     """Run a node on SQLite, in the folder `data`."""
     data.mkdir(exist_ok=True)
-    config = NodeConfig(engine=f"sqlite:///{data}/shop.db", http="127.0.0.1:0", lease_s=60, gateway=gateway)
+    config = NodeConfig(
+        engine=f"sqlite:///{data}/shop.db",
+        http="127.0.0.1:0",
+        lease_s=60,
+        extensions=(LedgerSettings(ledgers=ledgers),),
+    )
     node = Node(app, config)
     await asyncio.create_task(node.start())
     token = CURRENT.set(node.call)

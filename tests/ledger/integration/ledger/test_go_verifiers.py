@@ -62,7 +62,7 @@ def test_note_signs_with_our_private_key_as_we_do() -> None:
 
 async def test_torchwood_verifies_the_tiles_entries_and_receipts_of_a_node(tmp_path: Path) -> None:
     it, sold, erased = shop(tmp_path, id=attrgetter("id")), 5000, 300
-    async with running(it.app, tmp_path / "data", ledgers=["sales"]) as node:
+    async with running(it.app, tmp_path / "data", ledgers=("sales",)) as node:
         await sell(it, 0, sold)
         receipts = {at: await it.ledger.prove(at) for at in (*range(0, sold, 10), sold - 1)}
         await it.ledger.erase(str(erased), reason="request 17")

@@ -16,6 +16,7 @@ import pytest
 
 from coterie._core.node import Node, NodeConfig
 from coterie.errors import InvalidConfiguration
+from coterie.ledger import LedgerSettings
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +28,9 @@ from coterie.access import ANYONE
 
 app = App("shop")
 sales, hidden = (Topic(app, name, int, partitions=1) for name in ("sales", "hidden"))
-ledger = Ledger(app, sales, origin="shop.example/sales", key_file="sales.key", policy="sales.policy", id=str, allow=ANYONE)
+ledger = Ledger(
+    app, sales, origin="shop.example/sales", key_file="sales.key", policy="sales.policy", id=str, allow=ANYONE
+)
 Ledger(app, hidden, origin="shop.example/hidden", key_file="hidden.key")
 """
 
@@ -44,10 +47,9 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     (tmp_path / "shop.py").write_text(PROGRAM)
     (tmp_path / "sales.policy").write_text(await coterie("ledger key shop.example/sales sales.key"))
     await coterie("ledger key shop.example/hidden hidden.key")
-    program, gateway = runpy.run_path("shop.py"), {"ledgers": ["sales", "hidden"], "api_keys": True}
-    await asyncio.create_task(
-        (node := Node(program["app"], NodeConfig(http="127.0.0.1:0", gateway=gateway))).start()
-    )
+    program, served = runpy.run_path("shop.py"), LedgerSettings(ledgers=("sales", "hidden"))
+    config = NodeConfig(http="127.0.0.1:0", gateway={"api_keys": True}, extensions=(served,))
+    await asyncio.create_task((node := Node(program["app"], config)).start())
     try:
         async with program["app"].connect():
             await program["sales"].publish_many(range(300))
@@ -97,4 +99,6 @@ async def test_each_tile_of_the_checkpoint_has_one_path(shop: tuple[Node, Any]) 
         assert (await web.post("sales/checkpoint")).status_code == 405
         assert {(await web.get(f"{each}/checkpoint")).status_code for each in ("hidden", "none")} == {401}
     with pytest.raises(InvalidConfiguration, match="no ledger 'sale'"):
-        await Node(shop[1], NodeConfig(http="127.0.0.1:0", gateway={"ledgers": ["sale"]})).start()
+        await Node(
+            shop[1], NodeConfig(http="127.0.0.1:0", extensions=(LedgerSettings(ledgers=("sale",)),))
+        ).start()

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import pytest
-from causal_sample import app, at, bystander, notes, notes_of
+from causal_sample import app, at, notes, replies
 
 from coterie.testing import Cluster
 
@@ -14,7 +14,7 @@ async def greet(cluster: Cluster) -> None:
     await notes.put("hello", "both", durable=True)
     for node in cluster.nodes:
         async with at(node):
-            await notes_of(node).get("hello", fresh=True)
+            await notes.get("hello", fresh=True)
 
 
 @pytest.fixture
@@ -30,12 +30,11 @@ async def split() -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
-async def lagging() -> AsyncIterator[Cluster]:
-    """For events and steps, which need the Log: two healthy nodes, and an isolated one that only has maps."""
-    async with Cluster(app, nodes=2, lease_s=600) as cluster:
-        cluster.app = bystander
-        await cluster.add()
-        await greet(cluster)
-        for other in ("notes-1", "notes-2", "caller", "log"):
-            cluster.network.cut("notes-3", other)
-        yield cluster
+def wait_for(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Return a function that changes `wait_s` of both maps."""
+
+    def change(wait_s: float) -> None:
+        for mapping in (notes, replies):
+            monkeypatch.setattr(mapping, "wait_s", wait_s)
+
+    return change

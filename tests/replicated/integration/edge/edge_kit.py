@@ -2,18 +2,21 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from datetime import date
 from typing import Any, TypeVar
 
 from payload_codecs import Encrypting
+from replicated_kit import changed
 
 from coterie import App, Principal
 from coterie._core.node import Node, NodeConfig
-from coterie._core.ports.context import current
+from coterie._core.ports.context import current, trace_in
 from coterie._core.security.api_keys import ApiKeys
 from coterie.access import Role, allow, grant, restrict
 from coterie.actors import Actor, actor
-from coterie.replicated import AddWinsSet, EventualMap, PNCounter
+from coterie.errors import Conflict
+from coterie.replicated import AddWinsSet, EventualMap, PNCounter, edge_of
 from coterie.replicated.merged.block import ReplicationBlock
 from coterie.replicated.merged.logged import Logged
 from coterie.services import Policy, client, idempotent, service
@@ -39,6 +42,11 @@ class SoldOut(Exception):
     left: int
 
 
+@app.error(status=503)
+class Closed(Exception):
+    pass
+
+
 @service(app, allow=SENSOR, policy=Policy(timeout_s=60))
 class Office:
     async def where(self, padding: str = "") -> tuple[str, str]:
@@ -58,6 +66,15 @@ class Office:
     @idempotent
     async def count(self, key: str) -> None:
         await add(key)
+
+    async def echo(self, day: date, data: bytes, times: int = 1) -> tuple[date, bytes]:
+        return day, data * times
+
+    async def trace(self) -> dict[str, str] | None:
+        return trace_in(current().metadata.context)
+
+    async def refuse(self, *, declared: bool) -> None:
+        raise Closed("until Monday") if declared else Conflict("taken", hint="choose another")
 
     async def follow(self) -> AsyncIterator[int]:
         yield 1
@@ -84,7 +101,9 @@ class Halls(Cluster):
         self._gateway = gateway
 
     async def _start(self, config: NodeConfig) -> Node:
-        return await super()._start(replace(config, gateway=self._gateway, gossip_s=0.05))
+        limits = {name: value for name, value in self._gateway.items() if name.startswith("max_edge")}
+        gateway = {name: value for name, value in self._gateway.items() if name not in limits}
+        return await super()._start(changed(config, gateway=gateway, gossip_s=0.05, **limits))
 
     def url(self, index: int = 0) -> str:
         return self.nodes[index].http_address.replace("http", "ws")
@@ -111,8 +130,8 @@ class Halls(Cluster):
     async def again(self, edge: Node, /, **changes: Any) -> Node:
         """Stop an edge, and start it with other settings."""
         await edge.close()
-        edge = await self._start_edge(replace(edge.config, listen="127.0.0.1:0", **changes))
-        await until(lambda: edge.edge.status().synced_at or edge.edge.status().problem)
+        edge = await self._start_edge(changed(edge.config, engine="", listen="127.0.0.1:0", **changes))
+        await until(lambda: edge_of(edge).status().synced_at or edge_of(edge).status().problem)
         return edge
 
     async def key(self, name: str, days: float = 90) -> str:
@@ -123,9 +142,9 @@ class Halls(Cluster):
         return await self.again(await self.add_edge(name, sync), edge_token=await self.key(name))
 
     async def move(self, edge: Node, index: int) -> None:
-        await edge.edge.sleep()
-        edge.runtime.config = replace(edge.config, edge=self.url(index))
-        edge.edge.wake()
+        await edge_of(edge).sleep()
+        edge.runtime.config = changed(edge.config, edge=self.url(index))
+        edge_of(edge).wake()
 
 
 async def on(node: Node, work: Awaitable[T]) -> T:
@@ -143,11 +162,11 @@ async def totals(prefix: str = "") -> dict[str, int]:
 
 async def resync(edge: Node) -> int:
     """Connect again, sync, and return how many bytes that took."""
-    await edge.edge.sleep()
-    before = edge.edge.status()
-    edge.edge.wake()
-    await edge.edge.sync(timeout_s=120)
-    after = edge.edge.status()
+    await edge_of(edge).sleep()
+    before = edge_of(edge).status()
+    edge_of(edge).wake()
+    await edge_of(edge).sync(timeout_s=120)
+    after = edge_of(edge).status()
     return after.bytes_sent + after.bytes_received - before.bytes_sent - before.bytes_received
 
 

@@ -20,22 +20,20 @@ from coterie import CoterieError
 from coterie._core.engines.common.calls import Datagram, Request
 from coterie._core.engines.tcp.links import TcpLinks
 from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.node import NodeConfig
 from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.context import Metadata, Principal
 from coterie._core.ports.store import Page
 from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Failure
 from coterie._core.security.api_keys import ApiKeys
-from coterie.access.permissions import Permissions
 from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
+from coterie.replicated import EdgeSettings, edge_of
 from coterie.replicated.edge import centre_block, checks, quotas, relay, session
 from coterie.replicated.edge.centre_block import CentreBlock
 from coterie.replicated.edge.connection import CentreConnection
 from coterie.replicated.edge.connection import connect as connect_as_edge
 from coterie.replicated.edge.protocol import (
     FIRST_WRITER,
-    MAX_CALLS,
     SYNC,
     Changes,
     Exchange,
@@ -45,10 +43,10 @@ from coterie.replicated.edge.protocol import (
     Scan,
     Subscribed,
     Traffic,
-    Welcome,
     Write,
 )
 from coterie.replicated.edge.session import EdgeSession
+from coterie.replicated.edge.settings import edge_directory
 from coterie.replicated.edge.websocket import dial
 from coterie.replicated.merged.patches import Patch
 
@@ -56,15 +54,17 @@ MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 
 
 def raw(c: Halls, token: str, index: int = 0) -> AbstractAsyncContextManager[CentreConnection]:
-    config, links = NodeConfig(edge_token=token), TcpLinks(SystemEntropy())
+    config, links = EdgeSettings(edge_token=token), TcpLinks(SystemEntropy())
     return connect_as_edge(links, config, c.url(index), Traffic(), asyncio.Event())
 
 
 class Invoke(NamedTuple):
     target: str
     body: bytes
-    timeout_s: float = 60
     metadata: Metadata | None = None
+
+    async def send(self, connection: CentreConnection) -> bytes:
+        return await connection._channel.request(self.target, self.body, timeout_s=60, metadata=self.metadata)
 
 
 def hello(name: str = "counts", prefix: str = "eve/", kind: Any = None) -> Hello:
@@ -105,29 +105,16 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
         [hello(), upload(path=b".x:m", content=b"\x91" * 800 + b"\1")],
         "nested too deeply",
     ),
-    "call before the hello": ([Invoke("Office.where()", encode([]))], "hello first"),
-    "call with a key that is no text": (
-        [hello(), Invoke("Office.order(key)", encode(["eve/1"]), 60, Metadata(idempotency_key="\0"))],
-        "printable characters",
-    ),
-    "call as somebody else": (
+    "call a method": ([hello(), Invoke("Office.where()", encode([]))], "only maps"),
+    "ask a replica directly": ([hello(), Invoke("_node.replica.page", b"")], "only maps"),
+    "act as somebody else": (
         [
             hello(),
             Invoke(
-                "Office.order(key)", encode(["bob/1"]), 60, Metadata(principal=Principal("service", "bob"))
+                SYNC, encode(Read("stock", "bob/1")), Metadata().with_principal(Principal("service", "bob"))
             ),
         ],
-        "service:eve.* may not",
-    ),
-    "call a method without a rule": (
-        [hello(), Invoke("Vault.open()", encode([]), 60)],
-        "only the app itself",
-    ),
-    "ask a replica directly": ([hello(), Invoke("_node.replica.page", b"", 60)], "only the app itself"),
-    "fill the cache of targets": ([hello(), Invoke("Office.where()" + "x" * 100_000, encode([]))], "target"),
-    "have metadata kept": (
-        [hello(), Invoke("Office.where()", encode([]), 60, Metadata(callers=("ab",) * 100_000))],
-        "metadata",
+        "only maps",
     ),
     "stall the node": (
         [hello(), Exchange("counts", {}, [Patch("eve/1", [], [(b"", 1, 1)] * 50_000)])],
@@ -153,7 +140,7 @@ async def attack(*names: str) -> None:
                 for request in before:
                     await eve.ask(request, object)
                 with pytest.raises((CoterieError, Failure), match=message):
-                    await (eve.call(*last) if isinstance(last, Invoke) else eve.ask(last, object))
+                    await (last.send(eve) if isinstance(last, Invoke) else eve.ask(last, object))
             assert (await totals(), c.log("counts").seen) == ({"bob/1": 5}, seen), name
 
 
@@ -198,7 +185,7 @@ async def test_the_websocket_answers_pings_and_refuses_garbage(caplog: pytest.Lo
 @pytest.mark.parametrize(("body", "metadata"), [(b"x", None), (b"", Metadata(callers=("ab",)))])
 async def test_a_stream_holds_nothing_that_an_edge_sends(body: bytes, metadata: Metadata | None) -> None:
     async with Halls() as c, raw(c, "") as eve:
-        with pytest.raises(Failure, match="streaming"):
+        with pytest.raises(Failure, match="only maps"):
             await anext(eve._channel.stream(SYNC, body, timeout_s=10, metadata=metadata))
 
 
@@ -230,11 +217,11 @@ async def test_an_edge_without_writers_uploads_once_the_limit_is_raised() -> Non
         edge = await c.sensor("eve", "counts=eve/")
         await on(edge, add("eve/1"))
         with pytest.raises(PermissionDenied, match="max_edge_writers"):
-            await edge.edge.sync()
+            await edge_of(edge).sync()
         c._gateway["max_edge_writers"] = 9
         await c.add()
         await c.move(edge, 1)
-        await edge.edge.sync(timeout_s=120)
+        await edge_of(edge).sync(timeout_s=120)
         assert await on(c.nodes[1], totals()) == {"eve/1": 1}
 
 
@@ -245,16 +232,16 @@ async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_
             await on(edge, tags.put(key, {"x"}))
         await tags.put("news", {"y"}, durable=True)
         with pytest.raises(PermissionDenied, match="the key is 'bob/1'"):
-            await edge.edge.sync()
+            await edge_of(edge).sync()
         assert "y" in await on(edge, tags.get("news"))
-        files = [each for each in edge.config.edge_directory("halls").iterdir() if each.is_file()]
+        files = [each for each in edge_directory("halls", edge.config).iterdir() if each.is_file()]
         assert not any(b"news" in each.read_bytes() for each in files)  # The app has a payload codec.
-        assert await edge.edge.discard(tags, "bob/") == 1
-        await edge.edge.sync()
+        assert await edge_of(edge).discard(tags, "bob/") == 1
+        await edge_of(edge).sync()
         assert [each.key async for each in tags.scan()] == ["eve/1", "news"]
         keys = ApiKeys(c.nodes[0].runtime)
         await keys.revoke((await keys.all())[0].id)
-        await until(lambda: "401" in edge.edge.status().problem)
+        await until(lambda: "401" in edge_of(edge).status().problem)
 
 
 async def test_being_an_edge_is_a_permission() -> None:
@@ -297,11 +284,11 @@ async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it()
         edge = await c.again(edge, edge=c.url(1))  # A new writer, on a node that has never met the edge.
         await on(edge, add("eve/2"))
         with pytest.raises(TooLarge, match="quota of 3,000 bytes"):
-            await edge.edge.sync()
+            await edge_of(edge).sync()
         assert "quota" in (await findings(c))["edge_refused"]
         await on(await c.sensor("bob", "counts=bob/"), counts.put("bob/1", 1, durable=True))
         await on(c.nodes[1], tags.delete("eve/1", durable=True))
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         assert (await on(c.nodes[1], totals()))["eve/2"] == 1
         assert "edge_refused" not in await findings(c)
 
@@ -347,12 +334,11 @@ async def test_an_edge_that_reads_nothing_holds_little_memory() -> None:
         with patch.object(relay, "BATCH_BYTES", 1):
             page = await eve.ask(Scan("stock", "", "", 1000), Page)
         assert (len(page.entries), page.more) == (1, True)
-        call = Invoke("Office.wait(gate)", encode(["never"]), 300)
-        calls = [asyncio.create_task(eve.call(*call)) for _ in range(2 * MAX_CALLS)]
-        with pytest.raises(Overloaded, match="calls under way"):
-            await calls[-1]
-        await cancel_and_wait(calls)
-        await until(lambda: not any(each.calls for each in c.nodes[0].runtime.block(CentreBlock)._sessions))
+        with patch.object(EdgeSession, "_sync", lambda *_: asyncio.Event().wait()):
+            calls = [asyncio.create_task(Invoke(SYNC, b"").send(eve)) for _ in range(40)]
+            with pytest.raises(Overloaded, match="calls under way"):
+                await calls[-1]
+            await cancel_and_wait(calls)
 
 
 async def findings(c: Halls) -> dict[str, str]:
@@ -366,7 +352,7 @@ async def test_the_doctor_warns_a_month_ahead_and_an_expired_key_loses_nothing()
         assert "edge_credential" not in await findings(c)
         edge = await c.again(edge, edge_token=await c.key("eve", days=-1))
         await on(edge, add("eve/1"))
-        assert "has expired" in edge.edge.status().problem
+        assert "has expired" in edge_of(edge).status().problem
         await c.again(edge, edge_token=await c.key("eve", days=31))
         assert await totals() == {"eve/1": 2}
         assert "eve expires in" in (await findings(c))["edge_credential"]
@@ -376,7 +362,7 @@ async def test_the_key_of_an_edge_lasts_while_it_is_used_and_not_revoked() -> No
     async with Halls(api_keys=True) as c:
         clock, keys = c.nodes[0].runtime.ports.clock, ApiKeys(c.nodes[0].runtime)
         token, unused, now = await c.key("eve"), await c.key("bob"), clock.time()
-        mighty = await c.key("operator")
+        mighty = await keys.create(Principal("service", "operator", roles=("coterie-observer",)), 90 * 86400)
 
         async def connects(token: str, day: int) -> bool:
             with patch.object(type(clock), "time", lambda _: now + day * 86400), suppress(PermissionDenied):
@@ -386,31 +372,10 @@ async def test_the_key_of_an_edge_lasts_while_it_is_used_and_not_revoked() -> No
 
         assert [await connects(token, day) for day in (80, 160, 240)] == [True] * 3
         assert not await connects(unused, 91)
-        with patch.object(Permissions, "holds", lambda *_: True):
-            assert [await connects(mighty, day) for day in (80, 160)] == [True, False]
+        assert [await connects(mighty, day) for day in (80, 160)] == [True, False]
         assert not await connects(token, 331)
         await keys.revoke((await keys.verify(token)).id)
         assert not await connects(token, 241)
-
-
-async def test_cancelled_calls_that_go_on_keep_their_places(monkeypatch: pytest.MonkeyPatch) -> None:
-    begun, released = asyncio.Queue[None](), asyncio.Event()
-
-    async def invoke(*_: object) -> bytes:
-        begun.put_nowait(None)
-        await released.wait()
-        return b""
-
-    monkeypatch.setattr(relay, "invoke", invoke)
-    async with Halls(api_keys=True) as c, raw(c, await c.key("eve")) as edge:
-        await edge.ask(hello(), Welcome)
-        for number in range(2 * MAX_CALLS):
-            call = asyncio.create_task(edge.call("Office.order", b"", 60, Metadata(None, f"key-{number}")))
-            await begun.get()
-            await cancel_and_wait([call])
-        with pytest.raises(Failure, match="still running"):
-            await edge.call("Office.order", b"", 60)
-        released.set()
 
 
 async def test_an_edge_recovers_from_a_hostile_centre() -> None:
@@ -425,8 +390,8 @@ async def test_an_edge_recovers_from_a_hostile_centre() -> None:
         for problem, lie in lies.items():
             with patch.object(EdgeSession, "_exchange", side_effect=itertools.repeat(lie)):
                 await on(edge, add("a/1"))
-                await until(lambda problem=problem: problem in edge.edge.status().problem)
-            await edge.edge.sync()
+                await until(lambda problem=problem: problem in edge_of(edge).status().problem)
+            await edge_of(edge).sync()
         assert await totals() == await on(edge, totals("a/")) == {"a/1": len(lies)}
 
 
@@ -438,5 +403,5 @@ async def test_an_edge_follows_no_redirect() -> None:
 
     async with RawTestServer(redirect) as server:
         with pytest.raises(Unavailable, match="answered 307"):
-            async with dial(NodeConfig(), f"ws://127.0.0.1:{server.port}"):
+            async with dial(EdgeSettings(), f"ws://127.0.0.1:{server.port}"):
                 pass

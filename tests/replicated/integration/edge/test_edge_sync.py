@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import pytest
 from edge_kit import Halls, add, counts, on, resync, stock, tags, totals, until
+from replicated_kit import changed
 
 from coterie import App, Transaction, deadline
 from coterie._core.node import Node, NodeConfig
@@ -26,11 +27,21 @@ from coterie.errors import (
     Unsupported,
 )
 from coterie.events import Topic
-from coterie.replicated import CausalMap, EventualMap, PNCounter, Record, Register
-from coterie.replicated.edge import client, copy, feeds, this_edge
+from coterie.replicated import (
+    CausalMap,
+    EdgesBlock,
+    EventualMap,
+    PNCounter,
+    Record,
+    Register,
+    edge_of,
+    this_edge,
+)
+from coterie.replicated.edge import client, copy, feeds
 from coterie.replicated.edge.admin import edges
 from coterie.replicated.edge.connection import CentreConnection
 from coterie.replicated.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
+from coterie.replicated.edge.settings import edge_directory
 from coterie.replicated.merged import keeper
 from coterie.replicated.merged.journal import Journal
 from coterie.testing import Cluster
@@ -48,13 +59,13 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
             assert (await on(edge, anext(changes))).deleted
         with pytest.raises(InvalidArgument, match="does not sync 'b/secret'"):
             await on(edge, counts.get("b/secret"))
-        records = Journal(edge.config.edge_directory("halls"), lambda: None).read()
+        records = Journal(edge_directory("halls", edge.config), lambda: None).read()
         stored = b"".join(c.app.payload_hook.decode(record) for _, record in records)
         assert (b"a/1" in stored, b"secret" in stored) == (True, False)
         (listed,) = await edges(c.nodes[0].runtime)
         assert (listed.name, listed.connected, listed.sync) == ("a", True, ["counts=a/"])
-        assert 0 < listed.bytes_sent <= edge.edge.status().bytes_sent
-        assert "coterie_edge_bytes_total" in {family.name for family in edge.collect()}
+        assert 0 < listed.bytes_sent <= edge_of(edge).status().bytes_sent
+        assert "coterie_edge_bytes_total" in {family.name for family in edge.runtime.collect()}
 
 
 async def test_an_edge_removes_what_others_have_written_and_a_crash_does_not_undo_that() -> None:
@@ -62,13 +73,13 @@ async def test_an_edge_removes_what_others_have_written_and_a_crash_does_not_und
         await tags.put("a/1", {"x", "y"}, durable=True)
         await counts.put("a/1", 5, durable=True)
         edge = await c.add_edge("a", "tags,counts")
-        await edge.edge.sync()
-        await edge.edge.sleep()
+        await edge_of(edge).sync()
+        await edge_of(edge).sleep()
         await on(edge, tags.update("a/1", lambda found: found.remove("x")))
         await on(edge, counts.put("a/1", 2))
         assert (set(await on(edge, tags.get("a/1"))), await on(edge, totals())) == ({"y"}, {"a/1": 2})
         await edge.crash()
-        await (await c.again(edge)).edge.sync()
+        await edge_of(await c.again(edge)).sync()
         assert (set(await tags.get("a/1")), await totals()) == ({"y"}, {"a/1": 2})
 
 
@@ -78,9 +89,9 @@ async def test_bytes_follow_the_difference_and_not_the_history_or_the_size() -> 
         await asyncio.gather(*(add(f"a/{n}") for n in range(2000)))
         await until(lambda: len(c.log("counts").table) == 2000)
         edge = await c.add_edge("a", "counts=a/")
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         assert await resync(edge) < 250
-        await edge.edge.sleep()
+        await edge_of(edge).sleep()
         for _ in range(200):
             await on(edge, add("a/7"))
         await counts.delete("a/1234", durable=True)
@@ -95,8 +106,8 @@ async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
             edge, log = await c.add_edge("a", "counts=a/"), c.log("counts")
             for key in ("a/continued", "a/old"):
                 await on(edge, add(key, 100))
-            await edge.edge.sync()
-            await edge.edge.sleep()
+            await edge_of(edge).sync()
+            await edge_of(edge).sleep()
             for key in ("a/continued", "a/old"):
                 await counts.delete(key, durable=True)
             with patch.object(keeper, "MARK_S", 0):
@@ -110,11 +121,11 @@ async def test_a_changed_subscription_deletes_nothing_and_loses_nothing() -> Non
     async with Halls() as c:
         await counts.put("b/1", 1, durable=True)
         edge = await c.add_edge("a", "counts=a/")
-        await edge.edge.sleep()
+        await edge_of(edge).sleep()
         await on(edge, add("a/unsent"))
         for sync in ("counts=b/", "counts=b/", "counts"):  # It uploads a/, then drops it, then gets it again.
             edge = await c.again(edge, sync=sync)
-            await edge.edge.sync()
+            await edge_of(edge).sync()
             assert await totals() == {"a/unsent": 1, "b/1": 1}
         assert await on(edge, totals()) == await totals()
 
@@ -130,11 +141,11 @@ async def test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not() -
             )
             edge = await c.again(edge)
             await on(edge, add("a/1", 10))
-            await edge.edge.sync()
+            await edge_of(edge).sync()
             assert sum(writer >= FIRST_WRITER for writer in c.log("counts").seen) == 1
             edge = await c.again(edge, data=backup)
             await on(edge, add("a/1", 100))
-            await edge.edge.sync()
+            await edge_of(edge).sync()
             assert await totals() == await on(edge, totals("a/")) == {"a/1": 111}
 
 
@@ -145,18 +156,18 @@ async def test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge(
         await c.move(edge, 0)
         c.isolate(1)
         await on(edge, tags.update("a/1", lambda found: found.add("gone", "kept", "taken"), durable=True))
-        await edge.edge.sleep()
+        await edge_of(edge).sleep()
         await tags.update("a/1", lambda found: found.remove("taken"), durable=True)
         await on(edge, tags.update("a/1", lambda found: found.remove("gone")))
         await c.move(edge, 1)
-        await until(lambda: edge.edge.status().problem or edge.edge.status().centre)
-        assert "lacks changes" in edge.edge.status().problem
+        await until(lambda: edge_of(edge).status().problem or edge_of(edge).status().centre)
+        assert "lacks changes" in edge_of(edge).status().problem
         with patch.object(client, "PATIENCE_S", 0):
             await c.move(edge, 1)
-            await until(lambda: "refuses to answer" in edge.edge.status().problem)
+            await until(lambda: "refuses to answer" in edge_of(edge).status().problem)
             c.rejoin(1)
-            await edge.edge.sync()
-        await edge.edge.sleep()  # The centre has to agree without its help.
+            await edge_of(edge).sync()
+        await edge_of(edge).sleep()  # The centre has to agree without its help.
         await until(lambda: c.log("tags", 0).seen == c.log("tags", 1).seen)
         await c.restart(await c.stop(0))  # Its journal must lead to the same state.
         for node in c.nodes:
@@ -171,34 +182,34 @@ async def test_a_removal_waits_until_the_node_has_what_it_removes() -> None:
             await c.move(edge, 0)
             c.isolate(1)
             await tags.put("a/1", {"x"}, durable=True)
-            await edge.edge.sync()
-            await edge.edge.sleep()
+            await edge_of(edge).sync()
+            await edge_of(edge).sleep()
             await on(edge, tags.delete("a/1"))
             await c.move(edge, 1)
-            await until(lambda: "refuses to answer" in edge.edge.status().problem)
+            await until(lambda: "refuses to answer" in edge_of(edge).status().problem)
             c.rejoin(1)
             await until(lambda: c.log("tags", 1).seen.dominates(c.log("tags", 0).seen))
-            await edge.edge.sync()
+            await edge_of(edge).sync()
             assert not set(await on(c.nodes[1], tags.get("a/1")))
 
 
 async def test_an_edge_sees_and_is_confirmed_only_what_the_engine_has() -> None:
     async with Halls() as c:
         edge = await c.add_edge("a", "counts=a/")
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         c.isolate(0)
         await add("a/centre")
-        await edge.edge.sleep()
-        synced_at = edge.edge.status().synced_at
-        edge.edge.wake()
-        await until(lambda: edge.edge.status().synced_at != synced_at)
+        await edge_of(edge).sleep()
+        synced_at = edge_of(edge).status().synced_at
+        edge_of(edge).wake()
+        await until(lambda: edge_of(edge).status().synced_at != synced_at)
         await on(edge, add("a/edge"))
-        await until(lambda: "refuses to answer" in edge.edge.status().problem)
-        assert edge.edge.status().pending_keys == 1
+        await until(lambda: "refuses to answer" in edge_of(edge).status().problem)
+        assert edge_of(edge).status().pending_keys == 1
         assert (await totals(), await on(edge, totals("a/"))) == ({"a/centre": 1}, {"a/edge": 1})
         c.rejoin(0)
         await until(lambda: c.log("counts").get("counts/a/centre"))
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         assert await totals() == await on(edge, totals("a/")) == {"a/centre": 1, "a/edge": 1}
 
 
@@ -206,7 +217,7 @@ async def test_a_fresh_read_on_an_edge_never_misses_a_durable_write() -> None:
     async with Halls(2) as c:
         edge = await c.add_edge("a", "counts=a/")
         await c.move(edge, 1)
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         c.isolate(1)
         await counts.put("a/1", 5, durable=True)
         with c.on(edge), deadline(0.5), pytest.raises(Unavailable) as refused:
@@ -225,16 +236,17 @@ async def test_an_edge_sends_its_own_writes_again_to_an_engine_that_has_lost_the
             await on(edge, counts.put(key, 1, durable=True))
             await edge.crash()
             edge = await c.again(edge)
-        await edge.edge.sleep()
+        await edge_of(edge).sleep()
         await c.replace_engine()
         await c.move(edge, 0)
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         assert await totals() == await on(edge, totals("a/")) == own
 
 
 async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
     app, ticks = App("once"), list[float]()
     limits = app.map("limits", int)
+    app.use(EdgesBlock)
 
     @app.every(1)
     async def measure(tick: Tick) -> None:
@@ -256,7 +268,7 @@ async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
 ) -> None:
     monkeypatch.setattr(copy, "BATCH_BYTES", 400)
     monkeypatch.setattr(feeds, "BATCH_BYTES", 400)
-    round_trip, left, sent = CentreConnection.call, -1, []
+    round_trip, left, sent = CentreConnection.ask, -1, []
 
     async def hang(self: CentreConnection, *request: Any) -> bytes:
         nonlocal left
@@ -264,21 +276,21 @@ async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
         left -= 1
         return reply if left else await asyncio.Future[bytes]()
 
-    monkeypatch.setattr(CentreConnection, "call", hang)
+    monkeypatch.setattr(CentreConnection, "ask", hang)
     async with Halls() as c:
         for number in itertools.count(1):
             edge, keys = await c.add_edge("a", f"counts={number}/"), [f"{number}/{n}" for n in range(40)]
-            await edge.edge.sleep()
+            await edge_of(edge).sleep()
             await asyncio.gather(*map(add, keys), *(on(edge, add(key, 10)) for key in keys * 2))
             await until(lambda keys=keys: all(c.log("counts").get(f"counts/{key}") for key in keys))
             left = number
-            edge.edge.wake()
-            await until(lambda edge=edge: not left or not edge.edge.status().pending_keys)  # noqa: B023
-            if left or not edge.edge.status().pending_keys:
+            edge_of(edge).wake()
+            await until(lambda edge=edge: not left or not edge_of(edge).status().pending_keys)  # noqa: B023
+            if left or not edge_of(edge).status().pending_keys:
                 break
             await edge.crash()
             edge = await c.again(edge)
-            sent.append(edge.edge.status().bytes_sent + edge.edge.status().bytes_received)
+            sent.append(edge_of(edge).status().bytes_sent + edge_of(edge).status().bytes_received)
             assert (
                 await totals(f"{number}/") == await on(edge, totals(f"{number}/")) == dict.fromkeys(keys, 21)
             )
@@ -294,7 +306,7 @@ async def test_an_edge_that_falls_behind_compares_again(monkeypatch: pytest.Monk
         edge = await c.add_edge("a", "counts")
         await asyncio.gather(*(add(f"a/{n}") for n in range(50)))
         await until(lambda: len(c.log("counts").table) == 50)
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         assert len(await on(edge, totals())) == 50
 
 
@@ -307,14 +319,14 @@ async def test_two_versions_keep_each_others_fields() -> None:
 
     older, newer = App("plant"), App("plant")
     old, new = (
-        older.map("hours", Old, consistency="eventual"),
+        EventualMap(older, "hours", Old),
         EventualMap(newer, "hours", New),
     )
     async with Cluster(older, nodes=1, edge_maps="hours") as c:
         behind, c.app = await c.add_edge("a", "hours"), newer
         ahead = await c.add_edge("b", "hours")
         await on(ahead, new.put("k", {"parts": 1, "faults": 7}, durable=True))
-        await behind.edge.sync()
+        await edge_of(behind).sync()
         await on(behind, old.update("k", lambda hour: hour.parts.add(), durable=True))
         hour = await on(ahead, new.get("k", fresh=True))
         assert (hour.parts.value, hour.faults.value) == (2, 7)
@@ -323,7 +335,7 @@ async def test_two_versions_keep_each_others_fields() -> None:
 async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> None:
     async with Halls() as c:
         edge = await c.add_edge("a", "")
-        await edge.edge.sync()
+        await edge_of(edge).sync()
         await stock.put("brief", 9, ttl_s=600)
         with c.on(edge):
             version = await stock.put("x", 1)
@@ -340,9 +352,9 @@ async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> No
                 anext(stock.watch()),
                 stock.put_many({"p": 1, "q": 2}),
             ):
-                with pytest.raises(Unsupported, match="an edge node"):
+                with pytest.raises(Unsupported, match=r"an edge node|this node cannot use ttl_s"):
                     await work
-            await edge.edge.sleep()
+            await edge_of(edge).sleep()
             with pytest.raises(Unavailable, match="this edge is offline") as refused:
                 await stock.put("x", 1)
         assert refused.value.outcome is Outcome.NOT_APPLIED
@@ -358,7 +370,7 @@ async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> Non
             lambda s: (s.add("x"), s.remove("7")),
         ):
             await on(edge, tags.update("k", change))
-            await edge.edge.sync()
+            await edge_of(edge).sync()
         assert set(await tags.get("k")) == elements - {"7"} | {"x"}
         await on(edge, tags.put("long", {"x" * 520_000}, durable=True))
         assert set(await tags.get("long")) == {"x" * 520_000}
@@ -372,8 +384,8 @@ async def test_a_clock_a_year_ahead_does_not_win() -> None:
     modes = EventualMap(app, "modes", Register[str])
     async with Cluster(app, nodes=1, edge_maps="modes") as c:
         edge = await c.add_edge("a", "modes")
-        await edge.edge.sync()
-        await edge.edge.sleep()
+        await edge_of(edge).sync()
+        await edge_of(edge).sleep()
         for node, ahead_s in ((edge, 365 * 86400), (c.nodes[0], 5)):
             with patch.object(type(node.clock), "time", return_value=time.time() + ahead_s):
                 await on(node, modes.put("k", node.name, durable=node is not edge))
@@ -402,7 +414,7 @@ async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
         edge = await c.add_edge("a", "")
         await until(ticked.is_set)
         assert await ticks.get("a") == 1
-        await edge.edge.sleep()
+        await edge_of(edge).sleep()
         with c.on(edge):
             for work in (
                 lambda: orders.publish("x"),
@@ -436,4 +448,6 @@ async def test_wrong_settings_are_refused_at_the_start(settings: Any, message: s
     app = App("wrong")
     CausalMap(app, "causal", PNCounter)
     with pytest.raises(InvalidConfiguration, match=message):
-        await Node(app, NodeConfig(**{"edge": "wss://localhost:1", "data": str(tmp_path)} | settings)).start()
+        await Node(
+            app, changed(NodeConfig(data=str(tmp_path)), **{"edge": "wss://localhost:1"} | settings)
+        ).start()

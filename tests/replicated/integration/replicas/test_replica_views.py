@@ -12,13 +12,13 @@ import msgspec
 import pytest
 
 from coterie import App
-from coterie._core.gateway.admin import diagnosis
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.kernel.questions import TIMEOUT_S
 from coterie._core.node import Node, connect
 from coterie._core.ports.context import CURRENT
 from coterie.replicated import AddWinsSet, CausalMap, EventualMap, Register
 from coterie.replicated.admin import MapHealth, Replication, replication
+from coterie.replicated.merged import block as replication_block
 from coterie.replicated.merged import inspection
 from coterie.replicated.merged.block import ReplicationBlock
 from coterie.testing import Cluster
@@ -35,7 +35,7 @@ AGREED = "All copies agree with the engine."
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inspection, "_CENSUS_REST", 0)
-    monkeypatch.setattr(diagnosis, "LAG_S", 0.01)
+    monkeypatch.setattr(replication_block, "LAG_S", 0.01)
 
 
 class Shop(Cluster):
@@ -74,7 +74,7 @@ def of(found: Replication, name: str) -> MapHealth:
 
 
 def metric(node: Node, name: str, *labels: str) -> float:
-    family = next(each for each in node.collect() if each.name == f"coterie_replication_{name}")
+    family = next(each for each in node.runtime.collect() if each.name == f"coterie_replication_{name}")
     return next(each.value for each in family.samples if each.labels == labels)
 
 
@@ -107,7 +107,7 @@ async def test_a_partition_shows_from_inside_and_outside_until_it_heals() -> Non
             assert (both.healthy, both.summary) == (False, "shop-2 cannot reach the engine.")
             copies = of(both, "carts").copies
             assert [(each.behind, each.undelivered) for each in copies] == [(0, 0), (1, 3)]
-            await asyncio.sleep(diagnosis.LAG_S)
+            await asyncio.sleep(replication_block.LAG_S)
             findings = (await doctor(runtime)).findings
             lags = " ".join(each.summary for each in findings if each.check == "replica_lag")
             assert "shop-2 has not delivered 3 changes of the map carts" in lags

@@ -1,4 +1,4 @@
-"""Sessions that continue in event handlers on other nodes. The simulator is the only judge."""
+"""Tokens that travel in events to handlers on other nodes. The simulator is the only judge."""
 
 import random
 
@@ -11,19 +11,20 @@ from coterie.testing import Simulation
 app = App("couriers")
 simulation = Simulation(app)
 notes = CausalMap(app, "notes", Register[int])
-written = Topic(app, "written", tuple[str, int], partitions=3, key=lambda event: event[0])
+written = Topic(app, "written", tuple[str, str], partitions=3, key=lambda event: event[0])
 
 
 @service(app)
 class Desk:
     async def write(self, key: str, number: int) -> None:
-        await notes.put(key, number)
-        await written.publish((key, number))
+        await written.publish((key, await notes.put(key, number)))
 
 
 @written.subscribe(group="copiers")
-async def copy(event: tuple[str, int]) -> None:
-    await notes.put(f"{event[0]}/copy", (await notes.get(event[0])).value or 0)
+async def copy(event: tuple[str, str]) -> None:
+    key, token = event
+    note, token = await notes.get(key, after=token)
+    await notes.put(f"{key}/copy", note.value or 0, after=token)
 
 
 @simulation.workload(clients=2, pause_s=0.5)

@@ -17,9 +17,15 @@ from coterie.testing.simulation.program.merged import KeyHistory, Past, Write
 
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
-WANDERERS = Trial(app="wanderers:app", duration_s=1.5, intensity=40)
+WANDERERS = Trial(app="wanderers:app", judges="lab.judges", duration_s=1.5, intensity=40)
 """The settings of the 10,000 universes in docs/causal-maps.md."""
-COURIERS = Trial(app="couriers:app", duration_s=6, intensity=12, faults=("partition", "kill", "latency"))
+COURIERS = Trial(
+    app="couriers:app",
+    judges="lab.judges",
+    duration_s=6,
+    intensity=12,
+    faults=("partition", "kill", "latency"),
+)
 
 
 @pytest.mark.slow
@@ -27,9 +33,9 @@ COURIERS = Trial(app="couriers:app", duration_s=6, intensity=12, faults=("partit
     ("trial", "universes", "special"),
     [
         (WANDERERS, 8, "fresh reads"),
-        (COURIERS, 3, "events in sessions"),
+        (COURIERS, 3, "operations after tokens"),
         exhaustive(WANDERERS, 30, "fresh reads"),
-        exhaustive(COURIERS, 10, "events in sessions"),
+        exhaustive(COURIERS, 10, "operations after tokens"),
     ],
 )
 def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: str) -> None:
@@ -37,7 +43,7 @@ def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: 
     for _ in campaign.run():
         assert campaign.failing is None, campaign.failing.message
     assert campaign.progress.verdicts == {Verdict.OK: universes}
-    for check in ("acknowledged writes", "keys that converged", "operations in sessions", special):
+    for check in ("acknowledged writes", "keys that converged", "operations after tokens", special):
         assert campaign.progress.merged[check] > universes
 
 

@@ -1,4 +1,4 @@
-"""Sessions that change nodes with every call, on all kinds of merged maps. The simulator is the only judge.
+"""Tokens that change nodes with every call, on all kinds of merged maps. The simulator is the only judge.
 
     coterie sim tests/replicated/simulation/causal/wanderers.py --universes 10000 --time 1.5s --intensity 40
 
@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import itertools
 import random
+import socket
 from contextlib import suppress
 from functools import wraps
 from typing import Any
@@ -19,11 +20,11 @@ from coterie.replicated import (
     AddWinsSet,
     CausalMap,
     EventualMap,
-    MergedMap,
     PNCounter,
     Record,
     Register,
     RemoveWinsSet,
+    Seen,
 )
 from coterie.replicated.merged import changes, follower, frontier, journal, keeper, replica
 from coterie.replicated.merged.follower import Follower
@@ -44,7 +45,7 @@ SMALL_LIMITS: tuple[tuple[Any, dict[str, float]], ...] = (
 
 
 def delay_replication(longest_s: float) -> None:
-    """Let sessions overtake their changes all the time, and not only during a partition."""
+    """Let tokens overtake their changes all the time, and not only during a partition."""
     wait = inspect.unwrap(Follower._wait)
 
     @wraps(wait)
@@ -64,8 +65,8 @@ class Item(Record):
     title: Register[int]
 
 
-posts = CausalMap(app, "posts", Item)
-replies = CausalMap(app, "replies", Item)
+posts = CausalMap(app, "posts", Item, wait_s=0.1)
+replies = CausalMap(app, "replies", Item, wait_s=0)
 everywhere = EventualMap(app, "everywhere", Item)
 
 
@@ -81,20 +82,22 @@ def change(item: Item) -> None:
     random.choice(edits)(random.randint(1, 2))
 
 
-async def use(mapping: MergedMap[Item], *, with_engine: bool) -> None:
+async def use(mapping: Any, *, with_engine: bool, **after: str) -> Any:
+    """Make a random operation, and return its result, or None if it fails."""
     key, dice = random.choice("aab"), random.random()
     with suppress(CoterieError), deadline(0.15):
         if dice < 0.45:
-            await mapping.get(key, fresh=with_engine)
-        elif dice < 0.9:
-            await mapping.update(key, change, durable=with_engine)
-        else:
-            await mapping.delete(key, durable=with_engine)
+            return await mapping.get(key, fresh=with_engine, **after)
+        if dice < 0.9:
+            return await mapping.update(key, change, durable=with_engine, **after)
+        return await mapping.delete(key, durable=with_engine, **after)
+    return None
 
 
-async def act() -> None:
-    await use(random.choice((posts, replies)), with_engine=random.random() < 0.2)
+async def act(token: str) -> str:
+    result = await use(random.choice((posts, replies)), with_engine=random.random() < 0.2, after=token)
     await use(everywhere, with_engine=random.random() < 0.67)
+    return result.token if isinstance(result, Seen) else result or token
 
 
 @service(app)
@@ -105,21 +108,25 @@ class Forum:
             vars(module).update(limits)
         delay_replication(random.choice((0, 0.2, 0.6, 0.6)))
 
-    async def act(self) -> None:
-        await act()
+    async def act(self, token: str) -> str:
+        return await act(token)
 
-    async def browse(self) -> None:
+    async def browse(self, token: str) -> str:
         for mapping, key in itertools.product((posts, replies), "ab"):
-            await mapping.get(key)
+            _, token = await mapping.get(key, after=token, stale=random.random() < 0.1)
+        return token
 
 
 forum = client(app, Forum)
 
 
+tokens: dict[object, str] = {}
+
+
 @simulation.workload(clients=2, pause_s=0.1)
 async def wanderer() -> None:
-    async with app.session(wait_s=random.choice((0, 0.1)), stale=random.random() < 0.1):
-        with deadline(0.4):
-            await (act() if random.random() < 0.2 else forum.act())
-            while random.random() < 0.4:  # Reads cost little, and it is reads that the oracle judges.
-                await forum.browse()
+    me = socket.gethostname()
+    with deadline(0.4):
+        tokens[me] = await (act if random.random() < 0.2 else forum.act)(tokens.get(me, ""))
+        while random.random() < 0.4:  # Reads cost little, and it is reads that the oracle judges.
+            tokens[me] = await forum.browse(tokens[me])

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import msgspec
+from replicated_kit import copied_map
 
 from coterie import App
 from coterie._core.kernel import NodeConfig
@@ -47,7 +48,7 @@ class Nodes(Cluster):
 
     def declare(self, tp: Any, **options: Any) -> App:
         self.app = App("n")
-        self.maps[self.app] = self.app.map("m", tp, **{"consistency": "eventual", **options})
+        self.maps[self.app] = copied_map(self.app, "m", tp, **options)
         return self.app
 
     async def _start(self, config: NodeConfig) -> Node:

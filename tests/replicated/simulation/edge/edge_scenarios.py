@@ -12,8 +12,8 @@ from coterie import App, CoterieError
 from coterie._core.kernel import Block
 from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.context import CURRENT, Call
-from coterie.replicated import AddWinsSet, EventualMap, PNCounter, Record
-from coterie.replicated.edge import Edge, client, copy, feeds
+from coterie.replicated import AddWinsSet, Edge, EventualMap, PNCounter, Record
+from coterie.replicated.edge import client, copy, feeds
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import Watch, run_edge, run_node
 from coterie.testing.simulation.standin import StandIn

@@ -6,8 +6,7 @@ from contextlib import suppress
 import pytest
 
 from coterie import App, CoterieError
-from coterie.replicated import EventualMap, PNCounter
-from coterie.replicated.edge import this_edge
+from coterie.replicated import EventualMap, PNCounter, this_edge
 from coterie.services import client, idempotent, service
 from coterie.testing import Simulation
 from coterie.testing.simulation.program import Trial

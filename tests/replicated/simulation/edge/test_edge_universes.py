@@ -34,7 +34,9 @@ def test_all_agree_and_nothing_acknowledged_is_lost(scenario: str, count: int) -
     [("scenario", Verdict.OK), ("never_uploads", Verdict.VIOLATED)],
 )
 def test_coterie_sim_runs_and_judges_edges(scenario: str, verdict: Verdict) -> None:
-    trial = Trial(app="edge_tills:app", nodes=2, edges=2, sync="sales", duration_s=10, settle_s=20)
+    trial = Trial(
+        app="edge_tills:app", judges="lab.judges", nodes=2, edges=2, sync="sales", duration_s=10, settle_s=20
+    )
     target = Target(f"edge_tills:{scenario}", (trial,), (str(Path(__file__).parent), *sys.path))
     (result,) = explore_pinned(target, [Request(seed=1)], jobs=1, settings=Settings(timeout_s=300))
     assert result.verdict is verdict, result.message

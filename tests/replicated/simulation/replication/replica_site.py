@@ -8,8 +8,9 @@ import inspect
 import signal
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import replace
 from typing import Any, TypeVar
+
+from replicated_kit import changed
 
 from coterie import App, CoterieError
 from coterie._core.node import Node, NodeConfig
@@ -62,7 +63,7 @@ class Site:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
         config = NodeConfig(name=host, listen=f"{host}:7400", http="off", data=DATA)
         async with open_ports(None if "edge" in settings else self.engine) as ports:
-            node = self.nodes[host] = Node(program, replace(config, **settings), ports=ports)
+            node = self.nodes[host] = Node(program, changed(config, **settings), ports=ports)
             try:
                 await node.start()
             except CoterieError as error:

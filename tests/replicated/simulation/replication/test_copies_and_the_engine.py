@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from replica_site import Site, add, like, likes, simulated, spread, until
+from replicated_kit import copied_map
 
 from coterie import App
 from coterie.errors import CorruptData, InvalidConfiguration
@@ -59,7 +60,7 @@ async def test_a_node_that_stops_with_undelivered_changes_says_so(
 
 def expiring(consistency: Any = "eventual", ttl_s: float | None = 30) -> tuple[App, Any]:
     program = App("shop")
-    return program, program.map("visits", PNCounter, consistency=consistency, ttl_s=ttl_s)
+    return program, copied_map(program, "visits", PNCounter, consistency, ttl_s=ttl_s)
 
 
 @pytest.mark.slow

@@ -17,7 +17,16 @@ from virtual import FaultyCluster, virtual
 from coterie import App, CoterieError, Transaction, deadline
 from coterie._core.node import NodeConfig, connect
 from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge, Unsupported
-from coterie.replicated import AddWinsSet, LargeMap, PNCounter, Record, Register, RemoveWinsSet
+from coterie.replicated import (
+    AddWinsSet,
+    EventualMap,
+    LargeMap,
+    LargeMapSettings,
+    PNCounter,
+    Record,
+    Register,
+    RemoveWinsSet,
+)
 from coterie.replicated.large import on_rows
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
@@ -104,19 +113,13 @@ async def test_what_no_backend_need_do_is_refused() -> None:
     async def in_a_transaction(_txn: Transaction) -> None:
         await large.update("n", PNCounter.add)
 
-    large = other.map("large", PNCounter, consistency="eventual", copied=False)
-    options: list[dict[str, Any]] = [{"consistency": "causal"}, {"ttl_s": 5}]
-    for number, option in enumerate(options):
-        with pytest.raises(Unsupported, match="copied=False"):
-            other.map(f"m{number}", PNCounter, **{"consistency": "eventual", "copied": False, **option})
-    with pytest.raises(InvalidConfiguration, match="never copied"):
-        other.map("strong", int, copied=False)  # type: ignore[call-overload]
+    large = LargeMap(other, "large", PNCounter)
     async with FaultyCluster(other):
         with pytest.raises(InvalidArgument, match="cannot be part of a transaction"):
             await in_a_transaction()
     async with FaultyCluster(app):
         for method in (sets.scan, sets.watch):
-            with pytest.raises(Unsupported, match="use a copied or a strong map"):
+            with pytest.raises(Unsupported, match="use an EventualMap or a strong map"):
                 method()
         with pytest.raises(TooLarge, match="an element"):
             await sets.put("s", ["x" * 70_000])
@@ -127,17 +130,19 @@ async def test_what_no_backend_need_do_is_refused() -> None:
 
 async def test_a_map_does_not_move_silently(tmp_path: Path) -> None:
     url, copied = f"sqlite:///{tmp_path}/shop.db", App("shop")
-    copied.map("counts", PNCounter, consistency="eventual")
+    EventualMap(copied, "counts", PNCounter)
     async with connect(app, engine=url):
         await counts.put("n", 1)
-    async with connect(app, config=NodeConfig(engine=url, rows="cassandra://127.0.0.1:1")):
+    async with connect(
+        app, config=NodeConfig(engine=url, extensions=(LargeMapSettings(rows="cassandra://127.0.0.1:1"),))
+    ):
         with pytest.raises(InvalidConfiguration, match="Cassandra here, but its data is large, in the Store"):
             await counts.get("n")
     with pytest.raises(InvalidConfiguration, match="eventual here, but its data is large"):
         async with Cluster(copied, engine=url):
             pass
     with pytest.raises(Unsupported, match="leave out --rows"):
-        async with connect(app, config=NodeConfig(engine=url, rows=url)):
+        async with connect(app, config=NodeConfig(engine=url, extensions=(LargeMapSettings(rows=url),))):
             pass
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from replica_site import Site, simulated, until
+from replicated_kit import copied_map
 from virtual import Fault, FaultyCluster, virtual
 
 from coterie import App, CoterieError, Transaction, step
@@ -31,7 +32,7 @@ from coterie.testing import Cluster
 @simulated
 async def test_retried_code_counts_once(site: Site, layout: dict[str, Any]) -> None:
     app, runs = App("shop"), collections.Counter[str]()
-    counts = app.map("counts", PNCounter, **{"consistency": "eventual", **layout})
+    counts = copied_map(app, "counts", PNCounter, **layout)
     events = Topic(app, "events", str, partitions=1)
 
     async def flaky(key: str) -> None:

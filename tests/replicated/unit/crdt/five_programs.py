@@ -1,4 +1,4 @@
-"""The five programs of the design note for eventual and causal state, exactly as they were written there."""
+"""The five programs of the design note for eventual and causal state."""
 
 # ruff: noqa: A002, E702, I001
 # fmt: off
@@ -19,8 +19,9 @@ class Comment:
     text: str; answers: str = ""
 comments = CausalMap(app, "comments", Register[Comment])
 async def answer(id: str, to: str, text: str) -> None:
-    if (await comments.get(to)).value is not None:  # seen here, so every node shows it first
-        await comments.update(id, lambda comment: comment.set(Comment(text, to)))
+    question, token = await comments.get(to)
+    if question.value is not None:  # with the token, every node shows it first
+        await comments.update(id, lambda comment: comment.set(Comment(text, to)), after=token)
 # 3. An actor with a timer
 @dataclass
 class Basket:

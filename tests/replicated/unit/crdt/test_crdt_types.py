@@ -15,11 +15,11 @@ import pytest
 from state_join import merge
 
 from coterie._core.ports.codec import codec_for
-from coterie._core.ports.codec.schemas import Schemas
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.replicated import AddWinsSet, Flag, MultiValue, PNCounter, Record, Register, RemoveWinsSet, crdt
 from coterie.replicated.crdt import EMPTY, Delta, Entries, VersionVector, kind_of
 from coterie.replicated.crdt.shapes import mismatch, shape_of
+from coterie.services.http.schemas import Schemas
 
 
 @dataclass

@@ -10,7 +10,7 @@ async def test_the_five_programs_run() -> None:
         assert await five.fill("ann")
         await five.comments.put("1", five.Comment("why?"))
         await five.answer("2", "1", "because")
-        assert await five.comments.get("2") == five.Comment("because", "1")
+        assert (await five.comments.get("2")).value == five.Comment("because", "1")
         assert await five.buy("ann") == 1
         await five.place("ann", "7", 3)
         assert (await five.credit.get("ann"), await five.orders.get("ann/7")) == (-3, "new")

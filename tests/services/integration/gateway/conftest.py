@@ -8,7 +8,7 @@ from typing import Any
 
 import httpx
 import pytest
-from gateway_sample import Raw, SampleBackend, Serve, SystemClock
+from gateway_sample import Raw, Sample, Serve, running
 
 from coterie._core.gateway import GatewayConfig, HttpServer
 
@@ -25,18 +25,19 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[]
 
 
 @pytest.fixture
-def backend() -> SampleBackend:
-    return SampleBackend()
+async def sample() -> AsyncIterator[Sample]:
+    async with running() as sample:
+        yield sample
 
 
 @pytest.fixture
-async def serve(backend: SampleBackend) -> AsyncIterator[Serve]:
+async def serve(sample: Sample) -> AsyncIterator[Serve]:
     """Start a server with the given configuration; it is closed after the test."""
     servers = []
 
     async def start(**options: Any) -> HttpServer:
         config = GatewayConfig(**{"address": "127.0.0.1:0", **options})
-        server = HttpServer(backend, config, clock=SystemClock())
+        server = sample.server(config)
         await server.start()
         servers.append(server)
         return server

@@ -1,4 +1,4 @@
-"""A program with services of every kind, and a backend that runs them in this process."""
+"""A program with services of every kind, and a node that runs them in this process."""
 
 from __future__ import annotations
 
@@ -7,20 +7,17 @@ import contextlib
 import datetime as dt
 import decimal
 import enum
-import itertools
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 import pydantic
 
-from coterie._core.gateway import HttpServer
-from coterie._core.kernel.error_registry import ErrorRegistry
-from coterie._core.kernel.telemetry import Family, gauge
-from coterie._core.ports.context import Metadata
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie import App, Node, NodeConfig
+from coterie._core.gateway import Gateway, GatewayConfig, HttpServer
+from coterie._core.ports.context import current
 from coterie.errors import (
     AlreadyExists,
     Conflict,
@@ -32,9 +29,9 @@ from coterie.errors import (
     RemoteError,
     Unavailable,
 )
-from coterie.services.spec import MethodSpec, ServiceSpec, describe
+from coterie.services import service
 
-__all__ = ["Raw", "SampleBackend", "Serve", "SystemClock", "eventually"]
+__all__ = ["Raw", "Sample", "Serve", "Shop", "eventually", "running"]
 
 Serve = Callable[..., Awaitable[HttpServer]]
 
@@ -75,11 +72,14 @@ class SoldOut(Exception):
 class Shop:
     """Sells what is in stock."""
 
+    latest: ClassVar[Shop]
+    """The instance of the node that has started last."""
+
     def __init__(self) -> None:
+        Shop.latest = self
         self.cancelled = asyncio.Event()
         self.entered = asyncio.Event()
         self.release = asyncio.Event()
-        self.seen: Metadata | None = None
 
     async def buy(self, order: Order, gift: bool = False) -> str:
         """Sell the order.
@@ -149,8 +149,8 @@ class Shop:
 
     async def told(self) -> list[str | None]:
         """Return what travelled with the call."""
-        seen = self.seen
-        return [(seen.trace or {}).get("traceparent"), seen.idempotency_key] if seen else []
+        seen = current().metadata
+        return [(seen.context or {}).get("traceparent"), seen.idempotency_key] if seen else []
 
 
 class Teapot(Exception):
@@ -171,69 +171,39 @@ FAILURES: dict[str, Exception] = {
 }
 
 
-ERRORS = ErrorRegistry()
-ERRORS.register(SoldOut, status=409)
-ERRORS.register(Teapot, status=418)
+app = App("shop")
+app.error(SoldOut, status=409)
+app.error(Teapot, status=418)
+service(app)(Shop)
 
 
-class SampleBackend:
-    """Runs the services where it stands, with the deadlines that a node would keep."""
+class Sample:
+    """A running node of the program, and gateways to it."""
 
-    def __init__(self) -> None:
-        self.name = "node-1"
-        self.app_name = "shop"
-        self.shop = Shop()
-        self.services: Mapping[str, ServiceSpec] = {"Shop": describe(Shop)}
-        self.errors = ERRORS
-        self.entropy = SystemEntropy()
+    def __init__(self, node: Node) -> None:
+        self.node, self.shop = node, Shop.latest
         self.reasons: list[str] = []
-        self.calls = itertools.count(1)
+        """Further reasons why the node is not ready."""
+        ready = node.ready
+        node.ready = lambda: [*ready(), *self.reasons]
 
-    async def invoke(
-        self,
-        method: MethodSpec,
-        arguments: Any,
-        *,
-        timeout_s: float,
-        metadata: Metadata | None,
-        session: Any = None,
-    ) -> Any:
-        self.shop.seen = metadata
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await self._call(method, arguments)
-        except TimeoutError:
-            raise DeadlineExceeded(f"{method.target} took longer than {timeout_s} s") from None
+    def asgi(self, config: GatewayConfig | None = None) -> Gateway:
+        """Return a gateway for another server to run."""
+        return self.node.open_gateway(config or GatewayConfig())
 
-    async def stream(
-        self,
-        method: MethodSpec,
-        arguments: Any,
-        *,
-        timeout_s: float,
-        metadata: Metadata | None,
-        session: Any = None,
-    ) -> AsyncIterator[Any]:
-        self.shop.seen = metadata
-        async with contextlib.aclosing(self._call(method, arguments)) as items:
-            try:
-                async with asyncio.timeout(timeout_s):
-                    async for item in items:
-                        yield item
-            except TimeoutError:
-                raise DeadlineExceeded(f"{method.target} took longer than {timeout_s} s") from None
+    def server(self, config: GatewayConfig) -> HttpServer:
+        """Return the node's own kind of server. The test starts and closes it."""
+        return HttpServer(self.node.open_gateway(config, mounted=False), config)
 
-    def _call(self, method: MethodSpec, arguments: Any) -> Any:
-        next(self.calls)
-        return getattr(self.shop, method.name)(
-            **{name: getattr(arguments, name) for name in arguments.__struct_fields__}
-        )
 
-    def ready(self) -> list[str]:
-        return self.reasons
-
-    def collect(self, gateway: Iterable[Family] = ()) -> Iterable[Family]:
-        return [*gateway, gauge("coterie_node_members", "Members of the cluster.", 3)]
+@contextlib.asynccontextmanager
+async def running() -> AsyncIterator[Sample]:
+    node = Node(app, NodeConfig(name="node-1", engine="memory:", http="off", lease_s=3600))
+    await asyncio.create_task(node.start())  # In a task, since it makes its own node the current one.
+    try:
+        yield Sample(node)
+    finally:
+        await node.close()
 
 
 class Raw:

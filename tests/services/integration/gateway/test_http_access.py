@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import httpx
 import pytest
-from gateway_sample import SampleBackend, Serve, SystemClock
+from gateway_sample import Sample, Serve
 
 from coterie._core.gateway import GatewayConfig, HttpServer
 from coterie.errors import InvalidConfiguration
@@ -31,8 +31,8 @@ async def test_a_token_is_asked_for(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0"])
-async def test_beyond_loopback_needs_a_token(backend: SampleBackend, address: str) -> None:
-    server = HttpServer(backend, GatewayConfig(address=address), clock=SystemClock())
+async def test_beyond_loopback_needs_a_token(sample: Sample, address: str) -> None:
+    server = sample.server(GatewayConfig(address=address))
     with pytest.raises(InvalidConfiguration, match="needs a token"):
         await server.start()
 
@@ -99,15 +99,15 @@ async def test_trusted_hosts_replace_those_of_loopback(serve: Serve) -> None:
         assert (await client.get("/healthz")).status_code == 200, "a probe knows only the address"
 
 
-async def test_a_port_in_use_is_told(server: HttpServer, backend: SampleBackend) -> None:
-    second = HttpServer(backend, GatewayConfig(address=server.address), clock=SystemClock())
+async def test_a_port_in_use_is_told(server: HttpServer, sample: Sample) -> None:
+    second = sample.server(GatewayConfig(address=server.address))
     with pytest.raises(InvalidConfiguration, match=r"is in use .*--http 127.0.0.1:0"):
         await second.start()
     await second.close()
 
 
 @pytest.mark.parametrize("address", ["no-such-host.invalid:0", "203.0.113.7:0"])
-async def test_an_address_of_no_use_is_told(backend: SampleBackend, address: str) -> None:
-    server = HttpServer(backend, GatewayConfig(address=address, token=TOKEN), clock=SystemClock())
+async def test_an_address_of_no_use_is_told(sample: Sample, address: str) -> None:
+    server = sample.server(GatewayConfig(address=address, token=TOKEN))
     with pytest.raises(InvalidConfiguration, match=address.rpartition(":")[0]):
         await server.start()

@@ -20,7 +20,7 @@ from lab.servers.tls import make_certificates
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from coterie import App, Principal, once, principal
-from coterie._core.gateway import create_asgi
+from coterie._core.gateway import GatewayConfig
 from coterie._core.kernel import NodeConfig
 from coterie._core.node import Node
 from coterie._core.security.api_keys import ApiKeys
@@ -28,14 +28,14 @@ from coterie.access import ANYONE, Role, allow, grant
 from coterie.actors import Actor, actor
 from coterie.errors import InvalidConfiguration
 from coterie.events import Topic
-from coterie.replicated import CausalMap, Register
+from coterie.replicated import EventualMap, Register
 from coterie.services import cacheable, client, idempotent, service
 from coterie.testing import Cluster
 
 app = App("shop")
 CUSTOMER = grant(app, Role("customer", "orders:read"), to=["user:*"])
 prices = app.map("prices", int)
-notes = CausalMap(app, "notes", Register[str])
+notes = EventualMap(app, "notes", Register[str])
 visits = Topic(app, "visits", str)
 
 
@@ -115,7 +115,7 @@ async def served(
 
 @pytest.fixture(autouse=True)
 def own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)  # The replica of the causal map has files.
+    monkeypatch.chdir(tmp_path)  # The replica of the eventual map has files.
 
 
 @pytest.fixture
@@ -136,13 +136,13 @@ async def test_a_public_answer_has_nothing_of_its_request() -> None:
         assert (got.json(), got.headers["cache-control"]) == (400, "public, max-age=60")
         of_any = {"content-type", "content-length", "date"}
         assert set(got.headers) == of_any | {"cache-control", "etag", "surrogate-key", "vary"}
-        assert varies_by(got) >= {"authorization", "cookie", "coterie-seen", "origin"}
+        assert varies_by(got) >= {"authorization", "cookie", "origin"}
         allowed = await web.get("/Shop/price?sku=tea", headers={"origin": "https://shop.example"})
         assert allowed.headers["access-control-allow-origin"] == "https://shop.example"
         assert "origin" in varies_by(allowed)
         posted = await web.post("/Shop/price", json={"sku": "tea"}, headers=traced)
         assert posted.json() == 400
-        assert set(posted.headers) >= {"x-request-id", "coterie-seen"}
+        assert "x-request-id" in posted.headers
         assert not {"cache-control", "etag", "surrogate-key"} & set(posted.headers)
 
 
@@ -152,8 +152,6 @@ async def check_that_users_get_private_answers() -> None:
         for name, value in {
             "authorization": f"Bearer {key}",
             "cookie": "any=thing",
-            "coterie-seen": "",
-            "coterie-stale": "true",
             "baggage": "campaign=green",
             "coterie-timeout": "200",
         }.items():
@@ -168,17 +166,6 @@ async def test_an_answer_is_private_if_more_than_the_url_may_have_shaped_it() ->
     await check_that_users_get_private_answers()
 
 
-async def test_a_session_continues_only_in_private_answers(web: httpx.AsyncClient) -> None:
-    await web.post("/Shop/note", json={"text": "new"})
-    got = await web.get("/Shop/note")
-    assert (got.json(), got.headers["cache-control"]) == ("new", "private, max-age=60")
-    assert got.headers["coterie-seen"]
-    web.cookies.clear()
-    got = await web.get("/Shop/note")
-    assert (got.json(), got.headers["cache-control"]) == ("new", "public, max-age=60")
-    assert not {"coterie-seen", "set-cookie"} & set(got.headers)
-
-
 @pytest.mark.slow
 async def test_no_answer_is_reused_unasked_where_certificates_tell_users_apart(tmp_path: Path) -> None:
     made = await make_certificates(tmp_path, [])
@@ -191,7 +178,7 @@ async def test_no_answer_is_reused_unasked_where_certificates_tell_users_apart(t
 
 async def test_no_answer_is_reused_without_asking_the_app_around_the_gateway() -> None:
     async with served() as (node, _):
-        transport = httpx.ASGITransport(create_asgi(node, runtime=node.runtime))
+        transport = httpx.ASGITransport(node.open_gateway(GatewayConfig()))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as web:
             got = await web.get("/Shop/price?sku=tea", headers={"x-api-key": "checked by middleware"})
             assert (got.json(), got.headers["cache-control"]) == (400, "private, no-cache")
@@ -343,7 +330,7 @@ async def takes_anything(self: object, what: Any) -> None: ...
 )
 def test_what_a_get_cannot_serve_is_refused_when_it_is_declared(function: Any, reason: str) -> None:
     with pytest.raises(InvalidConfiguration, match=reason):
-        App("shop").service(type("Shop", (), {"read": cacheable(max_age_s=1)(function)}))
+        service(App("shop"))(type("Shop", (), {"read": cacheable(max_age_s=1)(function)}))
 
 
 @pytest.mark.parametrize("max_age_s", [0, 1.5, True, 10**9])

@@ -7,7 +7,9 @@ from typing import Any
 
 import httpx
 import pytest
-from gateway_sample import SampleBackend
+from gateway_sample import Sample
+
+from coterie._core.kernel.telemetry.logs import request_id
 
 ORDER = {"id": "o1", "sku": "tea", "quantity": 2}
 
@@ -126,13 +128,16 @@ async def test_errors_have_their_status(
 async def test_an_undeclared_error_is_logged_and_not_told(
     client: httpx.AsyncClient, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
+    logged_for: list[str] = []  # A node's own handler adds the id of the request to each line.
+    caplog.handler.addFilter(note := lambda _: logged_for.append(request_id()) or True)
     with caplog.at_level(logging.WARNING, logger="coterie.gateway"):
         reply = await client.post("/Shop/fail", json={"how": how})
+    caplog.handler.removeFilter(note)
     assert reply.status_code == 500
     assert b"hunter2" not in reply.content
     assert b"Traceback" not in reply.content
     identifier = reply.json()["instance"].rpartition(":")[2]
-    assert identifier in caplog.text
+    assert logged_for == [identifier]
     assert "hunter2" in caplog.text
 
 
@@ -206,11 +211,11 @@ async def test_a_bad_timeout_is_a_400(client: httpx.AsyncClient, value: str) -> 
     assert "Coterie-Timeout" in reply.json()["detail"]
 
 
-async def test_the_deadline_of_the_client_holds(client: httpx.AsyncClient, backend: SampleBackend) -> None:
+async def test_the_deadline_of_the_client_holds(client: httpx.AsyncClient, sample: Sample) -> None:
     reply = await client.post("/Shop/hold", headers={"Coterie-Timeout": "0.15"})
     assert reply.status_code == 504
     assert reply.json()["outcome"] == "unknown"
-    assert backend.shop.cancelled.is_set()
+    assert sample.shop.cancelled.is_set()
 
 
 async def test_trace_and_idempotency_key_travel_with_the_call(client: httpx.AsyncClient) -> None:

@@ -7,12 +7,12 @@ import json
 import socket
 
 import pytest
-from gateway_sample import Raw, SampleBackend, Serve, eventually
+from gateway_sample import Raw, Sample, Serve, eventually
 
 from coterie._core.gateway import HttpServer
 
 
-async def test_drain_finishes_what_was_accepted(server: HttpServer, backend: SampleBackend) -> None:
+async def test_drain_finishes_what_was_accepted(server: HttpServer, sample: Sample) -> None:
     held, streaming, idle = [await Raw.connect(server) for _ in range(3)]
     idle.post("/Shop/nothing")
     await idle.reply()
@@ -25,7 +25,7 @@ async def test_drain_finishes_what_was_accepted(server: HttpServer, backend: Sam
     with pytest.raises(ConnectionError):
         await Raw.connect(server)
     assert not draining.done()
-    backend.shop.release.set()
+    sample.shop.release.set()
     status, headers, body = await held.reply()
     assert (status, headers["connection"], body) == (200, "close", b'"released"')
     assert (await streaming.rest()).endswith(b"0\r\n\r\n")
@@ -68,22 +68,22 @@ async def test_connections_in_the_backlog_are_served(serve: Serve) -> None:
     assert await draining == 0
 
 
-async def test_drain_gives_up_in_time_and_says_so(server: HttpServer, backend: SampleBackend) -> None:
+async def test_drain_gives_up_in_time_and_says_so(server: HttpServer, sample: Sample) -> None:
     raw = await Raw.connect(server)
     raw.post("/Shop/hold")
-    await backend.shop.entered.wait()
+    await sample.shop.entered.wait()
     assert await server.drain(0.05) == 1
     await server.close()
     status, headers, body = await raw.reply()
     assert (status, headers["connection"]) == (502, "close")
     problem = json.loads(body)
     assert (problem["code"], problem["outcome"]) == ("unavailable", "unknown")
-    assert backend.shop.cancelled.is_set()
+    assert sample.shop.cancelled.is_set()
     assert await raw.rest() == b""
     await raw.close()
 
 
-async def test_hurry_ends_a_drain(server: HttpServer, backend: SampleBackend) -> None:
+async def test_hurry_ends_a_drain(server: HttpServer, sample: Sample) -> None:
     held, streaming = [await Raw.connect(server) for _ in range(2)]
     held.post("/Shop/hold")
     streaming.post("/Shop/trickle", headers="Coterie-Timeout: 60\r\n")
@@ -99,7 +99,7 @@ async def test_hurry_ends_a_drain(server: HttpServer, backend: SampleBackend) ->
         await raw.close()
 
 
-async def test_close_is_idempotent_and_works_without_start(serve: Serve, backend: SampleBackend) -> None:
+async def test_close_is_idempotent_and_works_without_start(serve: Serve, sample: Sample) -> None:
     server = await serve()
     await server.close()
     await server.close()

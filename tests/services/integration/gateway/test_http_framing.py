@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import pytest
-from gateway_sample import SampleBackend, SystemClock
+from gateway_sample import Sample
 from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
-from coterie._core.gateway import GatewayConfig, HttpServer, create_asgi
+from coterie._core.gateway import GatewayConfig
 
 pytestmark = pytest.mark.usefixtures("each_parser")
 
@@ -101,17 +101,17 @@ async def answers(port: int, request: bytes) -> list[bytes]:
 
 
 @pytest.fixture(params=["coterie", "h11", "httptools"])
-async def exchange(request: pytest.FixtureRequest) -> AsyncIterator[Exchange]:
+async def exchange(request: pytest.FixtureRequest, sample: Sample) -> AsyncIterator[Exchange]:
     """The gateway on its own server, and on uvicorn with each of its parsers, as `app.asgi()` may be."""
     config = GatewayConfig(address="127.0.0.1:0", trusted_hosts=("127.0.0.1",))
     if request.param == "coterie":
-        server = HttpServer(SampleBackend(), config, clock=SystemClock())
+        server = sample.server(config)
         await server.start()
         yield lambda sent: answers(int(server.address.rpartition(":")[2]), sent)
         await server.close()
         return
     protocol: Any = {"h11": H11Protocol, "httptools": HttpToolsProtocol}[request.param]
-    uvicorn = Config(create_asgi(SampleBackend(), config), ws="none", lifespan="off", log_config=None)
+    uvicorn = Config(sample.asgi(config), ws="none", lifespan="off", log_config=None)
     uvicorn.load()
     state = ServerState()
     listening = await asyncio.get_running_loop().create_server(

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import httpx
 import pytest
-from gateway_sample import Raw, SampleBackend, Serve, eventually
+from gateway_sample import Raw, Sample, Serve, eventually
 
 from coterie._core.gateway import HttpServer
 
@@ -29,7 +29,7 @@ async def _alive(server: HttpServer) -> bool:
         return (await client.get(f"http://{server.address}/healthz")).status_code == 200
 
 
-async def test_a_body_over_the_limit(tight: HttpServer, backend: SampleBackend) -> None:
+async def test_a_body_over_the_limit(tight: HttpServer, sample: Sample) -> None:
     for size, status in ((1000, 400), (1001, 413), (7000, 413), (500_000, 413)):
         raw = await Raw.connect(tight)
         raw.post("/Shop/buy", b"x" * size)
@@ -98,7 +98,7 @@ async def test_an_answer_without_continue_is_the_last(tight: HttpServer) -> None
     await raw.close()
 
 
-async def test_a_body_that_does_not_come(tight: HttpServer, backend: SampleBackend) -> None:
+async def test_a_body_that_does_not_come(tight: HttpServer, sample: Sample) -> None:
     raw = await Raw.connect(tight)
     raw.writer.write(
         b"POST /Shop/buy HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
@@ -181,9 +181,7 @@ async def test_the_last_chunk_is_no_beginning_of_a_head(serve: Serve) -> None:
     await raw.close()
 
 
-async def test_a_peer_that_reads_nothing_does_not_keep_its_connection(
-    serve: Serve, backend: SampleBackend
-) -> None:
+async def test_a_peer_that_reads_nothing_does_not_keep_its_connection(serve: Serve, sample: Sample) -> None:
     server = await serve(stall_timeout_s=1.0, keep_alive_s=1)
     raw = await Raw.connect(server)
     raw.writer.transport.pause_reading()
@@ -223,32 +221,30 @@ async def test_too_many_connections(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("limit", ["max_requests", "max_connections"])
-async def test_health_checks_are_answered_whatever_the_load(
-    serve: Serve, backend: SampleBackend, limit: str
-) -> None:
+async def test_health_checks_are_answered_whatever_the_load(serve: Serve, sample: Sample, limit: str) -> None:
     server = await serve(**{limit: 1})
     busy = await Raw.connect(server)
     busy.post("/Shop/hold")
-    await backend.shop.entered.wait()
+    await sample.shop.entered.wait()
     silent = [await Raw.connect(server) for _ in range(5)]
     async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=None, verify=False) as client:
         paths = ("/healthz", "/readyz", "/metrics")
         assert [(await client.get(path)).status_code for path in paths] == [200, 200, 503]
-    backend.shop.release.set()
+    sample.shop.release.set()
     assert (await busy.reply())[0] == 200
     for raw in (busy, *silent):
         await raw.close()
 
 
-async def test_too_many_requests(serve: Serve, backend: SampleBackend) -> None:
+async def test_too_many_requests(serve: Serve, sample: Sample) -> None:
     server = await serve(max_requests=1)
     first, second = [await Raw.connect(server) for _ in range(2)]
     first.post("/Shop/hold")
-    await backend.shop.entered.wait()
+    await sample.shop.entered.wait()
     second.post("/Shop/nothing")
     status, headers, body = await second.reply()
     assert (status, json.loads(body)["code"], headers["retry-after"]) == (503, "overloaded", "1")
-    backend.shop.release.set()
+    sample.shop.release.set()
     assert (await first.reply())[2] == b'"released"'
     second.post("/Shop/nothing")
     assert (await second.reply())[0] == 200
@@ -265,12 +261,12 @@ async def test_pipelined_requests_are_answered_in_order(tight: HttpServer) -> No
     await raw.close()
 
 
-async def test_a_pipelined_head_without_end(tight: HttpServer, backend: SampleBackend) -> None:
+async def test_a_pipelined_head_without_end(tight: HttpServer, sample: Sample) -> None:
     raw = await Raw.connect(tight)
     raw.post("/Shop/hold")
-    await backend.shop.entered.wait()
+    await sample.shop.entered.wait()
     raw.writer.write(b"POST /" + b"x" * 50_000)
-    backend.shop.release.set()
+    sample.shop.release.set()
     assert (await raw.reply())[2] == b'"released"'
     assert (await raw.rest()).startswith(b"HTTP/1.1 431")
     await raw.close()
@@ -376,15 +372,13 @@ async def test_lines_that_are_too_long_only_together(serve: Serve, start: bytes)
 
 
 @pytest.mark.slow
-async def test_a_client_that_is_far_ahead_has_to_wait(
-    server: HttpServer, raw: Raw, backend: SampleBackend
-) -> None:
+async def test_a_client_that_is_far_ahead_has_to_wait(server: HttpServer, raw: Raw, sample: Sample) -> None:
     raw.post("/Shop/hold")
     for _ in range(20):
         raw.post("/Shop/nothing", b"{}" + b" " * 30_000)
-    await backend.shop.entered.wait()
+    await sample.shop.entered.wait()
     await eventually(lambda: not server._connections()[0].transport.is_reading())
-    backend.shop.release.set()
+    sample.shop.release.set()
     assert [(await raw.reply())[0] for _ in range(21)] == [200] * 21
 
 

@@ -8,32 +8,32 @@ from typing import Any
 import httpx
 import pytest
 from fastapi import FastAPI
-from gateway_sample import SampleBackend
+from gateway_sample import Sample
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.gateway import GatewayConfig
 
 
-def _fastapi(backend: SampleBackend) -> Any:
+def _fastapi(sample: Sample) -> Any:
     app = FastAPI()
 
     @app.get("/own")
     async def own() -> str:
         return "own"
 
-    app.mount("/api", create_asgi(backend))
+    app.mount("/api", sample.asgi())
     return app
 
 
-def _nested(backend: SampleBackend) -> Any:
-    return Starlette(routes=[Mount("/v1", routes=[Mount("/api", create_asgi(backend))])])
+def _nested(sample: Sample) -> Any:
+    return Starlette(routes=[Mount("/v1", routes=[Mount("/api", sample.asgi())])])
 
 
 @pytest.mark.parametrize(("make", "root"), [(_fastapi, "/api"), (_nested, "/v1/api")])
-async def test_calls_and_links_respect_the_root_path(backend: SampleBackend, make: Any, root: str) -> None:
-    transport = httpx.ASGITransport(make(backend))
+async def test_calls_and_links_respect_the_root_path(sample: Sample, make: Any, root: str) -> None:
+    transport = httpx.ASGITransport(make(sample))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         reply = await client.post(f"{root}/Shop/count", json={"to": 2})
         assert (reply.status_code, reply.text) == (200, "0\n1\n")
@@ -55,10 +55,8 @@ async def test_calls_and_links_respect_the_root_path(backend: SampleBackend, mak
     ("options", "status"),
     [({}, 403), ({"trusted_hosts": ("shop.example",)}, 200), ({"token": "t" * 16}, 200)],
 )
-async def test_only_names_of_loopback_are_trusted_unasked(
-    backend: SampleBackend, options: Any, status: int
-) -> None:
-    transport = httpx.ASGITransport(create_asgi(backend, GatewayConfig(**options)))
+async def test_only_names_of_loopback_are_trusted_unasked(sample: Sample, options: Any, status: int) -> None:
+    transport = httpx.ASGITransport(sample.asgi(GatewayConfig(**options)))
     headers = {"Authorization": f"Bearer {'t' * 16}"}
     async with httpx.AsyncClient(
         transport=transport, base_url="http://shop.example", headers=headers
@@ -81,25 +79,25 @@ async def test_only_names_of_loopback_are_trusted_unasked(
     ],
 )
 async def test_without_credentials_only_loopback_clients_are_served(
-    backend: SampleBackend, options: Any, address: str, status: int
+    sample: Sample, options: Any, address: str, status: int
 ) -> None:
-    transport = httpx.ASGITransport(create_asgi(backend, GatewayConfig(**options)), client=(address, 1))
+    transport = httpx.ASGITransport(sample.asgi(GatewayConfig(**options)), client=(address, 1))
     headers = {"Authorization": f"Bearer {'t' * 16}"}
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers) as client:
         assert (await client.post("/Shop/nothing")).status_code == status
         assert (await client.get("/healthz")).status_code == 200
 
 
-async def test_the_neighbours_keep_working(backend: SampleBackend) -> None:
-    transport = httpx.ASGITransport(_fastapi(backend))
+async def test_the_neighbours_keep_working(sample: Sample) -> None:
+    transport = httpx.ASGITransport(_fastapi(sample))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         assert (await client.get("/own")).json() == "own"
         assert "/own" in (await client.get("/openapi.json")).json()["paths"]
 
 
-async def test_lifespan_and_websocket_are_answered(backend: SampleBackend) -> None:
+async def test_lifespan_and_websocket_are_answered(sample: Sample) -> None:
     # As an ASGI server would ask that runs the app by itself.
-    app = create_asgi(backend)
+    app = sample.asgi()
     for kind, sent in (
         ({"type": "lifespan"}, ["lifespan.startup.complete", "lifespan.shutdown.complete"]),
         (
@@ -120,9 +118,9 @@ async def test_lifespan_and_websocket_are_answered(backend: SampleBackend) -> No
         assert answers == sent
 
 
-async def test_a_cancellation_from_outside_stays_one(backend: SampleBackend) -> None:
+async def test_a_cancellation_from_outside_stays_one(sample: Sample) -> None:
     # The guard turns only its own cancellations into errors.
-    app = create_asgi(backend)
+    app = sample.asgi()
     never = asyncio.Event()
     sent = []
 
@@ -141,7 +139,7 @@ async def test_a_cancellation_from_outside_stays_one(backend: SampleBackend) -> 
         "headers": [(b"host", b"localhost")], "client": ("127.0.0.1", 1),
     }  # fmt: skip
     task = asyncio.create_task(app(scope, receive, send))
-    await backend.shop.entered.wait()
+    await sample.shop.entered.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task

@@ -6,25 +6,25 @@ import re
 
 import httpx
 import pytest
-from gateway_sample import SampleBackend
+from gateway_sample import Sample
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.gateway import GatewayConfig
 
 
-async def test_health_and_readiness(client: httpx.AsyncClient, backend: SampleBackend) -> None:
+async def test_health_and_readiness(client: httpx.AsyncClient, sample: Sample) -> None:
     reply = await client.get("/healthz")
     assert (reply.status_code, reply.json()["status"]) == (200, "alive")
     assert (await client.get("/readyz")).json() == {"ready": True, "node": "node-1", "reasons": []}
-    backend.reasons = ["the store cannot be reached"]
+    sample.reasons = ["the store cannot be reached"]
     reply = await client.get("/readyz")
     assert reply.status_code == 503
     assert reply.json()["reasons"] == ["the store cannot be reached"]
     assert (await client.get("/healthz")).status_code == 200
 
 
-async def test_metrics_count_by_service_method_and_status(client: httpx.AsyncClient) -> None:
+async def test_metrics_count_by_route_and_status(client: httpx.AsyncClient) -> None:
     await client.post("/Shop/nothing")
     await client.post("/Shop/nothing", json={"x": 1})
     await client.post("/made/up")
@@ -35,16 +35,16 @@ async def test_metrics_count_by_service_method_and_status(client: httpx.AsyncCli
         for family in text_string_to_metric_families(reply.text)
         for sample in family.samples
     }
-    assert samples["coterie_http_requests_total", "200", "Shop", "nothing"] == 1
-    assert samples["coterie_http_requests_total", "400", "Shop", "nothing"] == 1
-    assert samples["coterie_http_requests_total", "", "", "404"] == 1
-    assert samples["coterie_http_request_duration_seconds_count", "Shop", "nothing"] == 2
+    assert samples["coterie_http_requests_total", "/Shop/nothing", "200"] == 1
+    assert samples["coterie_http_requests_total", "/Shop/nothing", "400"] == 1
+    assert samples["coterie_http_requests_total", "", "404"] == 1
+    assert samples["coterie_http_request_duration_seconds_count", "/Shop/nothing"] == 2
     # The loop's own clock may tick in milliseconds; a call is over within one.
-    assert samples["coterie_http_request_duration_seconds_sum", "Shop", "nothing"] > 0
-    assert samples["coterie_http_request_duration_seconds_bucket", "+Inf", "Shop", "nothing"] == 2
+    assert samples["coterie_http_request_duration_seconds_sum", "/Shop/nothing"] > 0
+    assert samples["coterie_http_request_duration_seconds_bucket", "+Inf", "/Shop/nothing"] == 2
     assert samples[("coterie_http_requests_running",)] == 1
     assert samples[("coterie_http_connections",)] == 1
-    assert samples[("coterie_node_members",)] == 3
+    assert samples[("coterie_members",)] == 1
     assert samples["coterie_http_bad_connections_total", "malformed"] == 0
     assert "made" not in reply.text
 
@@ -80,8 +80,8 @@ async def test_the_openapi_document_is_valid(client: httpx.AsyncClient) -> None:
         assert reference[1] in document["components"][reference[0]]
 
 
-async def test_the_document_asks_for_the_token(backend: SampleBackend) -> None:
-    app = create_asgi(backend, GatewayConfig(token="a-token-of-some-length"))
+async def test_the_document_asks_for_the_token(sample: Sample) -> None:
+    app = sample.asgi(GatewayConfig(token="a-token-of-some-length"))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
         headers = {"Authorization": "Bearer a-token-of-some-length"}
         document = (await client.get("/openapi.json", headers=headers)).json()

@@ -6,7 +6,7 @@ import json
 
 import httpx
 import pytest
-from gateway_sample import Raw, SampleBackend, eventually
+from gateway_sample import Raw, Sample, eventually
 
 from coterie._core.gateway import HttpServer
 
@@ -46,23 +46,21 @@ async def test_server_sent_events(client: httpx.AsyncClient) -> None:
     assert reply.text.split("\n\n")[1].startswith("event: error\ndata: {")
 
 
-async def test_an_item_is_sent_before_the_next_is_there(
-    client: httpx.AsyncClient, backend: SampleBackend
-) -> None:
+async def test_an_item_is_sent_before_the_next_is_there(client: httpx.AsyncClient, sample: Sample) -> None:
     async with client.stream("POST", "/Shop/trickle") as reply:
         lines = reply.aiter_lines()
         assert await anext(lines) == "0"
-        await backend.shop.entered.wait()
-        backend.shop.release.set()
+        await sample.shop.entered.wait()
+        sample.shop.release.set()
         assert await anext(lines) == "1"
 
 
-async def test_the_head_comes_though_no_item_does(server: HttpServer, backend: SampleBackend) -> None:
+async def test_the_head_comes_though_no_item_does(server: HttpServer, sample: Sample) -> None:
     # Otherwise a client could not tell a quiet stream from a node that does not answer.
     url = f"http://{server.address}/Shop/quiet"
     async with httpx.AsyncClient(timeout=None, verify=False) as client, client.stream("POST", url) as reply:
         assert reply.status_code == 200
-        backend.shop.release.set()
+        sample.shop.release.set()
         assert [line async for line in reply.aiter_lines()] == ["1"]
 
 
@@ -73,12 +71,10 @@ async def test_a_late_error_after_the_head_is_a_last_line(client: httpx.AsyncCli
 
 
 @pytest.mark.parametrize("method", ["hold", "trickle"])
-async def test_a_client_that_leaves_cancels_its_call(
-    server: HttpServer, backend: SampleBackend, method: str
-) -> None:
+async def test_a_client_that_leaves_cancels_its_call(server: HttpServer, sample: Sample, method: str) -> None:
     raw = await Raw.connect(server)
     raw.post(f"/Shop/{method}", headers="Coterie-Timeout: 60\r\n")
-    await backend.shop.entered.wait()
+    await sample.shop.entered.wait()
     raw.writer.transport.abort()
-    await backend.shop.cancelled.wait()
+    await sample.shop.cancelled.wait()
     await eventually(lambda: server.gateway.running == 0)

@@ -15,14 +15,16 @@ from openapi_spec_validator import validate
 from virtual import on_cluster
 
 from coterie import App, Principal, principal, step, wait_for
-from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.gateway import GatewayConfig
 from coterie._core.node import Node, NodeConfig
 from coterie._core.security.api_keys import ApiKeys
 from coterie.access import ANYONE, MEMBERS, Role, allow, grant, restrict
 from coterie.errors import InvalidConfiguration
+from coterie.services import ServiceBlock, ServiceSettings
 from coterie.testing import Cluster
 
 app = App("shop")
+app.use(ServiceBlock)
 CUSTOMER = grant(app, Role("customer", "orders:write"), to=["user:*"])
 CLERK = grant(app, Role("clerk", "orders:manage"), to=["service:clerk"])
 address = app.signal("address", str, validate=bool)
@@ -120,12 +122,18 @@ class Client:
         return (await self.post(path, key, **body)).status_code
 
 
+def serving(workflows: dict[str, tuple[str, ...]]) -> NodeConfig:
+    settings = ServiceSettings(workflows=workflows)
+    return NodeConfig(engine="memory:", http="127.0.0.1:0", lease_s=60, extensions=(settings,))
+
+
 async def client(cluster: Cluster, who: str = "") -> Client:
     node, headers = cluster.nodes[0], {}
     if who:
         kind, _, name = who.partition(":")
         headers["Authorization"] = f"Bearer {await ApiKeys(node.runtime).create(Principal(kind, name), 900)}"
-    gateway = create_asgi(node, GatewayConfig(workflows=SERVED, api_keys=True), runtime=node.runtime)
+    node.runtime.config = node.config.with_settings(ServiceSettings(workflows=SERVED))
+    gateway = node.open_gateway(GatewayConfig(api_keys=True))
     transport = httpx.ASGITransport(gateway)
     return Client(httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers))
 
@@ -260,19 +268,18 @@ async def test_what_cannot_be_served_keeps_the_node_from_starting(served: Any, m
     async def body() -> None: ...
 
     odd = App("odd")
+    odd.use(ServiceBlock)
     odd.signal("twice", int), odd.query("twice", int)
     odd.workflow(name="plain")(body)
     restrict(odd, odd.workflow(name="managed")(body), manage=MEMBERS)
     odd.workflow(name="keyed", queue=odd.queue("fair", per_key=1))(body)
     with pytest.raises(InvalidConfiguration, match=message):
-        await Node(
-            odd, NodeConfig(engine="memory:", http="127.0.0.1:0", gateway={"workflows": served})
-        ).start()
+        await Node(odd, serving(served)).start()
 
 
 @asynccontextmanager
-async def on_loopback(**gateway: Any) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
-    node = Node(app, NodeConfig(engine="memory:", http="127.0.0.1:0", lease_s=60, gateway=gateway))
+async def on_loopback(workflows: dict[str, tuple[str, ...]]) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
+    node = Node(app, serving(workflows))
     await asyncio.create_task(node.start())
     try:
         async with httpx.AsyncClient(base_url=node.http_address, trust_env=False, timeout=None) as web:
@@ -282,15 +289,15 @@ async def on_loopback(**gateway: Any) -> AsyncIterator[tuple[Node, httpx.AsyncCl
 
 
 async def test_nothing_is_served_by_being_declared() -> None:
-    async with on_loopback() as (_, web):
+    async with on_loopback({}) as (_, web):
         answer = await web.post("/workflows/unnamed/start", json={"arguments": {}})
         assert answer.status_code == 404
-        assert "[gateway.workflows]" in answer.json()["hint"]
+        assert "[services.workflows]" in answer.json()["hint"]
         assert "workflows" not in (await web.get("/openapi.json")).text
 
 
 async def test_the_document_has_the_types() -> None:
-    async with on_loopback(workflows=SERVED) as (_, web):
+    async with on_loopback(SERVED) as (_, web):
         document = (await web.get("/openapi.json")).json()
         assert "/workflows/note/start" in (await web.get("/", headers={"Accept": "text/html"})).text
     validate(document)
@@ -312,7 +319,7 @@ async def test_the_document_has_the_types() -> None:
 
 
 async def test_a_draining_node_tells_a_follower_to_come_back() -> None:
-    async with on_loopback(workflows=SERVED) as (node, web):
+    async with on_loopback(SERVED) as (node, web):
         run = await Client(web).ok("waiter/start", arguments={})
         events = {"Accept": "text/event-stream"}
         async with web.stream("POST", "/workflows/waiter/follow", json=run, headers=events) as stream:

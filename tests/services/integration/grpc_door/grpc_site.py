@@ -14,9 +14,10 @@ from grpc_tools import protoc
 
 from coterie import App
 from coterie._core.node import Node, NodeConfig
+from coterie.services import ServiceSettings
 from coterie.services.grpc.schema import ProtoSchema
 from coterie.services.grpc.text import proto_text
-from coterie.services.http.workflows import describe_workflows
+from coterie.services.http.workflows import served_services
 
 TOKEN = "0123456789abcdef"
 BEARER = ("authorization", f"Bearer {TOKEN}")
@@ -30,7 +31,7 @@ def compiled(text: str, folder: Path) -> FileDescriptorProto:
 
 class Client:
     def __init__(self, node: Node, file: FileDescriptorProto, channel: grpc.aio.Channel) -> None:
-        self.node, self.channel, self.address = node, channel, node.runtime.grpc_address
+        self.node, self.channel, self.address = node, channel, node.runtime.addresses["grpc"]
         self._file = descriptor_pool.DescriptorPool().AddSerializedFile(file.SerializeToString())
 
     def request(self, name: str, given: dict[str, Any]) -> Any:
@@ -60,16 +61,18 @@ async def refusal(call: Any) -> tuple[str, str, str]:
 
 @asynccontextmanager
 async def serving(app: App, folder: Path, token: str = "", **gateway: Any) -> AsyncIterator[Client]:
-    services = {**app.services, **describe_workflows(app, gateway.get("workflows", {}))}
-    file = compiled(proto_text(ProtoSchema(app.name, services.values())), folder)
     address = "127.0.0.1:0"
-    config = NodeConfig(http=address, grpc=address, http_token=token, data=str(folder), gateway=gateway)
+    settings = ServiceSettings(grpc=address, workflows=gateway.pop("workflows", {}))
+    config = NodeConfig(
+        http=address, http_token=token, data=str(folder), gateway=gateway, extensions=(settings,)
+    )
+    file = compiled(proto_text(ProtoSchema(app.name, served_services(app, config).values())), folder)
     node = Node(app, config)
     await node.start()
     try:
         # grpcio would widen its window by the delays that it measures, and so buffer more on a busy machine.
         fixed_window = [("grpc.http2.bdp_probe", 0)]
-        async with grpc.aio.insecure_channel(node.runtime.grpc_address, fixed_window) as channel:
+        async with grpc.aio.insecure_channel(node.runtime.addresses["grpc"], fixed_window) as channel:
             yield Client(node, file, channel)
     finally:
         await node.close()

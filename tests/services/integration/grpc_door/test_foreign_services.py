@@ -10,11 +10,11 @@ import grpc
 import pytest
 from opentelemetry.trace import get_current_span
 
-from coterie import App
+from coterie import App, Retry, deadline
 from coterie.errors import DeadlineExceeded, Outcome, Unavailable
 from coterie.integrations.grpc import channel
 from coterie.services import client, service
-from coterie.services.resilience import BreakerConfig, Policy, Retry, deadline
+from coterie.services.resilience import BreakerConfig, Policy
 from coterie.testing import Cluster
 
 GET, PAY = "/x.Prices/Get", "/x.Prices/Pay"

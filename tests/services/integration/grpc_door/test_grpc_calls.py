@@ -14,12 +14,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from grpc_site import BEARER, TOKEN, Client, refusal, serving
 
-from coterie import App, wait_for
+from coterie import App, remaining_s, wait_for
 from coterie._core.node import Node, NodeConfig
 from coterie.access import ANYONE, restrict
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
-from coterie.services import idempotent, service
-from coterie.services.resilience import remaining_s
+from coterie.services import ServiceSettings, idempotent, service
 
 app = App("shop")
 paid = app.map("paid", int)
@@ -92,7 +91,7 @@ async def ship(sku: str) -> str:
 
 @pytest.fixture
 async def client(tmp_path: Path) -> AsyncIterator[Client]:
-    async with serving(app, tmp_path, timeout_s=300, workflows={"ship": ["approved"]}) as made:
+    async with serving(app, tmp_path, timeout_s=300, workflows={"ship": ("approved",)}) as made:
         yield made
 
 
@@ -228,9 +227,8 @@ async def test_a_call_that_is_cut_off_does_not_invite_a_retry(client: Client, se
 
 async def test_a_port_that_is_taken_or_open_to_all_is_refused(client: Client, tmp_path: Path) -> None:
     for address, told in ((client.address, "is in use"), ("0.0.0.0:0", "needs a token")):
+        config = NodeConfig(http="127.0.0.1:0", data=str(tmp_path / "other"))
         with pytest.raises(InvalidConfiguration, match=told):
-            await Node(
-                app, NodeConfig(http="127.0.0.1:0", grpc=address, data=str(tmp_path / "other"))
-            ).start()
+            await Node(app, config.with_settings(ServiceSettings(grpc=address))).start()
     with pytest.raises(InvalidConfiguration, match="http is off"):
-        NodeConfig(http="off", grpc="127.0.0.1:0")
+        Node(app, NodeConfig(http="off", extensions=(ServiceSettings(grpc="127.0.0.1:0"),)))

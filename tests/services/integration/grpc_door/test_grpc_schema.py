@@ -234,9 +234,10 @@ async def test_a_result_beyond_64_bits_is_an_error_and_not_another_number(tmp_pa
 @pytest.mark.slow
 def test_the_command_describes_the_services_and_the_served_workflows(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
-        "from coterie import App\napp = App('shop')\n@app.workflow\nasync def ship(sku: str) -> int: ..."
+        "from coterie import App\nfrom coterie.services import ServiceBlock\n"
+        "app = App('shop')\napp.use(ServiceBlock)\n@app.workflow\nasync def ship(sku: str) -> int: ..."
     )
-    (tmp_path / "coterie.toml").write_text("[gateway.workflows]\nship = []")
+    (tmp_path / "coterie.toml").write_text("[services.workflows]\nship = []")
     text = coterie("services", "proto", "shop.py", cwd=tmp_path).stdout
     [service] = compiled(text, tmp_path).service
     assert service.name == "WorkflowsShip"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).parents[1] / "processes"))
+sys.path.append(str(Path(__file__).parents[3] / "system/integration/processes"))
 
 from outside_site import Site
 

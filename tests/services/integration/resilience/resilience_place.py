@@ -32,7 +32,8 @@ async def calling(app: App, cluster: Cluster, *, zone: str = "") -> AsyncIterato
 
 def samples(source: Any, metric: str) -> Sequence[Any]:
     """Return the samples of a metric of a node, or of the runtime of a connection."""
-    return next(family.samples for family in source.collect() if family.name == metric)
+    families = getattr(source, "metrics", source).collect()
+    return next(family.samples for family in families if family.name == metric)
 
 
 def waiting(node: Node) -> dict[str, int]:

@@ -34,7 +34,8 @@ from coterie.services.resilience import (
 from coterie.testing import Cluster
 
 QUICK = Retry(base_s=0.001, longest_s=0.002)
-GENEROUS = Retry(attempts=6, base_s=0.001, longest_s=0.002, budget=RetryBudgetConfig(ratio=5, burst=1000))
+GENEROUS = Retry(attempts=6, base_s=0.001, longest_s=0.002)
+AMPLE = RetryBudgetConfig(ratio=5, burst=1000)
 
 
 class Faults:
@@ -89,7 +90,7 @@ def faults() -> Faults:
 
 @virtual
 async def test_an_idempotent_call_is_repeated_elsewhere(faults: Faults) -> None:
-    app, cls = an_app(faults, Policy(retry=GENEROUS))
+    app, cls = an_app(faults, Policy(retry=GENEROUS, retry_budget=AMPLE))
     work = client(app, cls)
     async with Cluster(app, nodes=3) as cluster, calling(app, cluster):
         faults.failing = {"1", "2"}
@@ -115,7 +116,7 @@ async def test_what_is_not_idempotent_is_not_repeated(faults: Faults) -> None:
 @virtual
 async def test_repeats_stay_within_the_budget(faults: Faults) -> None:
     budget = RetryBudgetConfig(ratio=0.1, floor_per_s=0, burst=5)
-    app, cls = an_app(faults, Policy(retry=Retry(base_s=0, longest_s=0, budget=budget)))
+    app, cls = an_app(faults, Policy(retry=Retry(base_s=0, longest_s=0), retry_budget=budget))
     work = client(app, cls)
     async with Cluster(app, nodes=2) as cluster, calling(app, cluster):
         faults.failing = {"1", "2"}
@@ -158,8 +159,8 @@ async def test_bugs_count_against_a_node_and_declared_errors_do_not(faults: Faul
 
 @virtual
 async def test_the_deadline_bounds_all_attempts(faults: Faults) -> None:
-    patient = Retry(attempts=100, base_s=0.01, longest_s=0.01, budget=RetryBudgetConfig(burst=1000))
-    app, cls = an_app(faults, Policy(retry=patient))
+    patient = Retry(attempts=100, base_s=0.01, longest_s=0.01)
+    app, cls = an_app(faults, Policy(retry=patient, retry_budget=RetryBudgetConfig(burst=1000)))
     work = client(app, cls)
     async with Cluster(app, nodes=2) as cluster, calling(app, cluster):
         faults.failing = {"1", "2"}
@@ -189,7 +190,7 @@ async def test_an_error_is_of_all_attempts(faults: Faults) -> None:
 
 @virtual
 async def test_an_attempt_that_takes_too_long_is_repeated_elsewhere(faults: Faults) -> None:
-    app, cls = an_app(faults, Policy(attempt_timeout_s=0.05, retry=GENEROUS))
+    app, cls = an_app(faults, Policy(attempt_timeout_s=0.05, retry=GENEROUS, retry_budget=AMPLE))
     work = client(app, cls)
     async with Cluster(app, nodes=2) as cluster, calling(app, cluster):
         faults.slow = {"1"}
@@ -241,7 +242,7 @@ async def test_a_client_has_a_rate_and_a_limit_of_its_own(faults: Faults) -> Non
 
 @virtual
 async def test_who_listens_is_told_of_each_attempt(faults: Faults) -> None:
-    app, cls = an_app(faults, Policy(retry=GENEROUS))
+    app, cls = an_app(faults, Policy(retry=GENEROUS, retry_budget=AMPLE))
     work, events = client(app, cls), list[PolicyEvent]()
 
     @on_policy(app)

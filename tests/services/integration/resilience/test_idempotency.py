@@ -26,7 +26,9 @@ from coterie.services import Policy, idempotency_key, idempotent, service, set_d
 from coterie.services.resilience import RetryBudgetConfig
 from coterie.testing import Cluster
 
-POLICY = Policy(retry=Retry(attempts=20, base_s=0.001, longest_s=0.01, budget=RetryBudgetConfig(burst=1000)))
+POLICY = Policy(
+    retry=Retry(attempts=20, base_s=0.001, longest_s=0.01), retry_budget=RetryBudgetConfig(burst=1000)
+)
 
 
 class SoldOut(Exception):
@@ -264,4 +266,4 @@ def test_a_stream_cannot_be_idempotent() -> None:
             yield 1
 
     with pytest.raises(InvalidConfiguration, match=r"Bad\.items is a stream"):
-        App("bad").service(Bad)
+        service(App("bad"))(Bad)

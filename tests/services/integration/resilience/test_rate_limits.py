@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from coterie import App
 from coterie._core.engines.memory.engine import open_engine
 from coterie._core.gateway.problems import problem_of
-from coterie._core.kernel.rate import grant
+from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie._core.kernel.rate import grant_units
 from coterie._core.ports.context import CURRENT
 from coterie._core.ports.store import Store
 from coterie._core.ports.system import SystemClock, SystemEntropy
@@ -27,9 +28,9 @@ from coterie.errors import (
     RateLimited,
     Unavailable,
 )
-from coterie.services import ErrorRegistry, RateLimit
-from coterie.services.resilience import Rate, RateLimit
-from coterie.services.resilience.shared_rate import RateBinding
+from coterie.services import RateLimit
+from coterie.services.resilience import Rate
+from coterie.services.resilience.shared_rate import RateBinding, SharedRate
 from coterie.testing import Cluster
 
 RATE = Rate(rate=10, per=1.0, burst=8)
@@ -76,7 +77,7 @@ async def a_store() -> Any:
 
 def a_node(store: Any, clock: Clock, **options: Any) -> RateBinding:
     return RateBinding(
-        RateLimit("api", RATE, **options), store=store, prefix="rate/", clock=clock, entropy=SystemEntropy()
+        SharedRate("api", RATE, **options), store=store, prefix="rate/", clock=clock, entropy=SystemEntropy()
     )
 
 
@@ -159,7 +160,7 @@ async def test_in_an_app() -> None:
         with pytest.raises(InvalidArgument, match="1 to 3 units, not 4"):
             await limit.acquire("ada", units=4)
         with pytest.raises(NotRunning, match="not declared"):
-            await RateLimit("other", RATE).acquire()
+            await RateLimit(App("other"), "other", rate=1).acquire()
         for _ in range(3):
             with suppress(RateLimited):
                 await limit.acquire("ada")
@@ -178,10 +179,10 @@ def test_what_is_granted_stays_within_the_rate_and_the_burst(
     rate, due, now, total = Rate(rate=per_s, burst=burst), 0.0, 1e9, 0
     for elapsed_s, least, more in steps:
         now += elapsed_s
-        units, due, wait_s = grant(rate, due, now, least=least, most=least + more)
+        units, due, wait_s = grant_units(rate, due, now, least=least, most=least + more)
         total += units
         assert total <= burst + per_s * (now - 1e9) * (1 + 1e-6) + 2e-3
         assert units == 0 or least <= units <= least + more
         if not units and least <= burst:
             assert 0 < wait_s < math.inf
-            assert grant(rate, due, now + wait_s + 1e-4, least=least, most=least)[0] == least
+            assert grant_units(rate, due, now + wait_s + 1e-4, least=least, most=least)[0] == least

@@ -16,7 +16,9 @@ from coterie.services import Policy, client, priority, service, set_defaults
 from coterie.services.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
 from coterie.testing import Cluster
 
-PATIENT = Policy(retry=Retry(attempts=50, base_s=0.01, longest_s=0.05, budget=RetryBudgetConfig(burst=1000)))
+PATIENT = Policy(
+    retry=Retry(attempts=50, base_s=0.01, longest_s=0.05), retry_budget=RetryBudgetConfig(burst=1000)
+)
 
 
 class Site:
@@ -109,7 +111,8 @@ async def test_an_adaptive_limit_lets_ordinary_work_through() -> None:
 
 @virtual
 async def test_nobody_waits_where_there_is_no_queue() -> None:
-    site, app = Site(), App("shop", policy=Policy(retry=None))
+    site, app = Site(), App("shop")
+    set_defaults(app, policy=Policy(retry=None))
 
     @service(app, limit=1, queue=QueueConfig(length=0))
     class Work:
@@ -123,7 +126,7 @@ async def test_nobody_waits_where_there_is_no_queue() -> None:
         with pytest.raises(Overloaded, match="1 calls under way and 0 waiting"):
             await work.usual("second")
         node = cluster.nodes[0]
-        shown = {family.name: family.samples for family in node.collect()}
+        shown = {family.name: family.samples for family in node.metrics.collect()}
         assert [each.value for each in shown["coterie_service_limit"]] == [1]
         assert [each.value for each in shown["coterie_service_waiting"]] == [0]
         assert [each.labels for each in shown["coterie_policy_events_total"]] == [("Work.usual", "shed")]

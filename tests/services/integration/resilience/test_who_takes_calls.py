@@ -14,7 +14,7 @@ from coterie import App
 from coterie._core.node import NodeConfig
 from coterie._core.ports.context import current
 from coterie.errors import InvalidConfiguration
-from coterie.services import client, service
+from coterie.services import ServiceSettings, client, service
 from coterie.services.resilience import Balancer, LeastRequests, Local, Policy, RoundRobin, Weighted
 from coterie.testing import Cluster
 
@@ -147,4 +147,4 @@ async def test_a_node_that_drains_finishes_what_it_has_and_gets_nothing_new() ->
 )
 def test_a_wrong_weight_zone_or_release_is_refused(wrong: dict[str, float | str]) -> None:
     with pytest.raises(InvalidConfiguration):
-        NodeConfig(**wrong)  # type: ignore[arg-type]
+        (NodeConfig if "zone" in wrong else ServiceSettings)(**wrong)  # type: ignore[arg-type]

@@ -12,7 +12,6 @@ from safeguards.wrapping import Altered
 
 from coterie import App, services
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie._core.engines.memory.network import MemoryNetwork
 from coterie._core.engines.tcp import TcpWire
 from coterie._core.node import Node, NodeConfig, Ports, connect
 from coterie._core.ports.background import cancel_and_wait
@@ -21,6 +20,7 @@ from coterie._core.ports.context import CURRENT, Call, Metadata
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Handlers, Listener, Wire
 from coterie.services import Policy, service
+from coterie.testing.memory.network import MemoryNetwork
 
 __all__ = ["PLACES", "Place", "eventually", "open_place"]
 
@@ -45,6 +45,7 @@ class Place:
         self._apps: dict[str, App] = {}
         self._errors: list[type[Exception]] = []
         self._clients: dict[type, Any] = {}
+        self._staying: tuple[asyncio.Task[None], ...] = ()
         self._clock, self._entropy = SystemClock(), SystemEntropy()
         self._engine, self._network = MemoryEngine(clock=self._clock), MemoryNetwork()
         self._resources = AsyncExitStack()
@@ -58,7 +59,8 @@ class Place:
         """Return the app of a node. What it is to use must be declared before the node starts."""
         name = CALLER if self.kind == "here" else node
         if name not in self._apps:
-            app = self._apps[name] = App("place", policy=self._policy)
+            app = self._apps[name] = App("place")
+            services.set_defaults(app, policy=self._policy)
             for cls in self._errors:
                 app.error(cls)
         return self._apps[name]
@@ -75,16 +77,15 @@ class Place:
         if self.kind != "here":
             await self.host(instance, node=node)
             return await self.client(type(instance))
+        await self._stop_caller()
         app = self.app()
         client: S = services.client(app, service(app)(_class_that_makes(instance)))
-        if CALLER in self.nodes:
-            await self.nodes[CALLER].close()
         self._lead_to((await self._start(CALLER)).call)
         return client
 
     async def host(self, instance: object, *, node: str, impostor: Handlers | None = None) -> None:
         """Start another node that offers a service. An `impostor` gets its calls instead of `instance`."""
-        self.app(node).service(_class_that_makes(instance))
+        service(self.app(node))(_class_that_makes(instance))
         await self._start(node, impostor)
         if self._clients:
             await eventually(lambda: node in self._offering(type(instance)))
@@ -92,10 +93,17 @@ class Place:
     async def client(self, cls: type[S]) -> S:
         """Return a client of a service that other nodes host, or will."""
         if cls not in self._clients:
-            self._clients[cls] = self.app().client(cls)
+            await self._stop_caller()
+            self._clients[cls] = services.client(self.app(), cls)
             await self._connect()
         client: S = self._clients[cls]
         return client
+
+    async def client_for(self, node: str, cls: type[S]) -> S:
+        """Return a client for the code of a node that `serve` will start."""
+        if self.kind == "here":
+            await self._stop_caller()
+        return services.client(self.app(node), cls)
 
     async def leave(self, node: str, cls: type) -> None:
         """Let a node that offers `cls` leave the cluster. It would still answer a call."""
@@ -119,8 +127,14 @@ class Place:
     async def close(self) -> None:
         await self._resources.aclose()
 
+    async def _stop_caller(self) -> None:
+        """End the caller's node or connection, since a running app takes no further declarations."""
+        if CALLER in self.nodes:
+            await self.nodes[CALLER].close()
+        await cancel_and_wait(self._staying)
+
     def _offering(self, cls: type) -> list[str]:
-        return [each.node for each in self.app().instances(cls).now()]
+        return [each.node for each in services.Instances(self.app(), cls).now()]
 
     def _lead_to(self, call: Call) -> None:
         self._call.bindings = call.bindings
@@ -150,6 +164,7 @@ class Place:
 
         staying = asyncio.create_task(stay_connected())
         staying.add_done_callback(lambda _: connected.set())
+        self._staying = (staying,)
         self._resources.push_async_callback(cancel_and_wait, (staying,))
         await connected.wait()
         if staying.done():

@@ -103,7 +103,7 @@ async def chain(place: Place, worker: Worker) -> tuple[Any, Worker]:
 
     inner = Inner()
     await place.serve(inner, node="inner")
-    worker.next = place.app("outer").client(Inner)
+    worker.next = await place.client_for("outer", Inner)
     return await place.serve(worker, node="outer"), inner
 
 

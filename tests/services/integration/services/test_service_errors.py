@@ -13,7 +13,7 @@ import pytest
 from service_place import PLACES, Place, open_place
 from virtual import virtual
 
-from coterie import App
+from coterie import App, services
 from coterie._core.kernel import Channels
 from coterie._core.ports.wire import Channel, Failure
 from coterie.errors import (
@@ -225,7 +225,7 @@ class Outer:
 
 
 async def serve_outer(place: Place) -> Any:
-    return await place.serve(Outer(place.app("outer").client(Faulty)), node="outer")
+    return await place.serve(Outer(await place.client_for("outer", Faulty)), node="outer")
 
 
 async def test_errors_pass_through_a_chain_of_services(place: Place) -> None:
@@ -337,7 +337,7 @@ async def test_a_malformed_body_harms_no_later_call(
 
 async def test_an_undeclared_client_says_so(place: Place) -> None:
     await place.serve(Liar())
-    client = App("other").client(Faulty)
+    client = services.client(App("other"), Faulty)
     with pytest.raises(NotRunning, match="'Faulty'> is not declared by the app that runs here"):
         await client.fail("bug")
     with pytest.raises(NotRunning, match="'Faulty'> is not declared"):

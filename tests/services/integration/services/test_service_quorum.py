@@ -10,6 +10,7 @@ import pytest
 from service_place import PLACES, Place, eventually, open_place
 from virtual import virtual
 
+from coterie import services
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,
@@ -164,7 +165,7 @@ async def test_methods_that_have_no_quorum_say_why(place: Place) -> None:
         await shelf.quorum(1, of=1).watch()
     with pytest.raises(InvalidArgument, match="keeps its replies"):
         await shelf.quorum(1, of=1).write()
-    with pytest.raises(InvalidArgument, match=r"app\.client"):
+    with pytest.raises(InvalidArgument, match=r"client\(app, "):
         quorum(Shelf(), 1, of=1)
 
 
@@ -181,6 +182,6 @@ async def test_the_caller_is_cancelled_with_its_attempts(place: Place) -> None:
 def test_outside_of_a_node_it_says_so() -> None:
     from coterie import App
 
-    client = App("x").client(Shelf)
+    client = services.client(App("x"), Shelf)
     with pytest.raises(NotRunning):
         quorum(client, 1, of=1).read("a")  # type: ignore[unused-coroutine]

@@ -10,10 +10,11 @@ from typing import Any, cast
 import pytest
 from service_place import PLACES, Place, eventually, open_place
 
-from coterie._core.kernel.membership import MemberDirectory
 from coterie._core.ports.context import current
 from coterie.errors import DeadlineExceeded, InvalidArgument, Outcome, Unavailable
-from coterie.services import ServiceBinding
+from coterie.services.binding import ServiceBinding
+from coterie.services.directory import ServiceDirectory
+from coterie.services.lowlevel import services_of
 from coterie.services.resilience import Breaker, BreakerState, idempotency_key
 
 
@@ -188,8 +189,8 @@ async def test_a_large_item_arrives_and_one_above_the_limit_does_not(far: Place)
 def half_open(place: Place) -> Breaker:
     """Return the breaker of the only endpoint, which has failed some time ago and may be tried again."""
     bindings = current().bindings
-    router = bindings[ServiceBinding, place.app().clients["Source"]].plans["count"].router
-    router.update(bindings[MemberDirectory].serving["Source"], 0.0)
+    router = bindings[ServiceBinding, services_of(place.app()).clients["Source"]].plans["count"].router
+    router.update(bindings[ServiceDirectory].serving["Source"], 0.0)
     breaker: Breaker = router.only.breaker
     breaker._open(0.0, 0.001)
     return breaker

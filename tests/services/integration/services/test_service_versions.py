@@ -12,7 +12,8 @@ import pytest
 from service_place import Place
 
 from coterie.errors import InvalidArgument, NotFound, Outcome
-from coterie.services import describe, quorum
+from coterie.services import quorum
+from coterie.services.spec import describe
 
 
 class Kind(enum.Enum):

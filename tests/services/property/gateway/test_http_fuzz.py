@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 import schemathesis
-from gateway_sample import Raw, SampleBackend, SystemClock
+from gateway_sample import Raw, Sample, Shop, running
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from schemathesis.checks import not_a_server_error
@@ -22,24 +22,31 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from coterie._core.gateway import GatewayConfig, HttpServer, create_asgi
+from coterie._core.gateway import GatewayConfig
 from coterie._core.gateway.problems import HttpError
-from coterie._core.gateway.request import arguments
 from coterie.errors import InvalidArgument
+from coterie.services.http.arguments import arguments
 from coterie.services.spec import describe
 
 SKIPPED = "^/Shop/(hold|trickle|quiet|fail)$"
 """They wait for a test, or fail on purpose."""
 
 
-def _app() -> Any:
-    config = GatewayConfig(
-        timeout_s=2, max_timeout_s=2, stream_timeout_s=2, trusted_hosts=("testserver", "localhost")
-    )
-    return create_asgi(SampleBackend(), config)
+class _Served:
+    """An ASGI app that runs a node of the sample for as long as each of its lifespans."""
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "lifespan":
+            await self._gateway(scope, receive, send)
+            return
+        hosts = ("testserver", "localhost")
+        config = GatewayConfig(timeout_s=2, max_timeout_s=2, stream_timeout_s=2, trusted_hosts=hosts)
+        async with running() as sample:
+            self._gateway = sample.asgi(config)
+            await self._gateway(scope, receive, send)
 
 
-SCHEMA = schemathesis.openapi.from_asgi("/openapi.json", _app()).exclude(path_regex=SKIPPED)
+SCHEMA = schemathesis.openapi.from_asgi("/openapi.json", _Served()).exclude(path_regex=SKIPPED)
 
 
 @pytest.mark.slow
@@ -67,7 +74,7 @@ JSON = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4),
     max_leaves=20,
 )
-EVERYTHING = describe(type(SampleBackend().shop)).methods["everything"]
+EVERYTHING = describe(Shop).methods["everything"]
 KNOWN = {"when": "2026-01-02T03:04:05Z", "key": "6ba7b810-9dad-11d1-80b4-00c04fd430c8"}
 
 
@@ -132,11 +139,15 @@ PIECES = st.one_of(
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pieces=st.lists(PIECES, max_size=8))
 def test_bytes_of_any_kind_leave_the_server_well(runner: asyncio.Runner, pieces: list[bytes]) -> None:
-    runner.run(_throw(pieces))
+    async def run() -> None:
+        async with running() as sample:
+            await _throw(sample, pieces)
+
+    runner.run(run())
 
 
-async def _throw(pieces: list[bytes]) -> None:
-    server = HttpServer(SampleBackend(), GatewayConfig(address="127.0.0.1:0"), clock=SystemClock())
+async def _throw(sample: Sample, pieces: list[bytes]) -> None:
+    server = sample.server(GatewayConfig(address="127.0.0.1:0"))
     await server.start()
     raw = await Raw.connect(server)
     for piece in pieces:

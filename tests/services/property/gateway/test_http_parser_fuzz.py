@@ -20,12 +20,12 @@ from urllib.parse import unquote
 
 import httptools
 import pytest
-from gateway_sample import SampleBackend
+from gateway_sample import running
 from seeds import SEED, few_or_all
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.gateway import GatewayConfig
 from coterie._core.gateway.connection import Connections, HttpConnection
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
@@ -125,7 +125,7 @@ class Client(asyncio.Transport):
             self.seen.append((scope, received := list[Any]()))
             await app(scope, receiving, send)
 
-        shared = Connections(CONFIG, recording)
+        shared = Connections(CONFIG, recording, "/edge".__eq__)
         http = HttpConnection(shared)
         http.connection_made(self)
         await asyncio.sleep(0)
@@ -278,7 +278,11 @@ def test_mutated_frames_do_no_harm(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.usefixtures("each_parser")
 def test_mutated_requests_do_not_harm_the_gateway(caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(fuzz_requests(create_asgi(SampleBackend(), CONFIG), INPUTS // 20, SEED + 1, caplog))
+    async def run() -> None:
+        async with running() as sample:
+            await fuzz_requests(sample.asgi(CONFIG), INPUTS // 20, SEED + 1, caplog)
+
+    asyncio.run(run())
 
 
 @pytest.mark.usefixtures("each_parser")

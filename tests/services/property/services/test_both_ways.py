@@ -21,7 +21,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from coterie.errors import CoterieError, InvalidConfiguration, RemoteError
-from coterie.services import describe
+from coterie.services.spec import describe
 
 sys.path.append(str(Path(__file__).parents[3] / "services/integration/services"))
 from service_place import open_place

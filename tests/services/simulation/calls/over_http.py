@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import httpx
 
-from coterie._core.gateway import create_asgi
+from coterie._core.gateway import GatewayConfig
 from coterie._core.node import Node
 
 
 def http(node: Node) -> httpx.AsyncClient:
     """Return a client of the node's gateway."""
-    transport = httpx.ASGITransport(create_asgi(node, runtime=node.runtime))
+    transport = httpx.ASGITransport(node.open_gateway(GatewayConfig()))
     return httpx.AsyncClient(transport=transport, base_url="http://localhost")

@@ -167,7 +167,7 @@ def test_there_is_one_effect_whichever_commit_the_node_fails_at(crash: str) -> N
 
 
 def test_the_takeover_is_needed() -> None:
-    with fails_without("takeover"):
+    with fails_without("takeover of calls"):
         test_there_is_one_effect_whichever_commit_the_node_fails_at("the node dies after it")
 
 

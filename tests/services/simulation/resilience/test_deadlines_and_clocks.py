@@ -8,10 +8,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from coterie import App, deadline
+from coterie import App, deadline, remaining_s
 from coterie.errors import DeadlineExceeded
-from coterie.services import client
-from coterie.services.resilience import remaining_s
+from coterie.services import client, service
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -36,7 +35,7 @@ def play(clocks: dict[str, dict[str, float]], *, jumping: bool = False, seed: in
     seen, ends = Seen(), list[float]()
     true_time: Callable[[], float] = float
 
-    @hosts_back.service
+    @service(hosts_back)
     class Back:
         async def hang(self) -> None:
             left_s = remaining_s()
@@ -47,12 +46,12 @@ def play(clocks: dict[str, dict[str, float]], *, jumping: bool = False, seed: in
             finally:
                 ends.append(true_time())
 
-    @hosts_front.service
+    @service(hosts_front)
     class Front:
         async def ask(self) -> None:
             await back.hang()
 
-    back, front = hosts_front.client(Back), client(calls_front, Front)
+    back, front = client(hosts_front, Back), client(calls_front, Front)
 
     async def caller(engine: StandIn) -> None:
         async with connected(engine, calls_front):

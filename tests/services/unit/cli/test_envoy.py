@@ -14,7 +14,8 @@ CANARY = {"old": 90.0, "new": 10.0}
 
 
 def node(release: str = "", zone: str = "", weight: float = 1.0) -> Member:
-    return Member(id="", name="", address="", release=release, zone=zone, weight=weight)
+    offer = {"release": release, "weight": weight}
+    return Member(id="", name="", address="", zone=zone, announced={"services": offer})
 
 
 def percents(*nodes: Member, zone: str = "", shares: dict[str, float] | None = None) -> list[dict[int, int]]:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 
 import pydantic
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
+from coterie import App
 from coterie._core.gateway import GatewayConfig
-from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie.services.http.openapi import openapi
-from coterie.services.spec import ServiceSpec, describe
+from coterie.services.spec import describe
 
 T = TypeVar("T")
 
@@ -52,15 +53,9 @@ class Shapes:
     async def weigh(self, by: Mapping[str, float], tags: set[str] | None = None) -> float: ...
 
 
-class Sample:
-    name = "node"
-    app_name = "shapes"
-    services: Mapping[str, ServiceSpec] = {"Shapes": describe(Shapes)}
-    errors = ErrorRegistry()
-
-
 def _document(root: str = "") -> dict[str, Any]:
-    document = openapi(Sample(), Sample().services, GatewayConfig(), root)  # type: ignore[arg-type] - it reads no more
+    runtime: Any = SimpleNamespace(app=App("shapes"))  # It reads no more of a runtime.
+    document = openapi(runtime, {"Shapes": describe(Shapes)}, GatewayConfig(), root)
     OpenAPIV31SpecValidator(document).validate()
     return document
 

@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from coterie._core.gateway.exchange import Exchange
+from coterie._core.gateway.guard import RequestGuard
 from coterie.services.http.streams import send_stream
 from coterie.services.spec import describe
 
@@ -41,7 +43,9 @@ async def _stream(items: Items) -> list[Any]:
     async def send(message: Any) -> None:
         sent.append(message)
 
-    exchange = Exchange({"method": "POST", "path": "/Numbers/count", "headers": []}, send)
+    receive = asyncio.Queue[Any]().get
+    scope = {"method": "POST", "path": "/Numbers/count", "headers": []}
+    exchange = Exchange(scope, receive, send, RequestGuard(receive, body_timeout_s=10))
     try:
         await send_stream(exchange, describe(Numbers).methods["count"], items)
     except TypeError:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from coterie import Retry, deadline, remaining_s
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
 from coterie.errors import Conflict, DeadlineExceeded, Outcome, Overloaded, Unavailable
@@ -20,10 +21,7 @@ from coterie.services.resilience import (
     PolicyEventKind,
     QueueConfig,
     Rate,
-    Retry,
     RetryBudgetConfig,
-    deadline,
-    remaining_s,
 )
 
 QUICK = Retry(base_s=0.001, longest_s=0.002)
@@ -79,7 +77,7 @@ async def test_attempts_are_bounded_and_the_last_error_is_raised() -> None:
 async def test_a_spent_budget_ends_the_repeats() -> None:
     events: list[PolicyEvent] = []
     budget = RetryBudgetConfig(ratio=0, floor_per_s=0, burst=3)
-    policy = Policy(retry=Retry(attempts=3, base_s=0, longest_s=0, budget=budget), breaker=None)
+    policy = Policy(retry=Retry(attempts=3, base_s=0, longest_s=0), retry_budget=budget, breaker=None)
     guard, flaky = Guard(policy, listener=events.append), Flaky(1000)
     for _ in range(10):
         with pytest.raises(Unavailable):

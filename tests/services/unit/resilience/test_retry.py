@@ -8,9 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie import Retry
 from coterie.errors import Conflict, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from coterie.services.resilience import Gcra, Policy, Rate, Retry, RetryBudget, RetryBudgetConfig
+from coterie.services.resilience import Gcra, Policy, Rate, RetryBudget, RetryBudgetConfig
 from coterie.services.resilience.latency import PeakEwma
+from coterie.services.resilience.retry import allows, backoff_s
 
 
 @pytest.mark.parametrize(
@@ -26,20 +28,20 @@ from coterie.services.resilience.latency import PeakEwma
 )
 def test_only_what_is_worth_it_and_safe_is_repeated(error: Exception, alone: bool, idempotent: bool) -> None:
     retry = Retry(also=(OSError,))
-    assert retry.allows(error, idempotent=False) is alone
-    assert retry.allows(error, idempotent=True) is idempotent
+    assert allows(retry, error, idempotent=False) is alone
+    assert allows(retry, error, idempotent=True) is idempotent
 
 
 @given(st.integers(1, 200), st.floats(0, 1, exclude_max=True), st.none() | st.floats(0, 60))
 def test_pauses_are_within_their_bounds(repeat: int, chance: float, after: float | None) -> None:
     retry = Retry(base_s=0.02, longest_s=1.0)
-    pause_s = retry.pause_s(repeat, chance, Overloaded("", retry_after_s=after))
+    pause_s = backoff_s(retry, repeat, chance, Overloaded("", retry_after_s=after))
     assert (after or 0.0) <= pause_s <= (after or 0.0) + min(1.0, 0.02 * 2.0 ** (min(repeat, 60) - 1))
 
 
 def test_the_ceiling_of_the_pause_doubles() -> None:
     retry = Retry(base_s=0.02, longest_s=0.1)
-    assert [round(retry.pause_s(n, 0.5), 4) for n in (1, 2, 3, 4, 5)] == [0.01, 0.02, 0.04, 0.05, 0.05]
+    assert [round(backoff_s(retry, n, 0.5), 4) for n in (1, 2, 3, 4, 5)] == [0.01, 0.02, 0.04, 0.05, 0.05]
 
 
 @given(st.lists(st.tuples(st.booleans(), st.floats(0, 2)), max_size=300))

@@ -8,8 +8,9 @@ import pytest
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
-from coterie.services import Admission, describe, limit, priority
+from coterie.services import limit, priority, set_defaults
 from coterie.services.resilience import QueueConfig
+from coterie.services.spec import Admission, describe
 
 
 class Shop:
@@ -37,7 +38,7 @@ def test_what_cannot_be_right_in_code_is_refused_where_it_stands() -> None:
     with pytest.raises(InvalidConfiguration, match="limit must be between"):
         describe(Shop, limit=0)
     with pytest.raises(InvalidConfiguration, match="the app 'shop' has a queue and no limit"):
-        App("shop", queue=QueueConfig())
+        set_defaults(App("shop"), queue=QueueConfig())
 
     class Streams:
         @limit(3)

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.ports.bindings import Bindings
 from coterie.errors import DeadlineExceeded, Outcome
-from coterie.services import Dispatcher, ErrorRegistry, describe
+from coterie.services.dispatch import Dispatcher
+from coterie.services.spec import describe
 
 
 class Slow:

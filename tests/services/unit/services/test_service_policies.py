@@ -7,8 +7,10 @@ from typing import Any
 import pytest
 
 from coterie.errors import InvalidConfiguration
-from coterie.services import describe, idempotent, policy, policy_of
+from coterie.services import idempotent, policy
+from coterie.services.policies import policy_of
 from coterie.services.resilience import Policy
+from coterie.services.spec import describe
 
 OF_METHOD, OF_SERVICE = Policy(timeout_s=1.0), Policy(timeout_s=2.0)
 OF_APP, OF_CLIENT = Policy(timeout_s=3.0), Policy(timeout_s=4.0)

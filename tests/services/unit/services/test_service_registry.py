@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.ports.wire import Failure
 from coterie.errors import (
     Conflict,
@@ -20,7 +21,6 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.services import ErrorRegistry
 
 
 class Plain(Exception):

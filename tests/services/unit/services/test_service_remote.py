@@ -7,14 +7,15 @@ from typing import Any, cast
 
 import pytest
 
-from coterie._core.kernel.membership import Endpoint
+from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.ports.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
-from coterie.services import ErrorRegistry, describe
+from coterie.services.directory import Endpoint
 from coterie.services.plans import MethodPlan
 from coterie.services.remote import Pending, Remote
 from coterie.services.resilience import Breaker, Policy
 from coterie.services.routing import Router
+from coterie.services.spec import describe
 
 
 class Reader:

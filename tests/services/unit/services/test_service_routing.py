@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.kernel.membership import Endpoint
+from coterie.services.directory import Endpoint
 from coterie.services.resilience import BreakerConfig, BreakerState, LeastRequests, PolicyEventKind
 from coterie.services.routing import Peer, Router
 

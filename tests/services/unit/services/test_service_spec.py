@@ -13,7 +13,7 @@ import pytest
 
 from coterie._core.ports.codec import UNREADABLE
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
-from coterie.services import describe
+from coterie.services.spec import describe
 
 T = TypeVar("T")
 

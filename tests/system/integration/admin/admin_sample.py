@@ -12,6 +12,7 @@ import httpx
 from cryptography.fernet import Fernet
 
 from coterie import App, Retry, step, wait_for
+from coterie._core.gateway.admin.registry import endpoints
 from coterie._core.node import Node, NodeConfig
 from coterie.events import Topic
 from coterie.services import service
@@ -39,6 +40,10 @@ class Desk:
         while True:
             yield 1
             await asyncio.sleep(0)
+
+
+ENDPOINTS = endpoints(tuple(module for each in app.extensions for module in each.commands))
+"""The queries and actions of its console."""
 
 
 async def is_fixed() -> bool:

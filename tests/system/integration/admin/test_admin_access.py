@@ -7,15 +7,13 @@ from typing import Any
 
 import httpx
 import pytest
-from admin_sample import Api, app, serving, stock
+from admin_sample import ENDPOINTS, Api, app, serving, stock
 
-from coterie._core.gateway.admin.registry import endpoints
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import Principal
 from coterie._core.ports.store import Commit, Store
 from coterie._core.security.api_keys import ApiKeys
-from coterie.access.permissions import Permissions
-from coterie.errors import Overloaded, PermissionDenied
+from coterie.errors import Overloaded
 
 TOKEN = "t" * 24
 WRITE = {"name": "stock", "key": "tea", "value": "987654"}
@@ -90,7 +88,7 @@ async def test_roles() -> None:
     async with serving(TOKEN, api_keys=True) as (node, api):
 
         async def allowed() -> set[str]:
-            replies = {name: await api.post(name, unknown=1) for name in endpoints()}
+            replies = {name: await api.post(name, unknown=1) for name in ENDPOINTS}
             return {name for name, reply in replies.items() if reply.status_code not in {401, 403}}
 
         assert not await allowed()
@@ -99,14 +97,14 @@ async def test_roles() -> None:
         await sign_in(node, api, "coterie-viewer")
         assert not await allowed()
         await sign_in(node, api, "coterie-observer")
-        actions = {name for name, each in endpoints().items() if each.acts}
+        actions = {name for name, each in ENDPOINTS.items() if each.acts}
         assert not await allowed() & {*actions, "scan_map", "dead_letters", "run_values"}
         assert (await api.post("list_runs")).status_code == 200
         assert (await api.post("list_runs", with_arguments=True)).status_code == 403
         assert not (await api("about"))["may_act"]
         assert {"name": "http_token", "value": "(secret)"} in await api("settings")
         await sign_in(node, api, "coterie-operator")
-        assert await allowed() == set(endpoints())
+        assert await allowed() == set(ENDPOINTS)
 
 
 async def test_actions_and_reads_of_data_are_logged_without_their_values(
@@ -135,8 +133,8 @@ async def test_a_flood_of_denials_is_counted_and_hides_no_action(caplog: pytest.
     caplog.set_level("INFO", "coterie.audit")
     async with serving(api_keys=True) as (node, api):
         for number in range(110):
-            with pytest.raises(PermissionDenied):
-                node.runtime.bindings[Permissions].check(Principal("user", str(number)), "view", "console")
+            who = Principal("user", str(number))
+            app.authorizer.denial(node.runtime.audit, who, "view", "console", "that needs a role")
         assert (await api.post("about")).status_code == 401
         await sign_in(node, api, "coterie-operator")
         for _ in range(2):

@@ -7,13 +7,12 @@ import json
 from contextlib import suppress
 
 import pytest
-from admin_sample import app, ask, cards, orders, pay, sealed, serving, stock
+from admin_sample import ENDPOINTS, app, ask, cards, orders, pay, sealed, serving, stock
 
 from coterie import App, services
 from coterie._core.gateway import operators as admin
 from coterie._core.gateway.admin.facts import FACTS, NodeFacts
 from coterie._core.gateway.admin.nodes import nodes
-from coterie._core.gateway.admin.registry import endpoints
 from coterie._core.ports.context import current
 from coterie.errors import Conflict, LeaseLost, Unavailable
 from coterie.services import quorum, service
@@ -30,7 +29,7 @@ def _no_sharing(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 async def test_each_query_answers_or_names_the_missing_argument() -> None:
     async with serving() as (_, api):
-        for name, endpoint in endpoints().items():
+        for name, endpoint in ENDPOINTS.items():
             if not endpoint.acts and name != "faults":
                 reply = await api.post(name)
                 assert reply.status_code == 200 or "missing required field" in reply.text, reply.text

@@ -12,10 +12,13 @@ import msgspec
 import pytest
 from msgspec import inspect as types
 
-from coterie._core.cli.main import _cli, main
+from coterie._core.cli.extensions import installed_extensions
+from coterie._core.cli.main import main
 from coterie._core.cli.operators import commands
 from coterie._core.gateway.admin.registry import endpoints
 
+ENDPOINTS = endpoints(tuple(dict.fromkeys(name for each in installed_extensions() for name in each.commands)))
+COMMANDS = commands(installed_extensions())
 SAMPLES = {
     "value": '"it\'s $(x)"',
     "kind": "election",
@@ -25,7 +28,7 @@ SAMPLES = {
 
 
 def command_of(words: list[str]) -> tuple[click.Command, list[str]]:
-    found: click.Command | None = _cli
+    found: click.Command | None = click.Group(commands=COMMANDS)
     while isinstance(found, click.Group):
         found, words = found.get_command(click.Context(found), words[0]), words[1:]
     assert found is not None
@@ -48,18 +51,18 @@ def sample(tp: types.Type, text: str) -> object:
     }[type(tp)]
 
 
-@pytest.mark.parametrize("name", endpoints())
+@pytest.mark.parametrize("name", ENDPOINTS)
 def test_each_has_a_command_and_json_types(name: str) -> None:
-    endpoint = endpoints()[name]
+    endpoint = ENDPOINTS[name]
     command, _ = command_of(endpoint.command.split())
     assert "json_" in [each.name for each in command.params]
     msgspec.json.schema_components([endpoint.arguments, endpoint.result])
 
 
 @pytest.mark.parametrize("text", ["it's $(x) {y}", "--all"])
-@pytest.mark.parametrize("name", [name for name, each in endpoints().items() if each.acts])
+@pytest.mark.parametrize("name", [name for name, each in ENDPOINTS.items() if each.acts])
 def test_the_command_of_an_action_gets_the_same_arguments(name: str, text: str) -> None:
-    endpoint = endpoints()[name]
+    endpoint = ENDPOINTS[name]
     fields = msgspec.structs.fields(endpoint.arguments)
     given = {each.name: SAMPLES.get(each.name) or sample(types.type_info(each.type), text) for each in fields}
     command, words = command_of(shlex.split(endpoint.preview("my shop.py", given).command)[1:])
@@ -76,9 +79,9 @@ def below(command: click.Command) -> Iterator[click.Command]:
         yield command
 
 
-@pytest.mark.parametrize("name", commands())
+@pytest.mark.parametrize("name", COMMANDS)
 def test_docstrings_give_each_option_its_help_and_each_command_examples(name: str) -> None:
-    for command in below(commands()[name]):
+    for command in below(COMMANDS[name]):
         assert [
             each.opts for each in command.params if isinstance(each, click.Option) and not each.help
         ] == []

@@ -35,7 +35,7 @@ async def trusting(**options: str) -> AsyncIterator[Any]:
     async with RawTestServer(provider.answer) as running:
         provider.url = str(running.make_url("/"))
         async with served(oidc={"issuer": provider.url, "audience": "shop", **options}) as (node, web):
-            node._http.gateway._access._issuer._clock = provider
+            node._http.gateway.access._issuer._clock = provider
             yield provider, node, lambda token: web.post("/Shop/buy", headers=bearer(token))
 
 

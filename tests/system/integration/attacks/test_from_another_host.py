@@ -24,7 +24,7 @@ from lab.servers.linux import entered
 from lab.servers.tls import make_certificates
 from payload_codecs import Encrypting
 
-from coterie import App, Principal, acting_as
+from coterie import App, Principal, acting_as, services
 from coterie._core.kernel import Runtime
 from coterie._core.node import NodeConfig
 from coterie._core.ports.wire import Failure
@@ -150,9 +150,12 @@ async def test_a_page_of_another_site(site: Site) -> None:
 
 async def test_another_app_of_the_same_ca(site: Site) -> None:
     at, web = f"{site.hosts.network.address('one')}:{PORT}", App("web")
-    client: Any = web.client(bank.Bank, app="bank", version="1.0", at=at)
+    client: Any = services.client(web, bank.Bank, app="bank", version="1.0", at=at)
     config = NodeConfig(
-        engine="memory:", http="off", certificates=site.issue("web", "attacker"), tls_peers="*"
+        engine="memory:",
+        http="off",
+        certificates=site.issue("web", "attacker"),
+        extensions=(services.ServiceSettings(tls_peers="*"),),
     )
     with entered(site.hosts.network.of("attacker")):
         async with web.connect(config=config) as connection:

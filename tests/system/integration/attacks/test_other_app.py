@@ -21,10 +21,11 @@ from coterie._core.ports.context import Caller, Metadata
 from coterie._core.ports.wire import Failure
 from coterie.access import ANYONE, Role, allow, grant
 from coterie.errors import InvalidConfiguration, NotFound, PermissionDenied, RemoteError
-from coterie.services import service
+from coterie.services import ServiceBlock, ServiceSettings, service
 from coterie.testing.review.compatibility import compare
 
 PARTNER = Role("partner")
+ANY_PEER = ServiceSettings(tls_peers="*")
 
 
 class Billing:
@@ -55,6 +56,13 @@ def billing(version: Any = "1.2") -> App:
     return app
 
 
+def caller(name: str) -> App:
+    """Return an app that has no client, and yet accepts other apps as its peers."""
+    app = App(name)
+    app.use(ServiceBlock)
+    return app
+
+
 class Company:
     """One CA. Each app has an engine of its own."""
 
@@ -64,7 +72,9 @@ class Company:
 
     def config(self, app: str) -> NodeConfig:
         self.authority.issue_files(self.folder / app, app, "one", time.time())
-        return NodeConfig(engine="memory:", http="off", certificates=str(self.folder / app), tls_peers="*")
+        return NodeConfig(
+            engine="memory:", http="off", certificates=str(self.folder / app), extensions=(ANY_PEER,)
+        )
 
     def named(self, identity: str) -> NodeConfig:
         """Return the settings of a host with any identity, which itself accepts everybody."""
@@ -107,14 +117,14 @@ async def test_another_app_cannot_say_where_a_journal_is_kept(company: Company) 
     provider, web = billing(), App("web")
     notes = provider.map("notes", int)
 
-    @provider.service(export="1.0", allow=PARTNER)
+    @service(provider, export="1.0", allow=PARTNER)
     class Notes:
         async def take(self) -> None:
             with acting_as(None):
                 await notes.put("taken", 1)
 
     node = (await company.serve(provider)).runtime
-    client = web.client(Notes, app="billing", version="1.0", at=node.address)
+    client = services.client(web, Notes, app="billing", version="1.0", at=node.address)
     async with web.connect(config=company.config("web")) as connection:
         await client.take()
         forged = Metadata(caller=Caller("billing/forged/"))
@@ -127,8 +137,8 @@ async def test_nothing_else_is_reachable(company: Company) -> None:
     gossip: list[bytes] = []
     with patch.object(DetectionBlock, "datagram", lambda _block, body, _peer: gossip.append(body)):
         node, web = (await company.serve(billing())).runtime, App("web")
-    client = web.client(Billing, app="billing", version="1.2", at=node.address)
-    public = web.client(Public, app="billing", version="1.2", at=node.address)
+    client = services.client(web, Billing, app="billing", version="1.2", at=node.address)
+    public = services.client(web, Public, app="billing", version="1.2", at=node.address)
     async with web.connect(config=company.config("web")) as connection:
         with pytest.raises(PermissionDenied):
             await client.refund()
@@ -147,18 +157,20 @@ async def test_nothing_else_is_reachable(company: Company) -> None:
 
 async def test_an_unusual_node_name_does_not_make_a_member(company: Company) -> None:
     at = (await company.serve(billing())).runtime.address
-    async with App("web").connect(config=company.named("spiffe://coterie/app/web/node/eu/1")) as connection:
+    async with caller("web").connect(
+        config=company.named("spiffe://coterie/app/web/node/eu/1")
+    ) as connection:
         with pytest.raises(Failure, match="export"):
             await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
 
 
 @pytest.mark.slow
 async def test_a_foreign_identity_is_neither_a_member_nor_an_app(company: Company) -> None:
-    provider, web, rogue = billing(), App("web"), App("billing")
-    provider.grant(PARTNER, to=["cert:*"])
+    provider, web, rogue = billing(), App("web"), caller("billing")
+    grant(provider, PARTNER, to=["cert:*"])
     config = replace(company.config("billing"), tls_members="spiffe://coterie/ops/*")
     at = (await company.serve(provider, config)).runtime.address
-    client = web.client(Billing, app="billing", version="1.2", at=at, identity="spiffe://coterie/*")
+    client = services.client(web, Billing, app="billing", version="1.2", at=at, identity="spiffe://coterie/*")
     for identity in ("spiffe://test/app/billing/node/1", "spiffe://test/app/web/node/1", "urn:printer"):
         async with web.connect(config=company.named(identity)):
             assert await client.who() == Principal("cert", identity)
@@ -173,19 +185,22 @@ async def test_a_node_says_when_its_exports_are_not_isolated(company: Company) -
     with_key = NodeConfig(engine="memory:", http="off", cluster_key="k" * 16)
     nodes = [await company.serve(billing(), config) for config in (with_key, None)]
     assert ["warning" in each.runtime.status()["exports"] for each in nodes] == [True, False]
+    peers = ServiceSettings(tls_peers="spiffe://coterie/app/web/node/*")
     with pytest.raises(InvalidConfiguration, match="cannot be enforced"):
-        replace(with_key, tls="mesh", tls_peers="spiffe://coterie/app/web/node/*")
+        Node(billing(), replace(with_key, tls="mesh", extensions=(peers,)))
 
 
 @pytest.mark.slow
 async def test_an_app_cannot_pose_as_the_provider(company: Company) -> None:
     for identity in ("spiffe://coterie/app/blog/node/1", "spiffe://test/app/billing/node/1"):
         at, web = (await company.serve(billing(), company.named(identity))).runtime.address, App("web")
-        client = web.client(Billing, app="billing", version="1.2", at=at)
+        client = services.client(web, Billing, app="billing", version="1.2", at=at)
         async with web.connect(config=company.config("web")):
             with pytest.raises(CoterieError, match="answers at the address of"):
                 await client.who()
-        async with App("web").connect(config=company.config("web")) as connection:  # Nor as a former member.
+        async with caller("web").connect(
+            config=company.config("web")
+        ) as connection:  # Nor as a former member.
             with pytest.raises((CoterieError, Failure), match="answers at the address of"):
                 await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
 
@@ -193,8 +208,10 @@ async def test_an_app_cannot_pose_as_the_provider(company: Company) -> None:
 async def test_calls_find_the_nodes_with_their_version(company: Company) -> None:
     shared, web = NodeConfig(engine=f"sqlite:///{company.folder}/all.db", http="off", lease_s=60), App("web")
     old, new = [await company.serve(billing(each), shared) for each in ("1.2", ("1.10", "2.0"))]
-    clients = {each: web.client(Billing, app="billing", version=each) for each in ("1.3", "2.0", "2.1")}
-    web.service(Billing)  # A service of its own with the same name must not get these calls.
+    clients = {
+        each: services.client(web, Billing, app="billing", version=each) for each in ("1.3", "2.0", "2.1")
+    }
+    service(web)(Billing)  # A service of its own with the same name must not get these calls.
     node = Node(web, shared)
     await node.start()
     company.stack.push_async_callback(node.close)
@@ -202,7 +219,7 @@ async def test_calls_find_the_nodes_with_their_version(company: Company) -> None
         assert await clients[version].who() == Principal("app", "web")
     with pytest.raises(NotFound, match=r"not 2\.1"):
         await clients["2.1"].who()
-    assert [each.runtime.status()["services"]["calls"] for each in (old, new)] == [0, 10]
+    assert [each.facts().calls for each in (old, new)] == [0, 10]
 
 
 def test_mistakes_in_contracts() -> None:
@@ -211,6 +228,6 @@ def test_mistakes_in_contracts() -> None:
     with pytest.raises(InvalidConfiguration, match="such as"):
         billing(1.2)
     with pytest.raises(InvalidConfiguration, match="such as"):
-        App("web").client(Billing, app="billing")
+        services.client(App("web"), Billing, app="billing")
     with pytest.raises(InvalidConfiguration, match="no rule"):
-        App("web").service(export="1.0")(Public)
+        service(App("web"), export="1.0")(Public)

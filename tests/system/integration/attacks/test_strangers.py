@@ -20,15 +20,11 @@ from guarded_shop import bearer
 from virtual import on_cluster, virtual
 
 from coterie import App, Retry, step
-from coterie._core.gateway import create_asgi
+from coterie._core.gateway import GatewayConfig
 from coterie._core.node import Node, NodeConfig
-from coterie._core.ports.context import current
 from coterie.access import ANYONE
 from coterie.actors import Actor, actor
-from coterie.errors import InvalidArgument, NotHereYet, Unavailable
-from coterie.replicated import CausalMap, Register
-from coterie.replicated.merged.frontier import LOST_AFTER_S
-from coterie.replicated.merged.session import Dependency, Session
+from coterie.errors import InvalidArgument, Unavailable
 from coterie.services import client, service
 from coterie.testing import Cluster
 
@@ -147,41 +143,10 @@ async def test_errors_tell_nothing_about_the_engine_or_parked_work(
 
 async def test_only_the_app_learns_why_a_node_is_not_ready(tmp_path: Path) -> None:
     async with served(tmp_path) as (node, web):
-        node.ready = lambda: ["db.internal:5432 does not answer"]
+        node.runtime.not_ready = lambda: ["db.internal:5432 does not answer"]
         answers = [await web.get("/readyz", headers=each) for each in ({}, bearer("x" * 16), bearer(TOKEN))]
         assert [each.status_code for each in answers] == [503] * 3
         assert ["db.internal" in each.text for each in answers] == [False, False, True]
-
-
-auctions = App("auctions")
-titles = CausalMap(auctions, "titles", Register[str])
-entered: list[str] = []
-
-
-@actor(auctions)
-class Auction(Actor[int]):
-    async def describe(self) -> None:
-        session = current().session
-        is_forged = any(each.number == 777 for each in session.dependencies)
-        entered.append(f"forged, waits {session.wait_s:g} s" if is_forged else "repaired")
-        await titles.get(self.key)
-
-
-@on_cluster(auctions, nodes=2)
-async def test_a_forged_session_never_waits_within_an_actor_and_is_repaired_in_the_end() -> None:
-    async def describe(writer: int) -> None:
-        forged = Session()
-        forged.advance([Dependency(writer, 777)])
-        async with auctions.session(forged.seen):
-            await client(auctions, Auction).for_key(str(writer % 4)).describe()
-
-    entered.clear()
-    refusals = await asyncio.gather(*map(describe, range(100, 140)), return_exceptions=True)
-    assert ({*map(type, refusals)}, {*entered}) == ({NotHereYet}, {"forged, waits 0 s"})
-    entered.clear()
-    await asyncio.sleep(LOST_AFTER_S)
-    await asyncio.gather(*map(describe, range(100, 140)))
-    assert entered == ["repaired"] * 40
 
 
 doors = App("doors")
@@ -215,7 +180,7 @@ class Street:
 async def test_an_error_tells_the_same_whichever_node_has_raised_it() -> None:
     async with Cluster(doors, nodes=2) as cluster:
         for node in cluster.nodes:
-            transport = httpx.ASGITransport(create_asgi(node, runtime=node.runtime))
+            transport = httpx.ASGITransport(node.open_gateway(GatewayConfig()))
             async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as web:
                 problem = (await web.post("/Street/knock", json={"door": "a"})).json()
                 assert (problem["detail"], problem["hint"]) == ("we are closed on Sundays", "come on Monday")

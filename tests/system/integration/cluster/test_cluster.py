@@ -304,8 +304,9 @@ async def test_nobody_to_call_is_said(world: World, cluster: Cluster) -> None:
     class Elsewhere:
         async def anything(self) -> None: ...
 
-    client = services.client(world.app, Elsewhere)
-    async with connect(world.app, ports=await world.ports(cluster, "caller")):
+    caller = App("world")
+    client = services.client(caller, Elsewhere)
+    async with connect(caller, ports=await world.ports(cluster, "caller")):
         with pytest.raises(Unavailable, match="no live node offers the service Elsewhere"):
             await client.anything()
 

@@ -23,7 +23,7 @@ from coterie._core.ports import Store
 from coterie._core.ports.store import Commit, Fence, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict, CorruptData, Fenced, Unavailable
-from coterie.services import client, idempotency_key, idempotent, service
+from coterie.services import ServiceBlock, client, idempotency_key, idempotent, service
 
 PROGRAM = """
 from coterie import App, sleep, step, wait_for
@@ -138,7 +138,7 @@ async def test_an_interrupted_copy_is_not_served_and_can_be_repeated(shop: Any) 
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        await copy_data("shop", NodeConfig(engine=OLD), NEW, progress=interrupt)
+        await copy_data(shop.app, NodeConfig(engine=OLD), NEW, progress=interrupt)
     with pytest.raises(Unavailable, match="not complete"):
         await running(shop.app, NEW).__aenter__()
     async with shop.app.connect(OLD):
@@ -159,7 +159,7 @@ async def test_a_write_during_the_copy_is_noticed(shop: Any) -> None:
                 assert database.execute("UPDATE kv SET value = x'07' WHERE key LIKE '%sku0'").rowcount
 
     with pytest.raises(Conflict, match="the copy differs"):
-        await copy_data("shop", NodeConfig(engine=OLD), NEW, progress=write)
+        await copy_data(shop.app, NodeConfig(engine=OLD), NEW, progress=write)
 
 
 async def test_a_running_app_an_empty_source_and_a_used_target_are_refused(shop: Any) -> None:
@@ -180,8 +180,10 @@ async def test_events_in_an_engine_of_their_own_stay_there(shop: Any) -> None:
     async with shop.app.connect(config=config):
         await shop.stock.put("tea", 1)
         await shop.sales.publish(7)
-    assert (await copy_data("shop", config, NEW)).events == 0
-    assert (await copy_data("shop", config, "sqlite:///third.db", events_to="sqlite:///third.db")).events == 1
+    assert (await copy_data(shop.app, config, NEW)).events == 0
+    assert (
+        await copy_data(shop.app, config, "sqlite:///third.db", events_to="sqlite:///third.db")
+    ).events == 1
 
 
 async def test_replies_survive_a_move_and_versions_and_fencing_tokens_keep_rising(shop: Any) -> None:
@@ -204,7 +206,7 @@ async def test_replies_survive_a_move_and_versions_and_fencing_tokens_keep_risin
     async with running(app, OLD):
         _, token = await buy_and_lock()
         version = await stock.put("tea", 50)
-    await copy_data("shop", NodeConfig(engine=OLD), NEW)
+    await copy_data(shop.app, NodeConfig(engine=OLD), NEW)
     async with running(app, NEW):
         with pytest.raises(Conflict):
             await stock.put("tea", 1, expect=version)
@@ -222,7 +224,9 @@ async def test_locks_stay_behind_and_a_step_gets_another_version_than_what_it_wr
         await check_format(store, "shop")
         lease = await store.grant(1000)
         await store.commit(Commit((Put(step, b"", lease), Put(written, b"1"), Put(lock, b"", lease))))
-    await copy_data("shop", NodeConfig(engine=OLD), NEW)
+    selling = App("shop")
+    selling.use(ServiceBlock)
+    await copy_data(selling, NodeConfig(engine=OLD), NEW)
     async with store_at(NEW) as store:
         found = {entry.key: entry for entry in (await store.scan("shop/")).entries}
     assert lock not in found

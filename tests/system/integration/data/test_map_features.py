@@ -28,7 +28,7 @@ async def test_the_features_work_after_a_move(engine: str, tmp_path: Path) -> No
         async with app.connect(config=NodeConfig(engine=before)):
             await seats.put("moved é|*", -5)
             await seats.put("brief", -1, ttl_s=1)
-        await copy_data("club", NodeConfig(engine=before), url)
+        await copy_data(app, NodeConfig(engine=before), url)
         await stack.enter_async_context(Cluster(app, nodes=2, engine=url, lease_s=60))
 
         many = {f"{n:03}": n for n in range(150)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -10,23 +11,27 @@ from detection_place import Place, eventually, open_place
 
 from coterie._core.kernel import Runtime
 from coterie._core.kernel.detection import DetectionBlock
-from coterie._core.kernel.membership import MemberDirectory, MembershipBlock
-from coterie.services import ServiceBinding
+from coterie._core.kernel.membership import MembershipBlock
+from coterie.services import ServiceBlock
+from coterie.services.directory import Endpoint
+from coterie.services.lowlevel import ServiceBinding, services_of
 
 
 def wires() -> pytest.MarkDecorator:
     return pytest.mark.parametrize("tcp", [False, True], ids=["memory", "tcp"])
 
 
+def endpoints(runtime: Runtime) -> Sequence[Endpoint]:
+    return runtime.block(ServiceBlock).directory.serving.get("Where", ())
+
+
 def suspected(runtime: Runtime) -> set[str]:
-    endpoints = runtime.bindings[MemberDirectory].endpoints("Where")
-    found: set[str] = {each.node for each in endpoints if each.suspected}
-    return found
+    return {each.node for each in endpoints(runtime) if each.suspected}
 
 
 def samples(place: Place, name: str) -> dict[tuple[str, ...], Any]:
     """Return what the node "a" has counted under a name."""
-    (family,) = [family for family in place.nodes["a"].collect() if family.name == name]
+    (family,) = [family for family in place.nodes["a"].metrics.collect() if family.name == name]
     return {sample.labels: sample.value for sample in family.samples}
 
 
@@ -43,12 +48,11 @@ async def test_a_silent_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -
 @wires()
 async def test_a_crashed_node_is_evicted_and_a_caller_forgets_it(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place, place.calling() as connection:
-        directory = connection.runtime.bindings[MemberDirectory]
-        await eventually(lambda: len(directory.endpoints("Where")) == 3)
+        await eventually(lambda: len(endpoints(connection.runtime)) == 3)
         place.network.kill("b")
         await place.nodes.pop("b").crash()
-        await eventually(lambda: len(directory.endpoints("Where")) == 2)
-        assert {each.node for each in directory.endpoints("Where")} == {n.id for n in place.nodes.values()}
+        await eventually(lambda: len(endpoints(connection.runtime)) == 2)
+        assert {each.node for each in endpoints(connection.runtime)} == {n.id for n in place.nodes.values()}
 
 
 async def test_a_node_with_the_wrong_key_takes_nobody_for_crashed() -> None:
@@ -79,9 +83,10 @@ async def test_a_caller_learns_from_the_nodes_whom_to_call_last(tcp: bool) -> No
         assert {await place.where.here() for _ in range(60)} == {"a", "b", "c"}
         silent = await place.silence("b")
         await eventually(lambda: suspected(connection.runtime) == {silent.id})
-        router = connection.runtime.bindings[ServiceBinding, place.app.services["Where"]].plans["here"].router
+        where = services_of(place.app).services["Where"]
+        router = connection.runtime.bindings[ServiceBinding, where].plans["here"].router
         now = asyncio.get_running_loop().time()
-        router.update(connection.runtime.bindings[MemberDirectory].endpoints("Where"), now)
+        router.update(endpoints(connection.runtime), now)
         alive = {place.nodes[name].wire_address for name in "ac"}
         chosen = {router.choose((), now=now, chance=n / 100).address for n in range(100)}
         assert chosen <= alive

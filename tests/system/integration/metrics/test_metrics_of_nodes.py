@@ -15,6 +15,9 @@ from virtual import simulate
 
 from coterie import App, CoterieError, services
 from coterie._core.gateway.admin.metrics import history, top
+from coterie._core.gateway.extension import Extension
+from coterie._core.kernel.telemetry import Reading, WorkKind
+from coterie.services.admin import topology
 from coterie.testing import Cluster
 
 
@@ -83,18 +86,17 @@ async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -
         await until(lambda: value(caller, "history_bytes"))
 
         now, past = await top(caller.runtime, window_s=300), await history(caller.runtime, step_s=300)
-        assert {(each.caller, each.callee) for each in now.edges} == {
+        edges = await topology(caller.runtime, window_s=300)
+        assert {(each.caller, each.callee) for each in edges} == {
             (caller.name, n) for n in served if served[n]
         }
-        assert sum(each.per_s for each in now.edges) == pytest.approx(
-            40 * sum(e.errors_per_s for e in now.edges)
-        )
-        [buy] = now.methods
-        assert (buy.name, buy.red) == ("Shop.buy", now.calls)
-        assert buy.red.per_s == pytest.approx(sum(each.calls.per_s for each in now.nodes))
-        assert past.points[-1].calls.p99_s == buy.red.p99_s > 0.025
+        assert sum(each.per_s for each in edges) == pytest.approx(40 * sum(e.errors_per_s for e in edges))
+        [buy] = now.activities["method"]
+        assert (buy.labels["method"], buy.red) == ("Shop.buy", now.totals["method"])
+        assert buy.red.per_s == pytest.approx(sum(each.totals["method"].per_s for each in now.nodes))
+        assert past.points[-1].totals["method"].p99_s == buy.red.p99_s > 0.025
         assert not (await top(caller.runtime, at=time.time() - 3000)).nodes
-        assert not (await history(caller.runtime, node=caller.name)).points[-1].calls.per_s
+        assert not (await history(caller.runtime, node=caller.name)).points[-1].totals
 
         await cluster.kill(2)
         silent = (await top(caller.runtime)).silent
@@ -113,8 +115,41 @@ async def test_lag_shows_without_a_scrape_and_idle_partitions_cost_no_reads(monk
         await asyncio.sleep(0.05)
         assert not reads
         await orders.publish_many([-1] * 7)
-        while [each.pending for each in (await top(runtime)).groups] != [7]:
+        while [each.red.pending for each in (await top(runtime)).activities["group"]] != [7]:
             await asyncio.sleep(0.02)
+
+
+async def test_a_block_reports_its_own_kind_of_work() -> None:
+    class Printer(Extension):
+        name = "printer"
+        work = (
+            WorkKind(
+                name="page",
+                title="Pages",
+                labels=("tray",),
+                count=("coterie_pages_total", "Pages."),
+                errors=("coterie_page_errors_total", "Paper jams."),
+                duration=("coterie_page_duration_seconds", "How long a page took."),
+                buckets_s=(2.0,),
+            ),
+        )
+
+        def readings(self) -> list[tuple[tuple[str, ...], Reading]]:
+            return [(("page", "upper"), Reading(4, 1, 2.0, (4, 0), pending=3))]
+
+    office = App("office")
+    office.use(Printer)
+    async with Cluster(office, nodes=1) as cluster:
+        [node] = cluster.nodes
+        assert (value(node, "pages_total", "upper"), value(node, "page_errors_total", "upper")) == (4, 1)
+        assert not [each for each in node.metrics.collect() if each.name == "coterie_calls_total"]
+        while not (await top(node.runtime)).nodes:  # The node has yet to see its own membership.
+            await asyncio.sleep(0.02)
+        now, past = await top(node.runtime), await history(node.runtime)
+        assert [each.title for each in now.kinds] == [each.title for each in past.kinds] == ["Pages"]
+        [upper] = now.activities["page"]
+        assert upper.labels == {"tray": "upper"}
+        assert (upper.red.mean_s, upper.red.p50_s, upper.red.pending) == (0.5, 1.0, 3)
 
 
 def test_a_simulated_node_counts_but_samples_nothing() -> None:

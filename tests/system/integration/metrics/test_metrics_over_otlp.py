@@ -44,7 +44,7 @@ async def test_a_node_that_stops_pushes_everything(tmp_path: Path, collector: An
     collector.awake.set()
     async with running(tmp_path) as node:
         await shop.buy(1)
-        names = {each.name for each in node.collect() if each.samples}
+        names = {each.name for each in node.metrics.collect() if each.samples}
     assert names | {"coterie_http_requests_running"} <= collector.metrics.keys()
     assert (collector.resource["service.name"], collector.resource["service.instance.id"]) == ("shop", "a")
     calls = collector.metrics["coterie_calls_total"].sum

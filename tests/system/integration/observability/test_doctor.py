@@ -19,9 +19,10 @@ import msgspec
 import pytest
 
 from coterie import App, CoterieError, Retry, SchedulePolicy
+from coterie._core.cli.extensions import WORDS, installed_extensions
 from coterie._core.cli.main import _cli
-from coterie._core.gateway.admin.checks import CHECKS
-from coterie._core.gateway.admin.diagnosis import Facts, Finding, diagnose, finding
+from coterie._core.gateway.admin.checks import CHECKS, DoctorChecks
+from coterie._core.gateway.admin.diagnosis import Facts, Finding, diagnose
 from coterie._core.gateway.admin.doctor import doctor, gather
 from coterie._core.kernel import Runtime
 from coterie._core.kernel.detection import DetectionBlock, health
@@ -34,9 +35,13 @@ from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.system import SystemClock
 from coterie.errors import Outcome, Unavailable
 from coterie.events import Topic
-from coterie.services import Policy, client
+from coterie.services import Policy, client, service
 from coterie.services.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.testing import Cluster
+
+ALL_CHECKS = DoctorChecks(
+    CHECKS | {name: check for each in installed_extensions() for name, check in each.checks.items()}
+)
 
 
 class Shifted(SystemClock):
@@ -169,7 +174,7 @@ async def test_clocks_apart() -> None:
 
 async def test_versions_may_be_mixed_for_less_than_a_day() -> None:
     old, new = App("a"), App("a")
-    old.topic("orders", int)
+    Topic(old, "orders", int)
     Topic(new, "orders", float)
     async with Clinic(old) as clinic:
         clinic.app, clinic.clock.ahead_s = new, 30 * 86400
@@ -239,7 +244,7 @@ async def test_work_that_has_stopped(caplog: pytest.LogCaptureFixture) -> None:
 async def test_calls_that_fail() -> None:
     provider, app, healthy = App("a"), App("a"), asyncio.Event()
 
-    @provider.service(limit=1, queue=QueueConfig(length=0))
+    @service(provider, limit=1, queue=QueueConfig(length=0))
     class Bank:
         async def charge(self) -> None:
             await asyncio.sleep(0.001)
@@ -249,10 +254,12 @@ async def test_calls_that_fail() -> None:
         async def refund(self) -> None:
             raise KeyError("card")
 
-    retry = Retry(base_s=0.001, budget=RetryBudgetConfig(burst=1))
-    bank = client(
-        app, Bank, policy=Policy(retry=retry, breaker=BreakerConfig(open_s=0.05, longest_open_s=0.05))
+    policy = Policy(
+        retry=Retry(base_s=0.001),
+        retry_budget=RetryBudgetConfig(burst=1),
+        breaker=BreakerConfig(open_s=0.05, longest_open_s=0.05),
     )
+    bank = client(app, Bank, policy=policy)
     async with Clinic(app) as clinic:
         clinic.app = provider
         await clinic.add()
@@ -327,23 +334,27 @@ def test_an_engine_that_only_answers_reads_may_be_full_without_saying_so() -> No
 
 
 def test_a_flood_of_findings_is_cut_short() -> None:
-    found = diagnose(Facts(0, [], {}, dead_letters={f"t{n}": [("g", "e")] for n in range(50)}))
+    flood = [ALL_CHECKS.finding("dead_letters", "An event has failed", f"t{n}", "g") for n in range(50)]
+    found = diagnose(Facts(0, [], {}, checks=ALL_CHECKS, found=flood))
     assert [each.check for each in found] == ["no_nodes"] + ["dead_letters"] * 5
     assert found[-1].summary.endswith("There are 45 more like this.")
 
 
 @pytest.mark.parametrize(
-    "check", [name for name, each in CHECKS.items() if each.command.startswith("coterie")]
+    "check", [name for name, each in ALL_CHECKS.items() if each.command.startswith("coterie")]
 )
 def test_the_command_line_takes_each_command_with_a_hostile_name(check: str) -> None:
     name = "--all; rm 'x"
-    example = finding(check, "", name, "-key", "-later", kind="lock", token=1, tick=1, name=name, queue=name)
+    example = ALL_CHECKS.finding(
+        check, "", name, "-key", "-later", kind="lock", token=1, tick=1, name=name, queue=name
+    )
     words = shlex.split(example.command)[1:]
     command: click.Command = _cli
     while isinstance(command, click.Group):
         context = click.Context(command)
+        context.meta[WORDS] = list(words)
         found = command.get_command(context, "list" if words[0] == "TARGET" else words.pop(0))
         assert found is not None
         command = found
     given = command.make_context(check, words).params.values()
-    assert ("{" in CHECKS[check].command) == any(each in (name, (name,)) for each in given)
+    assert ("{" in ALL_CHECKS[check].command) == any(each in (name, (name,)) for each in given)

@@ -5,19 +5,18 @@ from coterie.replicated import AddWinsSet, CausalMap, EventualMap, Register
 from coterie.services import service
 
 app = App("forum")
-posts = CausalMap(app, "posts", Register[int])
+posts = CausalMap(app, "posts", Register[int], wait_s=0.1)
 SETS = {name: EventualMap(app, name, AddWinsSet[int]) for name in ("tags", "labels")}
 
 
 @service(app)
 class Forum:
-    async def write(self, key: str, value: int) -> None:
-        async with app.session(wait_s=0.1):
-            await posts.update(key, lambda post: post.set(value))
+    async def write(self, key: str, value: int, after: str) -> tuple[None, str]:
+        return None, (await posts.update(key, lambda post: post.set(value), after=after)).token
 
-    async def read(self, key: str) -> int | None:
-        async with app.session(wait_s=0.1):
-            return (await posts.get(key)).value
+    async def read(self, key: str, after: str) -> tuple[int | None, str]:
+        post, token = await posts.get(key, after=after)
+        return post.value, token
 
     async def add(self, name: str, value: int) -> None:
         await SETS[name].update(str(value % 4), lambda tags: tags.add(value))

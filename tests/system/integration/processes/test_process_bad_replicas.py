@@ -17,7 +17,7 @@ PROGRAM = """
 import os, time
 from coterie import App
 from coterie.services import service
-from coterie.replicated import PNCounter, Record, Register, RemoveWinsSet
+from coterie.replicated import CausalMap, EventualMap, PNCounter, Record, Register, RemoveWinsSet
 from coterie._core.ports.context import bound
 from coterie.replicated.merged import keeper, replica
 from coterie.replicated.merged.access import Access
@@ -34,7 +34,7 @@ class Team(Record):
     last: Register[str]
 
 app = App("shop")
-teams = app.map("teams", Team, consistency=os.environ.get("CONSISTENCY", "eventual"))
+teams = (CausalMap if "CAUSAL" in os.environ else EventualMap)(app, "teams", Team)
 
 @service(app)
 class Teams:
@@ -120,7 +120,7 @@ def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path
     assert f"{journal.name} is damaged" in site.shell(again, 1)
     journal.write_bytes(sound)
     assert "`value.members[]` is int here" in site.shell(again, 2, NEW_TYPE="")
-    assert "its data is eventual" in site.shell(again, 2, CONSISTENCY="causal")
+    assert "its data is eventual" in site.shell(again, 2, CAUSAL="1")
 
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "copy").rename(tmp_path / "b")

@@ -86,7 +86,7 @@ def test_the_status_shows_each_node(shared: Any) -> None:
 def test_asking_for_the_status_is_no_call(shared: Any) -> None:
     def calls() -> list[tuple[int, int]]:
         nodes = json.loads(coterie("status", TARGET, "--json", cwd=shared.folder).stdout)["nodes"]
-        return [tuple(node["facts"]["blocks"]["services"].values()) for node in nodes]
+        return [(node["facts"]["calls"], node["facts"]["pending"]) for node in nodes]
 
     before = calls()
     assert calls() == before

@@ -59,7 +59,7 @@ async def test_a_full_engine_is_found_although_it_answers_reads(
             for size in (200_000, 2000):
                 with suppress(CoterieError):
                     while True:
-                        await files.put(c.nodes[0].entropy.identifier(), b"x" * size)
+                        await files.put(c.nodes[0].runtime.ports.entropy.identifier(), b"x" * size)
             found = [
                 each for each in (await doctor(c.nodes[0].runtime)).findings if each.urgency == "critical"
             ]

@@ -19,7 +19,8 @@ from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, clean_environm
 from coterie import App
 from coterie._core.node import NodeConfig, connect, load_app
 from coterie.errors import Unavailable
-from coterie.services import make_client
+from coterie.services import client
+from coterie.services.lowlevel import services_of
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +37,7 @@ def hold(http: httpx.AsyncClient, node: Coterie) -> asyncio.Task[httpx.Response]
 
 def client_of(app: App) -> Any:
     """Return a client of the sample's service."""
-    return make_client(app.clients["Work"])
+    return client(app, services_of(app).clients["Work"].cls)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import httpx
 import pytest
 from process_harness import Coterie, clean_environment, command
 
@@ -27,11 +26,8 @@ def test_the_project_runs_and_passes_its_test(start: Callable[..., Coterie], tmp
     assert "coterie up --nodes 1 --reload" in command("init", "--name", "shop", folder=tmp_path).stdout
     assert "1 passed" in python(tmp_path, "-m", "pytest")
     up = start("up", "--nodes", "1", "--reload", "--http", "127.0.0.1:0", "--json")
-    node = up.wait_event("ready", node="shop-1")
+    up.wait_event("ready", node="shop-1")
     assert python(tmp_path, "tasks.py") == "Hello, Ada!\n"
-    with httpx.Client(base_url=node["http"], headers={"Coterie-Timeout": "300"}, timeout=None) as web:
-        run = web.post("/workflows/greet/start", json={"arguments": {"name": "Bob"}}).json()
-        assert web.post("/workflows/greet/result", json=run).json() == "Hello, Bob!"
 
 
 @pytest.mark.parametrize("link", [False, True])

@@ -20,6 +20,7 @@ from coterie import App, services
 from coterie._core.node import NodeConfig, connect
 from coterie.errors import NotRunning, Unavailable
 from coterie.services import service
+from coterie.services.directory import OFFER
 
 pytestmark = pytest.mark.usefixtures("here")
 
@@ -177,7 +178,7 @@ async def test_a_mounted_node_is_a_member_like_any_other() -> None:
     async with program.app.asgi().lifespan(), connect(program.app) as connection:
         assert await program.work.count("k") == 1
         [status] = await connection.status()
-        assert status.member.services == ("Work",)
+        assert OFFER.of(status.member).services == ("Work",)
         assert status.member.http == ""
 
 

@@ -48,30 +48,35 @@ class Users:
         self.removed: dict[str, set[int]] = {name: set() for name in SETS}
         self._lab, self._http, self._rng, self._values = lab, http, rng, itertools.count(1)
 
-    def call(self, node: str, method: str, session: int = -1, **arguments: Any) -> Any:
+    def call(self, node: str, method: str, **arguments: Any) -> Any:
         url = f"http://{self._lab.network.address(node)}/Forum/{method}"
-        headers = {"authorization": f"Bearer {SECRET}", "coterie-seen": self.tokens.get(session, "")}
+        headers = {"authorization": f"Bearer {SECRET}"}
         try:
             response = self._http.post(url, json=arguments, headers=headers)
         except httpx.TransportError as error:
             self.counts["no answer"] += 1
             raise Unavailable(str(error)) from error
-        if session >= 0:
-            self.tokens[session] = response.headers["coterie-seen"]
         self.counts[method if response.is_success else response.json()["code"]] += 1
         if not response.is_success:
             assert response.status_code in {502, 503, 504}, response.text
             raise Unavailable(response.text, outcome=Outcome(response.json()["outcome"]))
         return response.json()
 
+    def call_after(self, node: str, method: str, session: int, **arguments: Any) -> Any:
+        """Pass the session's token, and keep the new one. The session -1 drops its tokens."""
+        result, token = self.call(node, method, after=self.tokens.get(session, ""), **arguments)
+        if session >= 0:
+            self.tokens[session] = token
+        return result
+
     def write(self, node: str, session: int, key: str) -> None:
         value = next(self._values)
         with self.recorder.operation(session, "write", key=key, value=value):
-            self.call(node, "write", session, key=key, value=value)
+            self.call_after(node, "write", session, key=key, value=value)
 
     def read(self, node: str, session: int, key: str) -> None:
         with self.recorder.operation(session, "read", key=key) as running:
-            running.result = self.call(node, "read", session, key=key)
+            running.result = self.call_after(node, "read", session, key=key)
 
     def change_set(self, node: str, name: str) -> None:
         if self.kept[name] and self._rng.random() < 0.4:
@@ -102,7 +107,9 @@ class Users:
                     return False
             for node, session, key in itertools.product(NODES, range(4), KEYS):
                 self.read(node, session, key)
-            return all(len({self.call(node, "read", key=key) for node in NODES}) == 1 for key in KEYS)
+            return all(
+                len({self.call_after(node, "read", -1, key=key) for node in NODES}) == 1 for key in KEYS
+            )
         return False
 
 

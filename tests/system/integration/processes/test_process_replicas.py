@@ -28,11 +28,11 @@ class Shop:
     async def add(self, items: list[str]) -> list[str]:
         return sorted(await carts.update("ann", lambda cart: cart.add(*items)))
 
-    async def review(self) -> None:
-        await reviews.put("apple", ["sour"])
+    async def review(self) -> str:
+        return await reviews.put("apple", ["sour"])
 
     async def reviews(self) -> list[str]:
-        return sorted(await reviews.get("apple"))
+        return sorted((await reviews.get("apple")).value)
 
     async def restock(self) -> None:
         await stock.put("apple", 1)
@@ -69,7 +69,7 @@ async def test_nodes_restart_and_converge_while_the_engine_is_down(
         assert 'coterie_replication_undelivered_changes{map="carts"} 1' in metrics
         assert float(metrics.partition('coterie_replication_lag_seconds{map="carts"}')[2].split()[0]) > 0
         assert call("a", "restock").status_code in {502, 503}
-        assert "." in call("a", "review").headers["coterie-seen"]  # Events drop unsigned tokens.
+        assert call("a", "review").raise_for_status().json(), "a write returns a token without the engine"
         call("b", "add", items=["pear"]).raise_for_status()
         eventually(lambda: all(call(n, "add", items=[]).json() == ["apple", "pear"] for n in "ab"), "a merge")
         eventually(lambda: all(http.get(f"{url}/readyz").is_success for url in urls.values()), "readiness")
@@ -113,10 +113,9 @@ def test_nothing_is_lost_when_all_nodes_are_replaced_at_once(
             for _ in range(20):
                 items.append(f"item {len(items):02}")
                 http.post(f"{url}/Shop/add", json={"items": items[-1:]}).raise_for_status()
-            http.post(f"{url}/Shop/review", headers={"coterie-seen": ""}).raise_for_status()
+            http.post(f"{url}/Shop/review").raise_for_status()
             node.signal(signal.SIGTERM)
             assert node.wait() == 0, node.stderr
-        http.cookies.clear()
         for url in run("d", "e", "f"):  # Their very first answers are complete.
             assert http.post(f"{url}/Shop/add", json={"items": []}).json() == items
             assert http.post(f"{url}/Shop/reviews").json() == ["sour"]

@@ -14,7 +14,7 @@ from coterie import App, CoterieError, Transaction, principal
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.kernel import Runtime
 from coterie._core.node import NodeConfig, connect
-from coterie._core.ports.store import Batch
+from coterie._core.ports.store import ChangeBatch
 from coterie.access import Role, grant
 from coterie.errors import Unavailable
 from coterie.services import client, idempotency_key, idempotent, service
@@ -31,7 +31,7 @@ class Killer(MemoryWatch):
         self.world, self.victim, self.commits = engine.world, victim, 0
         engine.memory.store.follow(self)
 
-    def offer(self, batch: Batch) -> None:
+    def offer(self, batch: ChangeBatch) -> None:
         self.commits += 1
         if self.commits == self.world.tape.seed:
             self.world.later(0, self.strike)

@@ -131,7 +131,7 @@ def test_the_command_config_masks_settings_from_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coterie._core.cli.options.load_app", lambda _: App("shop"))
+    monkeypatch.setattr("coterie._core.cli.extensions.load_app", lambda _: App("shop"))
     Path("key").write_text(f"{WORD}1\n{WORD}2\n")
     Path("url").write_text(f"redis://:{WORD}@db\n")
     Path("coterie.toml").write_text('security.cluster_key_file = "key"\nengine_file = "url"')

@@ -16,13 +16,11 @@ import pytest
 from seeds import exhaustive
 
 from coterie.errors import InvalidConfiguration
-from coterie.testing import Simulation
 from coterie.testing.simulation import Verdict, World
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.scenario import scenario
 from coterie.testing.simulation.universes.fork_server import ForkServer, Target, explore_pinned
 from coterie.testing.simulation.universes.universe import Request, Result, Scenario
-from coterie.two_phase import Database
 
 pytestmark = pytest.mark.servers("postgres")
 
@@ -35,7 +33,7 @@ BRIEF = ("aimed", "kill", "crash", "pause", "partition", "reset")
 
 
 def explored(app: str, universes: int, **options: Any) -> Campaign:
-    campaign = Campaign(Trial(app=app, **options), path=PATH, seeds=range(universes))
+    campaign = Campaign(Trial(app=app, judges="lab.judges", **options), path=PATH, seeds=range(universes))
     for _ in campaign.run():
         pass
     return campaign
@@ -52,7 +50,7 @@ def telling_its_seed(trial: Trial) -> Scenario:
 
 
 def target_of(app: str, **options: Any) -> Target:
-    return Target(f"{__file__}:telling_its_seed", (Trial(app=app, **options),), PATH)
+    return Target(f"{__file__}:telling_its_seed", (Trial(app=app, judges="lab.judges", **options),), PATH)
 
 
 def results_of(app: str, seeds: list[int], *, jobs: int = 1, **options: Any) -> list[Result]:
@@ -99,14 +97,19 @@ def test_what_is_not_simulated_is_refused_with_its_place() -> None:
 
 
 def test_a_schema_that_fails_is_shown_and_two_phase_commit_is_refused(tmp_path: Path) -> None:
-    head = "from coterie import App\napp = App('x')\Simulation(napp).workload(lambda: None)\n"
-    schema = "import psycopg\n@Simulation(app).simulated_database\ndef schema(url):\n psycopg.connect(url).execute('WRONG')"
+    head = "from coterie import App, testing, two_phase\napp = App('x')\n"
+    head += "(sim := testing.Simulation(app)).workload(lambda: None)\n"
+    schema = (
+        "import psycopg\n@sim.simulated_database\ndef schema(url):\n psycopg.connect(url).execute('WRONG')"
+    )
     for name, source, expected in (
         ("wrong", schema, r'(?s)syntax error at or near "WRONG".*wrong.py", line 7'),
-        ("two_phase", "Database(app, 'books')", "'books' of app.database cannot be simulated"),
+        ("two_phase", "two_phase.Database(app, 'books')", "'books' of coterie.two_phase cannot be simulated"),
     ):
         (tmp_path / f"{name}.py").write_text(head + source)
-        campaign = Campaign(Trial(app=f"{name}:app"), path=(str(tmp_path), *sys.path), seeds=[0])
+        campaign = Campaign(
+            Trial(app=f"{name}:app", judges="lab.judges"), path=(str(tmp_path), *sys.path), seeds=[0]
+        )
         with pytest.raises(InvalidConfiguration, match=expected):
             next(campaign.run())
 

@@ -17,7 +17,9 @@ PATH = (str(Path(__file__).parent / "programs"), *sys.path)
 
 
 def campaign(app: str, universes: int, **options: Any) -> Campaign:
-    return Campaign(Trial(app=f"aimed_at:{app}", **options), path=PATH, seeds=range(universes))
+    return Campaign(
+        Trial(app=f"aimed_at:{app}", judges="lab.judges", **options), path=PATH, seeds=range(universes)
+    )
 
 
 def explored(app: str, universes: int, **options: Any) -> Campaign:

@@ -10,7 +10,6 @@ import pytest
 from seeds import exhaustive
 
 from coterie.errors import InvalidConfiguration
-from coterie.testing import Simulation
 from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program import Campaign, Finding, Trial, importable
 
@@ -21,7 +20,7 @@ PATH = (str(PROGRAMS), str(EXAMPLES), *sys.path)
 
 
 def campaign(app: str, universes: int, *, seed: int = 0, **options: Any) -> Campaign:
-    trial = Trial(app=app, **options)
+    trial = Trial(app=app, judges="lab.judges", **options)
     return Campaign(trial, path=PATH, seeds=range(seed, seed + universes), jobs=2)
 
 
@@ -187,7 +186,7 @@ def test_targets_are_named_by_module_or_by_file(monkeypatch: pytest.MonkeyPatch)
     assert importable(f"{PROGRAMS / 'counters.py'}:right") == ("counters:right", str(PROGRAMS))
     with pytest.raises(InvalidConfiguration, match="'idle' of counters:idle has no workload") as caught:
         importable("counters:idle")
-    assert "@Simulation(app).workload" in (caught.value.hint or "")
+    assert "@sim.workload" in (caught.value.hint or "")
 
 
 def test_a_program_that_cannot_be_imported_by_its_name_is_refused(

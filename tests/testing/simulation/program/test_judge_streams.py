@@ -5,11 +5,11 @@ from __future__ import annotations
 import itertools
 
 import pytest
+from lab.judges.notebook import judge
 
 from coterie.errors import Unavailable
 from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program.evidence import Streamed
-from coterie.testing.simulation.program.judge import judge
 from coterie.testing.simulation.program.notebook import Notebook
 
 from .test_campaign import explored

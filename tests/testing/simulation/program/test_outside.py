@@ -33,7 +33,7 @@ def test_a_program_that_is_right_bears_the_faults_of_outside_systems(program: st
         (
             "pays_outside",
             "address",
-            'declare a stand-in for it with @Simulation(app).outside("api.other.example")',
+            'declare a stand-in for it with @sim.outside("api.other.example")',
         ),
         pytest.param(
             "pays_outside",
@@ -62,4 +62,4 @@ def test_a_stand_in_needs_a_name_of_its_own(host: str) -> None:
 
 def test_only_a_stand_in_sends_webhooks() -> None:
     with pytest.raises(NotRunning, match="only a stand-in"):
-        App("shop").send_webhook(print)
+        Simulation(App("shop")).send_webhook(print)

@@ -29,6 +29,8 @@ class Store:
 store = client(app, Store)
 """,
     "store/users.py": """
+from coterie.testing import Simulation
+
 from . import core
 from .core import app, store
 

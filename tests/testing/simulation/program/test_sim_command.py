@@ -18,7 +18,6 @@ import psutil
 import pytest
 from seeds import exhaustive
 
-from coterie.testing import Simulation
 from coterie.testing.cli.sim_report import TextReport
 from coterie.testing.simulation.program import Campaign, Trial
 
@@ -161,7 +160,7 @@ def test_what_could_not_be_judged_is_told(capsys: pytest.CaptureFixture[str]) ->
     ("words", "message"),
     [
         (("counters.py:idle",), "the app 'idle' of counters.py:idle has no workload"),
-        (("counters.py:idle",), "@Simulation(app).workload"),
+        (("counters.py:idle",), "@sim.workload"),
         (("counters.py:right", "--faults", "fire"), "no class of faults 'fire'; there are partition,"),
         (("counters.py:right", "--weak", "knees"), "no weakness 'knees'; there are stale-reads,"),
         (("counters.py:right", "--time", "soon"), "'soon' is no time from 1s to 24h"),

@@ -11,6 +11,7 @@ import pytest
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
+from coterie.testing import Simulation
 from coterie.testing.simulation import Request, Result, Verdict, run_forked
 from coterie.testing.simulation.database.drivers import DRIVERS
 from coterie.testing.simulation.program import Trial
@@ -48,7 +49,7 @@ def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def universe(faults: tuple[str, ...] = (), duration_s: float = 4, app: str = "raising:app") -> Result:
-    trial = Trial(app=app, nodes=1, duration_s=duration_s, faults=faults, intensity=10)
+    trial = Trial(app=app, judges="lab.judges", nodes=1, duration_s=duration_s, faults=faults, intensity=10)
     return run_forked(scenario(trial), Request(seed=1))
 
 
@@ -203,4 +204,4 @@ def test_a_simulation_that_has_shown_too_little_does_not_pass(
 
 def test_only_a_class_can_be_expected() -> None:
     with pytest.raises(InvalidConfiguration, match="takes a subclass of Exception"):
-        App("shop").expected_error(ValueError())  # type: ignore[type-var]
+        Simulation(App("shop")).expected_error(ValueError())  # type: ignore[type-var]

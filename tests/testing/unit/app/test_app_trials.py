@@ -9,6 +9,7 @@ import pytest
 from coterie import App
 from coterie.errors import InvalidConfiguration
 from coterie.testing import Simulation
+from coterie.testing.declarations import Declared
 
 
 def test_declarations_are_kept_and_leave_the_functions_as_they_are() -> None:
@@ -35,14 +36,17 @@ def test_declarations_are_kept_and_leave_the_functions_as_they_are() -> None:
     def soon() -> bool:
         return True
 
-    first, second = app.workloads
+    first, second = app.state(Declared).workloads
     assert (first.name, first.function, first.clients, first.pause_s, first.numbered) == (
         *("buyer", buyer, 1, 1.0),
         False,
     )
     assert (second.clients, second.pause_s, second.numbered) == (3, 0.5, True)
-    assert [each.function for each in app.invariants] == [balanced, sound]
-    assert [(each.name, each.within_s) for each in app.goals] == [("settled", 30.0), ("soon", 5)]
+    assert [each.function for each in app.state(Declared).invariants] == [balanced, sound]
+    assert [(each.name, each.within_s) for each in app.state(Declared).goals] == [
+        ("settled", 30.0),
+        ("soon", 5),
+    ]
 
 
 async def two(one: int, other: int) -> None: ...
@@ -66,12 +70,12 @@ def generator() -> Any:
         ("workload", two, {}, "takes 2 arguments"),
         ("workload", argument, {"clients": 0}, "clients of .* must be between 1 and 100, not 0"),
         ("workload", argument, {"pause_s": -1}, "pause_s of .* between 0 and 3600 seconds, not -1"),
-        ("always", argument, {}, "of app.always must be a function without arguments"),
-        ("eventually", argument, {}, "of app.eventually must be a function without arguments"),
+        ("always", argument, {}, "of Simulation.always must be a function without arguments"),
+        ("eventually", argument, {}, "of Simulation.eventually must be a function without arguments"),
         ("eventually", plain, {"within_s": -1}, "within_s of .* between 0 and 3600 seconds, not -1"),
     ],
 )
 def test_what_cannot_be_one_is_refused(kind: str, function: Any, options: Any, problem: str) -> None:
-    declare = getattr(App("shop"), kind)
+    declare = getattr(Simulation(App("shop")), kind)
     with pytest.raises(InvalidConfiguration, match=problem):
         declare(**options)(function) if options else declare(function)

@@ -1,4 +1,4 @@
-"""`coterie lab history`: exit codes, tables, JSON and errors that teach."""
+"""`coterie check-history`: exit codes, tables, JSON and errors that teach."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
         path = tmp_path / "history.jsonl"
         write_history(path, history)
         with pytest.raises(SystemExit) as exit_:
-            main(["lab", "history", str(path), *arguments])
+            main(["check-history", str(path), *arguments])
         out, err = capsys.readouterr()
         return int(exit_.value.code or 0), out, err
 
@@ -63,7 +63,7 @@ def test_a_history_comes_from_the_standard_input(
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(encode_history(STALE.operations))))
     with pytest.raises(SystemExit) as exit_:
-        main(["lab", "history", "-", "--model", "map"])
+        main(["check-history", "-", "--model", "map"])
     assert exit_.value.code == 1
     assert "violated (stale-read)" in capsys.readouterr().out
 
@@ -101,13 +101,13 @@ def test_wrong_arguments_exit_2_and_say_what_is_wrong(run, arguments: tuple[str,
 
 def test_a_missing_file_exits_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exit_:
-        main(["lab", "history", str(tmp_path / "absent.jsonl"), "--model", "register"])
+        main(["check-history", str(tmp_path / "absent.jsonl"), "--model", "register"])
     assert exit_.value.code == 2
     assert "absent.jsonl cannot be read" in capsys.readouterr().err
 
 
 def test_the_models_can_be_listed(capsys: pytest.CaptureFixture[str]) -> None:
-    main(["lab", "history", "--list-models"])
+    main(["check-history", "--list-models"])
     out = capsys.readouterr().out
     for model in ("register", "map", "set", "queue", "log", "counter", "mutex", "append", "bank", "causal"):
         assert model in out

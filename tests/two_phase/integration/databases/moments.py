@@ -16,6 +16,7 @@ from coterie._core.ports import Store
 from coterie._core.ports.store import Commit
 from coterie.errors import Outcome, Unavailable
 from coterie.testing import Cluster
+from coterie.two_phase import TwoPhaseBlock
 from coterie.two_phase.coordinator import GlobalTransaction, prefix_of
 
 Fault = Literal["dies", "stands still", "gets no answer", "is cut off"]
@@ -95,10 +96,10 @@ class WatchedCluster(Cluster):
     async def __aenter__(self) -> WatchedCluster:
         await super().__aenter__()
         for database in (bank, vault):
-            participant: Any = self.nodes[0].runtime.ports.databases[database.name]
+            participant: Any = self.nodes[0].runtime.block(TwoPhaseBlock).participants[database.name]
             participant.end = self._moment.watch(participant.end)
             participant.begin = self._begin_watched(participant.begin)
-            witness: Any = self.nodes[1].runtime.ports.databases[database.name]
+            witness: Any = self.nodes[1].runtime.block(TwoPhaseBlock).participants[database.name]
             witness.end = self._note(witness.end)
         return self
 

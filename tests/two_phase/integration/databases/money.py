@@ -58,16 +58,6 @@ async def saving(cents: int, robbed: bool) -> int:
     return left
 
 
-async def save_within(cents: int) -> int:
-    return await save(cents)
-
-
-@app.workflow
-async def saving_within(cents: int) -> int:
-    """Save in a step that is no transaction itself."""
-    return await step(save_within, cents)
-
-
 class Accounts:
     """The two databases, seen from outside."""
 

@@ -64,13 +64,9 @@ async def checkout() -> int:
     return await step(sell)
 
 
-async def sell_within() -> None:
-    await sell_in_the_table()
-
-
 @app.workflow
-async def checkout_within() -> None:
-    await step(sell_within)
+async def checkout_in_the_table() -> None:
+    await step(sell_in_the_table)
 
 
 class Shop:
@@ -127,7 +123,7 @@ async def test_tables_maps_and_the_record_of_a_step_are_one_transaction(own: Sho
         together = "SELECT key FROM coterie.changes WHERE xid::xid = (SELECT xmin FROM sales)"
         assert {row["key"].split("/")[1] for row in await own.sql.fetch(together)} == {"map", "workflow"}
         await sell_in_the_table()
-        await checkout_within()
+        await checkout_in_the_table()
         assert await own.counts() == (3, 1)
 
 
@@ -270,7 +266,7 @@ async def test_the_caller_is_told_the_truth_about_a_commit_that(
 
 
 @pytest.mark.parametrize("fault", get_args(Fault))
-@pytest.mark.parametrize(("workflow", "counts"), [(checkout, (1, 1)), (checkout_within, (1, 0))])
+@pytest.mark.parametrize(("workflow", "counts"), [(checkout, (1, 1)), (checkout_in_the_table, (1, 0))])
 async def test_a_step_takes_effect_once_if_its_commit(
     own: Shop, monkeypatch: pytest.MonkeyPatch, fault: Fault, workflow: Any, counts: tuple[int, int]
 ) -> None:

@@ -7,7 +7,7 @@ from typing import get_args
 
 import pytest
 from moments import MOMENTS, Fault, trial
-from money import ALL, Accounts, Robbed, app, purse, saving, saving_within
+from money import ALL, Accounts, Robbed, app, purse, saving
 from safeguards import without
 
 from coterie.testing import run_workflow
@@ -26,7 +26,6 @@ async def test_a_workflow_saves_all_or_nothing_whichever_write_its_node_dies_at(
         assert await purse.get("ada") == ALL - sum(expected)
 
     assert await run_workflow(app, saving, 100, False, prepare=outside.reset, check=check) == 900
-    assert await run_workflow(app, saving_within, 100, prepare=outside.reset, check=check) == 900
     expected = [0, 0]
     with pytest.raises(Robbed):
         await run_workflow(app, saving, 100, True, prepare=outside.reset, check=check)

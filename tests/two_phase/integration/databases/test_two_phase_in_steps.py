@@ -1,20 +1,19 @@
-"""A replay cannot rehearse what a transaction has done in another database, so all of that is recorded."""
+"""A transaction over several databases must be a whole step: a replay could not rehearse it."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any
 
-import asyncpg
 import pytest
+import pytest_asyncio
 from money import Accounts
 
 from coterie import App, Retry, Transaction, step
 from coterie._core.engines.postgres.participant import PostgresParticipant
-from coterie.errors import Parked
+from coterie.errors import CoterieError, InvalidArgument, Unavailable
+from coterie.events import Topic
+from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 from coterie.two_phase import Database
 
@@ -22,112 +21,112 @@ pytestmark = [pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="m
 
 app = App("steps")
 bank = Database(app, "bank")
-CODE: list[Callable[[], Awaitable[None]]] = []
+added = app.map("added", int)
+deposits = Topic(app, "deposits", int, partitions=1)
+letters = Topic(app, "letters", int, partitions=1)
+REFUSAL = "part of a larger task, step or handler"
+refusals: list[str] = []
 
 
-@app.transactional
-async def add(txn: Transaction, cents: int) -> None:
+async def deposit(txn: Transaction, cents: int) -> None:
+    txn.put(added, "all", await txn.get(added, "all", 0) + cents)
     await (await bank.connection(txn)).execute("UPDATE account SET cents = cents + $1", cents)
 
 
-@app.transactional
-async def balance(txn: Transaction) -> int:
-    return int(await (await bank.connection(txn)).fetchval("SELECT cents FROM account"))
+add = app.transactional(deposit)
+add_as_a_task = app.task(name="add")(add)
 
 
-async def attempt() -> None:
-    await CODE[-1]()
+@deposits.subscribe(group="bank")
+async def add_in_a_handler(cents: int, txn: Transaction) -> None:
+    await deposit(txn, cents)
+
+
+async def add_within(cents: int) -> None:
+    await add(cents)
+
+
+add_within_a_task = app.task(retry=Retry(attempts=1))(add_within)
 
 
 @app.workflow
-async def work() -> None:
-    await step(attempt, retry=Retry(attempts=2, base_s=0.01))
+async def add_within_a_step(cents: int) -> None:
+    await step(add_within, cents, retry=Retry(attempts=1))
 
 
-async def run(outside: Accounts, code: Callable[[int], Awaitable[None]]) -> int:
-    """Run `code` as a step, with the number of its attempt. Return what the bank has in the end."""
-    attempts = itertools.count(1)
-    CODE.append(lambda: code(next(attempts)))
+@letters.subscribe(group="bank")
+async def add_within_a_handler(cents: int) -> None:
+    try:
+        await add(cents)
+    except InvalidArgument as error:
+        refusals.append(str(error))
+
+
+@service(app)
+class Teller:
+    @idempotent
+    async def add(self, cents: int) -> None:
+        await add(cents)
+
+
+teller = client(app, Teller)
+
+
+async def add_within_a_method(cents: int) -> None:
+    with idempotency_key("once"):
+        await teller.add(cents)
+
+
+@pytest_asyncio.fixture(autouse=True, loop_scope="module")
+async def _empty(outside: Accounts) -> None:
+    await outside.connections[0].execute("UPDATE account SET cents = 0")
+
+
+async def totals(outside: Accounts) -> tuple[int, int]:
+    """Return what the map has, and what the bank has."""
+    return await added.get("all", 0), (await outside.cents())[0]
+
+
+@pytest.mark.parametrize("work", [add_within_a_task, add_within_a_step, add_within_a_method])
+async def test_a_transaction_within_larger_work_is_refused(outside: Accounts, work: Any) -> None:
     async with Cluster(app, nodes=1):
-        await add(-await balance())
-        await work()
-        return await balance()
+        with pytest.raises(CoterieError, match=REFUSAL):
+            await work(5)
+        assert await totals(outside) == (0, 0)
 
 
-async def test_a_refusal_is_replayed_although_the_database_would_accept_now(outside: Accounts) -> None:
-    refused = []
-
-    async def code(attempt: int) -> None:
-        try:
-            await add(-5)
-        except asyncpg.CheckViolationError:
-            refused.append(attempt)
-            await add(100)
-        assert attempt == 2
-
-    assert (await run(outside, code), refused) == (100, [1, 2])
+async def test_a_transaction_within_a_larger_handler_is_refused(outside: Accounts) -> None:
+    async with Cluster(app, nodes=1) as cluster:
+        await letters.publish(5)
+        await cluster.run_until_idle()
+        assert REFUSAL in refusals.pop()
+        assert await totals(outside) == (0, 0)
 
 
-async def test_one_closure_is_not_taken_for_another(outside: Accounts) -> None:
-    async def code(attempt: int) -> None:
-        @app.transactional
-        async def pay(txn: Transaction) -> None:
-            await (await bank.connection(txn)).execute("UPDATE account SET cents = $1", attempt)
+@pytest.fixture(params=["answers", "is away after the decision"])
+def _bank(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    end = PostgresParticipant.end
 
-        await pay()
-        assert attempt == 2
-
-    with pytest.raises(Parked, match="with other values"):
-        await run(outside, code)
-
-
-async def test_a_step_that_only_reads_sees_a_change(outside: Accounts) -> None:
-    first, changed = asyncio.Event(), asyncio.Event()
-
-    async def code(_attempt: int) -> None:
-        found = await balance()
-        first.set()
-        await changed.wait()
-        assert found == 7
-
-    async def change() -> None:
-        await first.wait()
-        await outside.connections[0].execute("UPDATE account SET cents = 7")
-        changed.set()
-
-    await asyncio.gather(run(outside, code), change())
-
-
-async def test_a_result_that_would_change_its_type_is_refused(outside: Accounts) -> None:
-    @app.transactional
-    async def pay(txn: Transaction) -> Any:
-        connection = await bank.connection(txn)
-        return await connection.fetchval("UPDATE account SET cents = 3 RETURNING cents::numeric")
-
-    with pytest.raises(Exception, match="would come back changed"):
-        await run(outside, lambda _: pay())
-    assert (await outside.cents())[0] == 0
-
-
-async def test_a_timeout_after_the_decision_ends_the_attempt(
-    outside: Accounts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    end, decided, paid = PostgresParticipant.end, asyncio.Event(), list[int]()
-
-    async def hang_once(*given: Any, **named: Any) -> Any:
+    async def fail_once(*_given: Any, **_named: Any) -> None:
         monkeypatch.setattr(PostgresParticipant, "end", end)
-        decided.set()
-        await asyncio.Event().wait()
+        raise Unavailable("the bank does not answer")
 
-    async def code(attempt: int) -> None:
-        if attempt == 1:
-            monkeypatch.setattr(PostgresParticipant, "end", hang_once)
-        paying = asyncio.create_task(add(5))
-        if attempt == 1:
-            await decided.wait()
-            paying.cancel()
-        with suppress(asyncio.CancelledError):
-            await paying
-            paid.append(attempt)
+    if request.param != "answers":
+        monkeypatch.setattr(PostgresParticipant, "end", fail_once)
 
-    assert (await run(outside, code), paid) == (5, [2])
+
+@pytest.mark.usefixtures("_bank")
+async def test_a_task_that_is_one_transaction_commits_once(outside: Accounts) -> None:
+    async with Cluster(app, nodes=1):
+        await add_as_a_task(5)
+        assert await totals(outside) == (5, 5)
+
+
+@pytest.mark.usefixtures("_bank")
+async def test_the_transaction_of_a_handler_commits_once_for_each_event(outside: Accounts) -> None:
+    async with Cluster(app, nodes=1) as cluster:
+        await asyncio.gather(*(deposits.publish(2**each) for each in range(8)))
+        await cluster.run_until_idle()
+        while await outside.prepared():
+            await asyncio.sleep(0.01)
+        assert await totals(outside) == (255, 255)

@@ -16,7 +16,6 @@ from money import ALL, Accounts, accounts, app, at, bank, purse, save, saving, v
 
 from coterie import App, Transaction
 from coterie._core.engines.postgres.participant import PostgresParticipant
-from coterie._core.kernel import GlobalTransactions
 from coterie._core.kernel.executions import within_scope
 from coterie.errors import (
     HeuristicOutcome,
@@ -27,7 +26,7 @@ from coterie.errors import (
     Unavailable,
 )
 from coterie.testing import Cluster
-from coterie.two_phase import Database, SqlConnection
+from coterie.two_phase import Database, SqlConnection, TwoPhaseBlock
 
 pytestmark = [
     pytest.mark.servers("postgres"),
@@ -193,7 +192,7 @@ async def test_what_somebody_has_ended_by_hand_parks_the_run(
         await run.resume()
         with pytest.raises(Parked, match="'bank' has rolled it back"):
             await run.result()
-        coordinator = cluster.nodes[0].runtime.bindings[GlobalTransactions]
+        coordinator = cluster.nodes[0].runtime.block(TwoPhaseBlock).coordinator
         for id_ in await coordinator.records():
             await coordinator.forget(id_)
         await run.resume()

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from ...errors import Unavailable
-from ...ports.store import Batch, Change, Watch
+from ...ports.store import Change, ChangeBatch, Watch
 
 __all__ = ["MAX_BUFFERED_CHANGES", "Feed", "FeedWatch", "Source"]
 
@@ -29,7 +29,7 @@ class Source(Protocol):
         """Raise `Unavailable` when the store is closed."""
         ...
 
-    async def snapshot(self, prefix: str) -> tuple[int, Batch]:
+    async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Return all entries under `prefix`, and the position of the last commit that they include.
 
         They are no older than what was published before the call.
@@ -70,13 +70,13 @@ class FeedWatch(Watch):
     def __init__(self, feed: Feed, prefix: str) -> None:
         self.prefix: str = prefix
         self._feed = feed
-        self._buffer: deque[tuple[int, Batch]] = deque()
+        self._buffer: deque[tuple[int, ChangeBatch]] = deque()
         self._buffered = 0
         self._lost = True
         self._closed = False
         self._seen = 0
         """The position of the last snapshot. Commits that it includes may be published after it."""
-        self._beginning: asyncio.Future[tuple[int, Batch]] | None = None
+        self._beginning: asyncio.Future[tuple[int, ChangeBatch]] | None = None
         self._news = asyncio.Event()
 
     def offer(self, revision: int, changes: tuple[Change, ...], position: int) -> None:
@@ -85,7 +85,7 @@ class FeedWatch(Watch):
             return
         mine = tuple(change for change in changes if change.key.startswith(self.prefix))
         if mine:
-            self._buffer.append((position, Batch(revision, mine)))
+            self._buffer.append((position, ChangeBatch(revision, mine)))
             self._buffered += len(mine)
             if self._buffered > MAX_BUFFERED_CHANGES:
                 self.lose_track()
@@ -100,7 +100,7 @@ class FeedWatch(Watch):
         if self._beginning is not None:
             self._beginning.cancel()
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         while not self._closed:
             self._feed.source.check()
             if self._lost:
@@ -116,7 +116,7 @@ class FeedWatch(Watch):
             await self._news.wait()
         raise StopAsyncIteration
 
-    async def _begin(self) -> Batch | None:
+    async def _begin(self) -> ChangeBatch | None:
         """Return a snapshot; None if track was lost again, or the engine cannot be reached for now."""
         self._feed.watches[self] = None
         self._lost = False
@@ -145,7 +145,7 @@ class FeedWatch(Watch):
             self._buffered -= len(self._buffer.popleft()[1].changes)
         return snapshot
 
-    async def _ask(self) -> tuple[int, Batch]:
+    async def _ask(self) -> tuple[int, ChangeBatch]:
         await self._feed.follow()
         return await self._feed.source.snapshot(self.prefix)
 

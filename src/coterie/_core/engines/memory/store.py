@@ -14,8 +14,8 @@ from ...errors import Conflict, Fenced, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.store import (
     ABSENT,
-    Batch,
     Change,
+    ChangeBatch,
     Commit,
     Entry,
     Page,
@@ -140,10 +140,10 @@ class MemoryStore:
         """Offer no more commits to `watch`."""
         self._watches.pop(watch, None)
 
-    def snapshot(self, prefix: str) -> Batch:
+    def snapshot(self, prefix: str) -> ChangeBatch:
         """Return every entry under `prefix` as it is now."""
         changes = (Change(entry.key, entry.value, entry.version) for entry in self._under(prefix))
-        return Batch(self._revision, tuple(changes), snapshot=True)
+        return ChangeBatch(self._revision, tuple(changes), snapshot=True)
 
     def _under(self, prefix: str, after: str = "") -> Iterator[Entry]:
         keys = self._keys
@@ -209,7 +209,7 @@ class MemoryStore:
         }
         for watch in self._watches:
             if relevant := under[watch.prefix]:
-                watch.offer(Batch(self._revision, relevant))
+                watch.offer(ChangeBatch(self._revision, relevant))
 
     def _end(self, lease: int) -> None:
         keys = self._leases.pop(lease)

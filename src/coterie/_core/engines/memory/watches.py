@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from typing import Protocol
 
-from ...ports.store import Batch, Watch
+from ...ports.store import ChangeBatch, Watch
 
 __all__ = ["MAX_BUFFERED_CHANGES", "MemoryWatch", "Watchable"]
 
@@ -20,7 +20,7 @@ class Watchable(Protocol):
     def refresh(self) -> None:
         """Bring the entries up to date. Raises `Unavailable` if there will be no more commits."""
 
-    def snapshot(self, prefix: str) -> Batch:
+    def snapshot(self, prefix: str) -> ChangeBatch:
         """Return all entries under `prefix`."""
         ...
 
@@ -39,13 +39,13 @@ class MemoryWatch(Watch):
     def __init__(self, store: Watchable, prefix: str) -> None:
         self.prefix: str = prefix
         self._store = store
-        self._buffer: deque[Batch] = deque()
+        self._buffer: deque[ChangeBatch] = deque()
         self._buffered = 0
         self._needs_snapshot = True
         self._closed = False
         self._changed = asyncio.Event()
 
-    def offer(self, batch: Batch) -> None:
+    def offer(self, batch: ChangeBatch) -> None:
         """Buffer the changes of one commit under the prefix."""
         if not self._needs_snapshot:
             self._buffer.append(batch)
@@ -59,7 +59,7 @@ class MemoryWatch(Watch):
         """Let a waiting `__anext__` notice that the store is closed."""
         self._changed.set()
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         while not self._closed:
             self._store.refresh()
             if self._needs_snapshot:

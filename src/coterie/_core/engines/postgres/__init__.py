@@ -14,5 +14,4 @@ ENGINE = EngineDescriptor(
     open_participant="coterie._core.engines.postgres.participant:PostgresParticipant",
     guarantees="coterie._core.engines.postgres.guarantees:CONFIGURATIONS",
     requirement="coterie[postgres]",
-    servers={"postgres": "lab.servers.postgres:Postgres"},
 )

@@ -19,7 +19,7 @@ from itertools import groupby, takewhile
 import msgspec
 
 from ...ports.background import collect
-from ...ports.store import Batch, Change
+from ...ports.store import Change, ChangeBatch
 from ..common.feed import Feed
 from ..common.prefixes import end_of
 from .database import Database
@@ -105,14 +105,14 @@ class Changes:
             answer, _ = await self._poll(also, None, None, *values)
             return answer
 
-    async def snapshot(self, prefix: str) -> tuple[int, Batch]:
+    async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Return the number of a poll, and all entries under `prefix` at its moment."""
         async with self._polling:
             # The server takes no NUL, and no key has one: nothing is in that range.
             first, end = ("-", "-") if "\0" in prefix else (prefix, end_of(prefix))
             _, entries = await self._poll("''", first, end)
             revision = entries[-1].version if entries else 0
-            return self.polls, Batch(revision, tuple(entries), snapshot=True)
+            return self.polls, ChangeBatch(revision, tuple(entries), snapshot=True)
 
     async def _poll(self, also: str, *values: object) -> tuple[bytes, Sequence[Change]]:
         while True:

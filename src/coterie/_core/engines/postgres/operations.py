@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...errors import Conflict, Fenced
-from ...ports.store import Commit, Range
+from ...ports.store import Commit, KeyRange
 from ..common.commits import lease_lost
 from ..common.prefixes import end_of
 from .functions import KIND
@@ -52,7 +52,7 @@ def commit_operation(commit: Commit) -> Operation:
     return Operation(steps, commit.relaxed)
 
 
-def _end(read: Range) -> bytes | None:
+def _end(read: KeyRange) -> bytes | None:
     """Return the first text beyond a range, or None if it has no end."""
     # No key has a NUL, which the server cannot hold. So \x01 is the least character that can follow.
     end = read.last + "\x01" if read.last else end_of(read.prefix)

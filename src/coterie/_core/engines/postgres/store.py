@@ -10,7 +10,7 @@ from typing import Any
 from ...errors import Conflict
 from ...ports.entropy import Entropy
 from ...ports.participant import Branch, HostedCommit
-from ...ports.store import Batch, Check, Commit, Entry, Page, StoreGuarantees
+from ...ports.store import ChangeBatch, Check, Commit, Entry, Page, StoreGuarantees
 from ...ports.usage import Usage
 from ..common.batching import Batcher
 from ..common.feed import Feed, FeedWatch
@@ -188,7 +188,7 @@ class PostgresStore(BaseStore):
 
     # For the watches.
 
-    async def snapshot(self, prefix: str) -> tuple[int, Batch]:
+    async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Return all entries under `prefix`, and their place among the polls."""
         self.check()
         self._poller.expect_news()

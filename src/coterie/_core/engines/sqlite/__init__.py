@@ -10,5 +10,4 @@ ENGINE = EngineDescriptor(
     name="sqlite",
     open="coterie._core.engines.sqlite.engine:open_engine",
     guarantees="coterie._core.engines.sqlite.guarantees:CONFIGURATIONS",
-    system="lab.verify.systems.processes:ProcessSystem",
 )

@@ -17,7 +17,7 @@ import msgspec
 from ...errors import Conflict, CoterieError, Fenced, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.log import no_partition
-from ...ports.store import ABSENT, Change, Fence, Put, Range
+from ...ports.store import ABSENT, Change, Fence, KeyRange, Put
 from ..common.commits import lease_lost
 from ..common.prefixes import end_of
 from .operations import (
@@ -317,7 +317,7 @@ class Applier:
             self._versions[key] = version
         return version
 
-    def _check_range(self, read: Range) -> None:
+    def _check_range(self, read: KeyRange) -> None:
         self._flush()
         # No text is greater than any blob.
         end = read.last + "\0" if read.last else end_of(read.prefix) or b""

@@ -7,7 +7,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 
-from ...ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
+from ...ports.store import Change, ChangeBatch, Commit, Entry, Page, StoreGuarantees
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import end_of
 from ..common.store import BaseStore
@@ -78,7 +78,7 @@ class SqliteStore(BaseStore):
 
     # For the watches.
 
-    async def snapshot(self, prefix: str) -> tuple[int, Batch]:
+    async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Return all entries under `prefix`, and the revision that they are of."""
         self.check()
         try:
@@ -97,7 +97,7 @@ class SqliteStore(BaseStore):
                     rows = _rows(execute, prefix, rows[-1][0], _SNAPSHOT_PAGE)
         except sqlite3.Error as error:
             raise foreign(error, self._path) from error
-        return revision, Batch(revision, tuple(changes), snapshot=True)
+        return revision, ChangeBatch(revision, tuple(changes), snapshot=True)
 
     def check(self) -> None:
         """Raise `Unavailable` if the store is closed, or its file was removed or replaced."""

@@ -34,7 +34,7 @@ _CONFIG = WireConfig(
 
 
 class TcpLinks:
-    """The port `Links`."""
+    """Makes calls over a link, and answers them."""
 
     def __init__(self, entropy: Entropy) -> None:
         self._entropy = entropy

@@ -9,13 +9,13 @@ import msgspec
 
 from ...kernel.telemetry.logs import redact
 
-__all__ = ["CAUSES", "CHECKS", "ENGINE_DOWN", "Check", "Checks", "Finding", "Urgency"]
+__all__ = ["CAUSES", "CHECKS", "ENGINE_DOWN", "DoctorCheck", "DoctorChecks", "Finding", "Urgency"]
 
 Urgency = Literal["critical", "warning", "healing"]
 """Act now; act soon; nothing to do."""
 
 
-class Check(NamedTuple):
+class DoctorCheck(NamedTuple):
     """What all findings of one kind share."""
 
     urgency: Urgency
@@ -50,7 +50,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The findings that this one explains."""
 
 
-class Checks(dict[str, Check]):
+class DoctorChecks(dict[str, DoctorCheck]):
     """Checks by their names, the most urgent first."""
 
     def finding(self, check: str, summary: str, *subjects: str, **words: object) -> Finding:
@@ -79,189 +79,189 @@ ENGINE_DOWN = ("engine_full", "engine_locked", "engine_unreachable")
 """The causes of all that needs the engine."""
 _WAITING = (*ENGINE_DOWN, "no_nodes")
 
-CHECKS = Checks({
-    "engine_full": Check(
+CHECKS = DoctorChecks({
+    "engine_full": DoctorCheck(
         "critical", "engine", "coterie logs errors TARGET",
         "Writes fail until it has room again. Nothing that it has acknowledged is lost. Free some, or raise "
         "the server's limit.",
     ),
-    "engine_locked": Check(
+    "engine_locked": DoctorCheck(
         "critical", "engine", "coterie logs errors TARGET",
         "Whatever needs that table fails until the lock is gone. Wait for the VACUUM FULL or the migration "
         "that holds it, or end that with pg_terminate_backend.",
     ),
-    "engine_unreachable": Check(
+    "engine_unreachable": DoctorCheck(
         "critical", "engine", "coterie config TARGET",
         "Reads and writes fail, and nodes lose their locks when their leases expire. Check the engine's "
         "servers and the URL.",
         causes=("engine_full", "engine_locked"),
     ),
-    "no_nodes": Check(
+    "no_nodes": DoctorCheck(
         "critical", "nodes", "coterie run TARGET",
         "Calls fail, and runs and schedules wait. If nodes should be running, check that "
         "--engine names their engine.",
         causes=ENGINE_DOWN,
     ),
-    "all_silent": Check(
+    "all_silent": DoctorCheck(
         "critical", "nodes", "coterie status TARGET",
         "Either all nodes hang or have just died, or this machine may not connect to them. Check the "
         "network and your cluster key or certificate.",
     ),
-    "crash_loop": Check(
+    "crash_loop": DoctorCheck(
         "critical", "nodes", "coterie status TARGET",
         "Each crash interrupts the calls that the node is answering. Read the end of its log, and check its"
         " memory limit.",
     ),
-    "deadlock": Check(
+    "deadlock": DoctorCheck(
         "critical", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
         "These tasks wait until one of them times out. Releasing one lock frees the others; its holder's "
         "fenced writes are then refused.",
     ),
-    "runs_failing": Check(
+    "runs_failing": DoctorCheck(
         "warning", "workflows", "coterie workflows list TARGET --status=failed --workflow={name}",
         "The app does not declare this error. These runs are undone, and stay failed until you correct the "
         "cause and retry them.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
         failures=("workflow", "runs of"), logger="coterie.workflows",
     ),
-    "engine_was_away": Check(
+    "engine_was_away": DoctorCheck(
         "warning", "engine", "coterie logs errors TARGET",
         "Reads and writes waited or failed meanwhile. Unless it was planned, look at the log of the engine's "
         "servers, and at the network.",
         causes=ENGINE_DOWN,
     ),
-    "node_flapping": Check(
+    "node_flapping": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
         "Each time, its work waits or moves to other nodes. Look for a blocked event loop, a machine that "
         "pauses, or a bad network.",
         causes=(*ENGINE_DOWN, "engine_was_away"),
     ),
-    "link_flapping": Check(
+    "link_flapping": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
         "Each time, the calls between them fail. No majority can tell which side is at fault: look at the "
         "network between them.",
     ),
-    "engine_slow": Check(
+    "engine_slow": DoctorCheck(
         "warning", "engine", "coterie status TARGET",
         "Each read and write takes that long. Look at the load of the engine's servers, and at the network.",
     ),
-    "node_slow": Check(
+    "node_slow": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
         "Each call takes that long. If the console shows loop lag, code blocks the node's event loop. "
         "Otherwise look at the network.",
     ),
-    "unchecked": Check(
+    "unchecked": DoctorCheck(
         "warning", "engine", "coterie doctor TARGET",
         "Problems there would not show in this list.",
         causes=ENGINE_DOWN,
     ),
-    "partition": Check(
+    "partition": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
         "Calls between them fail or go to other nodes. Check the firewall, --listen and --advertise.",
     ),
-    "node_silent": Check(
+    "node_silent": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
         "Calls go to the other nodes. If it is dead or paused, they take over its work when its lease "
         "expires.",
     ),
-    "node_not_ready": Check(
+    "node_not_ready": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
         "Load balancers send it no requests.",
         causes=ENGINE_DOWN,
     ),
-    "node_dead": Check(
+    "node_dead": DoctorCheck(
         "warning", "nodes", "coterie run TARGET --name {name}",
         "The other nodes take over its work, with less capacity to spare. Start it again unless it was "
         "replaced.",
     ),
-    "certificate": Check(
+    "certificate": DoctorCheck(
         "warning", "security", "coterie status TARGET",
         "Once it expires, the other nodes refuse this one. Put a new certificate into the node's "
         "certificate directory, and check whatever should renew it.",
     ),
-    "parked_workflows": Check(
+    "parked_workflows": DoctorCheck(
         "warning", "workflows", "coterie workflows resume TARGET {0}",
         "A parked run neither continues nor undoes its steps until you resume it.",
     ),
-    "queue_unserved": Check(
+    "queue_unserved": DoctorCheck(
         "warning", "workflows", "coterie run TARGET --queues={queue}",
         "They wait until a node serves their queue. Each running node was started with --queues for others.",
     ),
-    "runs_not_taken": Check(
+    "runs_not_taken": DoctorCheck(
         "warning", "workflows", "coterie workflows show TARGET {0}",
         "They wait until a node has this version of the task or workflow, accepts their arguments and has "
         "room. Start one that does, or cancel them.",
         causes=_WAITING,
     ),
-    "queue_stalled": Check(
+    "queue_stalled": DoctorCheck(
         "warning", "workflows", "coterie workflows queues TARGET",
         "The runs that hold its places hang, sleep or are very long. Cancel them, or give it more places.",
         causes=_WAITING,
     ),
-    "backlog": Check(
+    "backlog": DoctorCheck(
         "warning", "workflows", "coterie workflows queues TARGET",
         "Tasks arrive faster than they end. Add nodes, raise `threads` or `workers`, or move bulk work into "
         "a queue of its own.",
         causes=_WAITING,
     ),
-    "outbox_stalled": Check(
+    "outbox_stalled": DoctorCheck(
         "warning", "workflows", "coterie logs errors TARGET",
-        "Starts, signals and other messages wait in your database, and none is lost. One node moves them: make sure "
+        "Starts and other messages wait in your database, and none is lost. One node moves them: make sure "
         "that nodes run and reach it, and that no open transaction has locked coterie_outbox.",
         causes=ENGINE_DOWN,
     ),
-    "outbox_stuck": Check(
+    "outbox_stuck": DoctorCheck(
         "warning", "workflows", "DELETE FROM coterie_outbox WHERE id = {0};",
         "It holds up the later rows for the same run or key, and is tried again and again. Remove the cause, "
         "or give the row up with this SQL in your database.",
     ),
-    "parked_ticks": Check(
+    "parked_ticks": DoctorCheck(
         "warning", "schedules", "coterie schedules unpark TARGET {0} {tick}",
         "A parked tick has had some of its effects, and stays half done until you resume, restart or end it.",
     ),
-    "schedule_failed": Check(
+    "schedule_failed": DoctorCheck(
         "warning", "schedules", "coterie schedules TARGET {0}",
         "That run is not repeated. The schedule continues with its next tick.",
         logger="coterie.schedules",
     ),
-    "lock_held": Check(
+    "lock_held": DoctorCheck(
         "warning", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
         "Its holder may hang. If you release the lock, the holder's fenced writes are refused, but it may "
         "keep running.",
     ),
-    "errors": Check(
+    "errors": DoctorCheck(
         "warning", "errors", "coterie logs errors TARGET {0}",
         "The calls or tasks that ran into them have probably failed.",
     ),
-    "clocks_apart": Check(
+    "clocks_apart": DoctorCheck(
         "warning", "nodes", "timedatectl status",
         "Schedules and timers fire early or late, and valid tokens or certificates may be refused. Check "
         "time synchronization on both hosts.",
     ),
-    "engine_without_sync": Check(
+    "engine_without_sync": DoctorCheck(
         "warning", "engine", "coterie config TARGET",
         "Acknowledged writes may vanish, and effects may then happen twice. docs/engines.md names the "
         "setting that turns syncing on.",
     ),
-    "store_outgrown": Check(
+    "store_outgrown": DoctorCheck(
         "warning", "engine", "coterie data copy TARGET postgresql://HOST/DATABASE",
         "Scans, watches and the ends of leases get slower with each key. Move to PostgreSQL: stop the nodes, "
         "and copy the data.",
     ),
-    "mixed_versions": Check(
+    "mixed_versions": DoctorCheck(
         "warning", "nodes", "coterie status TARGET --json",
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
     ),
-    "logs_dropped": Check(
+    "logs_dropped": DoctorCheck(
         "warning", "errors", "coterie logs level TARGET",
         "The log has gaps, because whatever reads standard error is too slow. Calls are not delayed, and "
         "errors are still counted.",
     ),
-    "node_suspected": Check(
+    "node_suspected": DoctorCheck(
         "healing", "nodes", "coterie status TARGET",
         "It gets fewer calls until it answers heartbeats in time. A blocked event loop is a common cause.",
     ),
-    "node_restarted": Check(
+    "node_restarted": DoctorCheck(
         "healing", "nodes", "coterie status TARGET",
         "The calls that it was answering were interrupted. Its log may say why.",
         causes=(*ENGINE_DOWN, "engine_was_away"),

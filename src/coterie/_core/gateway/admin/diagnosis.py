@@ -24,7 +24,7 @@ from ...work.tables.binding import StuckRow
 from ...work.workflows.queues import DEFAULT
 from ...work.workflows.records import Head
 from .backlogs import Backlog
-from .checks import CAUSES, CHECKS, Checks, Finding, Urgency
+from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
 from .facts import NodeFacts
 from .text import counted, listed, span
 
@@ -86,7 +86,7 @@ class Facts:
     backlogs: list[Backlog] = field(default_factory=list)
     outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
     """By database, the rows that cannot be applied, and the subject of one that nobody takes."""
-    checks: Checks = field(default_factory=lambda: Checks(CHECKS))
+    checks: DoctorChecks = field(default_factory=lambda: DoctorChecks(CHECKS))
     """Those of the core, and then those of the app's extensions."""
     found: list[Finding] = field(default_factory=list)
     """What the extensions have found."""

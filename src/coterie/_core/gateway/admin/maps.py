@@ -12,7 +12,7 @@ from ...ports.codec import codec_for, type_name
 from ...state.maps import Map, maps_of
 from ...state.strong import StrongMap
 from ...state.strong.binding import binding_of
-from .registry import Cli, Table, action, find, query
+from .registry import Cli, Columns, action, find_declared, query
 from .values import Json, Limit, json_of, shown
 
 __all__ = ["MapSummary", "delete_entry", "find_any_map", "find_map", "maps", "put_entry"]
@@ -43,7 +43,7 @@ class Entries(msgspec.Struct, frozen=True):
 
 def find_any_map(runtime: Runtime, name: str) -> Map:
     """Return the map called `name`, or raise `InvalidArgument`."""
-    return find("map", name, maps_of(runtime.app))
+    return find_declared("map", name, maps_of(runtime.app))
 
 
 def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
@@ -58,7 +58,7 @@ def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
 
 @query(
     "maps list",
-    table=Table("name consistency type", empty="The app declares no maps."),
+    table=Columns("name consistency type", empty="The app declares no maps."),
     json="maps",
 )
 async def maps(runtime: Runtime) -> list[MapSummary]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import msgspec
@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from ...kernel import Runtime
 from ...kernel.members import members_of
-from ...kernel.telemetry import Reading
+from ...kernel.telemetry import Key, Reading, WorkKind
 from ...kernel.telemetry.history import (
     FRAME_S,
     KEPT_S,
@@ -24,7 +24,15 @@ from ...kernel.telemetry.history import (
 from .facts import DETAIL, SUMMARIES
 from .registry import query
 
-__all__ = ["Activity", "Edge", "History", "NodeLoad", "Point", "Red", "Saturation", "Top", "history", "top"]
+__all__ = ["Activity", "History", "Red", "Top", "activities_by_node", "history", "top"]
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """A kind of work that the nodes report. See `WorkKind`."""
+
+    name: str
+    title: str
+    pending_title: str
 
 
 class Red(msgspec.Struct, frozen=True):
@@ -32,39 +40,29 @@ class Red(msgspec.Struct, frozen=True):
 
     per_s: float
     errors_per_s: float
+    mean_s: float | None
     p50_s: float | None
     p99_s: float | None
+    pending: int
+    """The work that was under way or waiting at the end."""
 
 
 class NodeLoad(msgspec.Struct, frozen=True):
     """The load of one node. `cpu` is in cores, and `loop_lag_s` is the worst in the window."""
 
     name: str
-    calls: Red
-    pending: int
-    runs: int
+    totals: dict[str, Red]
+    """By the name of the kind of work."""
     cpu: float
     memory_bytes: int
     loop_lag_s: float
 
 
 class Activity(msgspec.Struct, frozen=True):
-    """A method, topic, group or workflow. `pending` is calls under way, events of lag, or active runs."""
+    """The work that has the same labels, such as the runs of `{"workflow": "checkout"}`."""
 
-    name: str
+    labels: dict[str, str]
     red: Red
-    pending: int
-
-
-class Edge(msgspec.Struct, frozen=True):
-    """The calls from one node to a service on another, as the caller sees them. `latency_s` is the mean."""
-
-    caller: str
-    callee: str
-    service: str
-    per_s: float
-    errors_per_s: float
-    latency_s: float | None
 
 
 class Saturation(msgspec.Struct, frozen=True):
@@ -77,18 +75,17 @@ class Saturation(msgspec.Struct, frozen=True):
 
 
 class Top(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster in a window that ends at `time`. The busiest come first, and idle ones are left out."""
+    """The cluster in a window that ends at `time`."""
 
     time: float
     window_s: float
-    calls: Red
+    kinds: list[Kind]
+    totals: dict[str, Red]
+    """One for each of `kinds`, by its name."""
+    activities: dict[str, list[Activity]]
+    """What the totals consist of. The busiest come first, and idle ones are left out."""
     nodes: list[NodeLoad]
     """All that answered, by name."""
-    methods: list[Activity]
-    topics: list[Activity]
-    groups: list[Activity]
-    workflows: list[Activity]
-    edges: list[Edge]
     queues: list[Saturation]
     silent: list[str]
 
@@ -97,10 +94,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     """The step that ends at `time`. `loop_lag_s` is that of the worst node; all else is summed over nodes."""
 
     time: float
-    calls: Red
-    events: Red
-    workflows: Red
-    lag_events: int
+    totals: dict[str, Red]
     loop_lag_s: float
     cpu: float
     memory_bytes: int
@@ -110,6 +104,7 @@ class History(msgspec.Struct, frozen=True):
     """Points in time, oldest first. Steps that no node remembers are left out."""
 
     step_s: float
+    kinds: list[Kind]
     points: list[Point]
     silent: list[str]
 
@@ -119,10 +114,9 @@ async def top(
     runtime: Runtime, *, window_s: Annotated[float, Meta(ge=1, le=MAX_WINDOW_S)] = 10, at: float | None = None
 ) -> Top:
     """Return the load during the `window_s` before `at` (seconds since 1970), by default before now."""
-    now = runtime.ports.clock.time()
-    end = now if at is None else min(at, now)
-    answers = await DETAIL.ask_all(runtime, Period(now - end, window_s))
-    details: dict[str, Detail] = {member.name: each for member, each in answers.answered.items() if each}
+    end, details, silent = await _details(runtime, window_s, at)
+    summaries = [each.summary for each in details.values()]
+    kinds = _reported(runtime, summaries)
     queues = [
         Saturation(node, f"{each.queue} {each.name}", each.used, each.limit)
         for node, detail in details.items()
@@ -132,15 +126,12 @@ async def top(
     return Top(
         time=end,
         window_s=window_s,
-        calls=_total("method", [each.summary for each in details.values()]),
-        nodes=[_load(node, each.summary) for node, each in details.items()],
-        methods=_activities("method", details),
-        topics=_activities("topic", details),
-        groups=_activities("group", details),
-        workflows=_activities("workflow", details),
-        edges=_edges(details),
+        kinds=[Kind(each.name, each.title, each.pending_title) for each in kinds],
+        totals=_totals(kinds, summaries),
+        activities={kind.name: _activities(kind, details.values()) for kind in kinds},
+        nodes=[_load(node, kinds, each.summary) for node, each in details.items()],
         queues=sorted(queues, key=lambda each: -each.used / each.limit),
-        silent=answers.silent,
+        silent=silent,
     )
 
 
@@ -163,68 +154,83 @@ async def history(
         members=[member for member in members_of(runtime) if node in {"", member.name}],
     )
     steps = zip(ends, zip(*answers.answered.values(), strict=False), strict=False)
-    points = [_point(end, known) for end, step in steps if (known := [each for each in step if each])]
-    return History(step_s, points, answers.silent)
-
-
-def _red(kind: str, parts: Sequence[tuple[Reading, float]]) -> Red:
-    """Combine the readings of several nodes, each with the seconds that it covers."""
-    total = Reading.total([reading for reading, _ in parts])
-    return Red(
-        math.fsum(reading.count / seconds for reading, seconds in parts),
-        math.fsum(reading.errors / seconds for reading, seconds in parts),
-        total.quantile_s(kind, 0.5),
-        total.quantile_s(kind, 0.99),
+    known = {end: found for end, step in steps if (found := [each for each in step if each])}
+    kinds = _reported(runtime, (each for step in known.values() for each in step))
+    return History(
+        step_s,
+        [Kind(each.name, each.title, each.pending_title) for each in kinds],
+        [_point(end, kinds, step) for end, step in known.items()],
+        answers.silent,
     )
 
 
-def _total(kind: str, nodes: Sequence[Summary]) -> Red:
-    return _red(kind, [(each.totals[kind], each.seconds) for each in nodes if kind in each.totals])
+async def activities_by_node(
+    runtime: Runtime, kind: WorkKind, *, window_s: float = 10, at: float | None = None
+) -> dict[str, list[Activity]]:
+    """Return one kind of work for each node that answers, by the node's name. The window is as for `top`."""
+    _, details, _ = await _details(runtime, window_s, at)
+    return {node: _activities(kind, [detail]) for node, detail in details.items()}
 
 
-def _pending(kind: str, nodes: Sequence[Summary]) -> int:
-    return sum(each.totals[kind].pending for each in nodes if kind in each.totals)
+async def _details(
+    runtime: Runtime, window_s: float, at: float | None
+) -> tuple[float, dict[str, Detail], list[str]]:
+    """Return the end of the window, what each node did in it, and the nodes that did not answer."""
+    now = runtime.ports.clock.time()
+    end = now if at is None else min(at, now)
+    answers = await DETAIL.ask_all(runtime, Period(now - end, window_s))
+    return end, {member.name: each for member, each in answers.answered.items() if each}, answers.silent
 
 
-def _load(name: str, node: Summary) -> NodeLoad:
-    calls, pending = _total("method", [node]), _pending("method", [node])
-    runs, cpu = _pending("workflow", [node]), node.cpu_s / node.seconds
-    return NodeLoad(name, calls, pending, runs, cpu, node.memory_bytes, node.loop_lag_s)
+def _reported(runtime: Runtime, summaries: Iterable[Summary]) -> list[WorkKind]:
+    """Return the kinds of work that have a title and that a node measures, in the order of their blocks."""
+    names = {name for each in summaries for name in each.totals}
+    return [kind for block in runtime.blocks for kind in block.work if kind.title and kind.name in names]
 
 
-def _activities(kind: str, details: Mapping[str, Detail]) -> list[Activity]:
-    found: defaultdict[str, list[tuple[Reading, float]]] = defaultdict(list)
-    for detail in details.values():
+def _red(kind: WorkKind, parts: Sequence[tuple[Reading, float]]) -> Red:
+    """Combine the readings of several nodes, each with the seconds that it covers."""
+    total = Reading.total([reading for reading, _ in parts])
+    timed = sum(total.buckets)
+    return Red(
+        math.fsum(reading.count / seconds for reading, seconds in parts),
+        math.fsum(reading.errors / seconds for reading, seconds in parts),
+        total.seconds / timed if timed else None,
+        total.quantile_s(kind, 0.5),
+        total.quantile_s(kind, 0.99),
+        total.pending,
+    )
+
+
+def _totals(kinds: Sequence[WorkKind], nodes: Sequence[Summary]) -> dict[str, Red]:
+    return {
+        kind.name: _red(kind, [(each.totals.get(kind.name, Reading()), each.seconds) for each in nodes])
+        for kind in kinds
+    }
+
+
+def _load(name: str, kinds: Sequence[WorkKind], node: Summary) -> NodeLoad:
+    cpu = node.cpu_s / node.seconds
+    return NodeLoad(name, _totals(kinds, [node]), cpu, node.memory_bytes, node.loop_lag_s)
+
+
+def _activities(kind: WorkKind, details: Iterable[Detail]) -> list[Activity]:
+    found: defaultdict[Key, list[tuple[Reading, float]]] = defaultdict(list)
+    for detail in details:
         for key, reading in detail.readings:
-            if key[0] == kind:
-                name = "/".join(key[1:]) if kind == "group" else key[-1]
-                found[name].append((reading, detail.summary.seconds))
+            if key[0] == kind.name:
+                found[key[1:]].append((reading, detail.summary.seconds))
     activities = [
-        Activity(name, _red(kind, parts), sum(reading.pending for reading, _ in parts))
-        for name, parts in found.items()
+        Activity(dict(zip(kind.labels, values, strict=False)), _red(kind, found[values]))
+        for values in sorted(found)
     ]
-    return sorted(activities, key=lambda each: (-each.red.per_s, each.name))
+    return sorted(activities, key=lambda each: -each.red.per_s)
 
 
-def _edges(details: Mapping[str, Detail]) -> list[Edge]:
-    edges = []
-    for caller, detail in details.items():
-        seconds = detail.summary.seconds
-        for (kind, *labels), each in detail.readings:
-            if kind == "peer" and each.count:
-                service, callee = labels
-                rates = each.count / seconds, each.errors / seconds
-                edges.append(Edge(caller, callee, service, *rates, each.seconds / each.count))
-    return sorted(edges, key=lambda each: -each.per_s)
-
-
-def _point(time: float, nodes: Sequence[Summary]) -> Point:
+def _point(time: float, kinds: Sequence[WorkKind], nodes: Sequence[Summary]) -> Point:
     return Point(
         time=time,
-        calls=_total("method", nodes),
-        events=_total("group", nodes),
-        workflows=_total("workflow", nodes),
-        lag_events=_pending("group", nodes),
+        totals=_totals(kinds, nodes),
         loop_lag_s=max(each.loop_lag_s for each in nodes),
         cpu=sum(each.cpu_s / each.seconds for each in nodes),
         memory_bytes=sum(each.memory_bytes for each in nodes),

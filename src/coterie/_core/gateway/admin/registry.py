@@ -35,15 +35,15 @@ from ...kernel import Runtime
 __all__ = [
     "PROGRESS",
     "Cli",
+    "Columns",
     "Endpoint",
     "Parameter",
     "Preview",
-    "Table",
     "action",
     "endpoint_of",
     "endpoints",
     "endpoints_in",
-    "find",
+    "find_declared",
     "parameters_of",
     "query",
 ]
@@ -76,6 +76,8 @@ class Cli:
     """Makes the value of its text."""
     json: bool = False
     """The text must be JSON, and `-` stands for standard input."""
+    audited: bool = False
+    """Whether the audit log shows its value. It does so anyway for usual names, such as `key` and `id`."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +109,7 @@ def parameters_of(function: Callable[..., object]) -> list[Parameter]:
 
 
 @dataclass(frozen=True)
-class Table:
+class Columns:
     """How a command prints a result that is a list, or has one as its attribute `of`."""
 
     columns: str
@@ -141,7 +143,7 @@ class Endpoint:
     consequence: str = ""
     done: str = "{result}"
     """The sentence after an action."""
-    table: Table | None = None
+    table: Columns | None = None
     json: str | Callable[[SimpleNamespace], object] = ""
     """What `--json` prints instead of the result: a key to put it under, or a function of the arguments.
 
@@ -241,9 +243,11 @@ def endpoints_in(modules: Iterable[str]) -> dict[str, Endpoint]:
     found: dict[str, Endpoint] = {}
     for module in map(importlib.import_module, modules):
         for each in vars(module).values():
-            if inspect.isfunction(each) and hasattr(each, _ENDPOINT) and each.__module__ == module.__name__:
-                if found.setdefault(each.__name__, endpoint_of(each)).function is not each:
-                    raise TypeError(f"two queries or actions are called {each.__name__}")
+            is_own = (
+                inspect.isfunction(each) and hasattr(each, _ENDPOINT) and each.__module__ == module.__name__
+            )
+            if is_own and found.setdefault(each.__name__, endpoint_of(each)).function is not each:
+                raise TypeError(f"two queries or actions are called {each.__name__}")
     return dict(sorted(found.items()))
 
 
@@ -255,7 +259,7 @@ def endpoints(modules: tuple[str, ...] = ()) -> Mapping[str, Endpoint]:
 
 
 class _Printing(TypedDict, total=False):
-    table: Table
+    table: Columns
     json: str | Callable[[SimpleNamespace], object]
     failed: Callable[[Any], object]
 
@@ -282,7 +286,7 @@ def action(
     return _register(command=command, question=question, **texts, **printing)
 
 
-def find(kind: str, name: str, known: Mapping[str, T]) -> T:
+def find_declared(kind: str, name: str, known: Mapping[str, T]) -> T:
     """Return what the app declares as `name`, or raise `InvalidArgument` that suggests a similar name."""
     if name not in known:
         near = most_similar(name[:200], known)

@@ -10,10 +10,9 @@ import msgspec
 
 from ...kernel import Runtime
 from ...ports.codec import UNENCODABLE, Codec
-from ...ports.codec.schemas import Schemas
 from .registry import Cli
 
-__all__ = ["Json", "Limit", "Listed", "json_of", "schema_of", "shown"]
+__all__ = ["Json", "Limit", "Listed", "json_of", "shown"]
 
 
 Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]
@@ -35,9 +34,3 @@ def json_of(codec: Codec[Any], value: object) -> str:
 def shown(runtime: Runtime, text: str) -> str | None:
     """Return `text`, or None if a node is asked and it exceeds 16 KiB. A command shows everything."""
     return None if runtime.node and len(text) > _MAX_SHOWN else text
-
-
-def schema_of(tp: Any) -> dict[str, Any]:
-    """Return the JSON Schema of a type. Each `$ref` points into its own `components`."""
-    schemas = Schemas([tp])
-    return schemas.of(tp) | {"components": {"schemas": schemas.components}}

@@ -26,7 +26,7 @@ from ...work.workflows.history import (
 from ...work.workflows.payloads import pieces_of
 from ...work.workflows.records import read_detail, read_past
 from ...work.workflows.replay import Replayed, replay
-from .registry import Cli, Table, query
+from .registry import Cli, Columns, query
 from .text import moment, span
 from .timeline import Step, steps_of
 from .values import Limit, Listed, shown
@@ -225,7 +225,7 @@ async def list_runs(
 
 @query(
     "workflows queues",
-    table=Table(
+    table=Columns(
         "queue waiting more oldest_s running concurrency per_key per_node starts_per_s",
         "The app declares no tasks or workflows.",
     ),
@@ -256,7 +256,7 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
 
 @query(
     "workflows batches",
-    table=Table("batch started state done failed inputs progress", "No task was mapped over inputs."),
+    table=Columns("batch started state done failed inputs progress", "No task was mapped over inputs."),
     json="batches",
 )
 async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]:

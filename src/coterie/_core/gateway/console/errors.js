@@ -26,7 +26,7 @@ export function errors() {
   return loaded(live("errors", {}, { holdWhile: "tbody:hover" }), ({ groups, dropped, silent }) => {
     const chosen = groups.find(({ id }) => id === param("id"));
     const total = sum(groups, (group) => group.count);
-    const fields = { levels: "Levels, such as info,coterie.topics=debug", for_s: "Seconds" };
+    const fields = { levels: "Levels, such as info,coterie.workflows=debug", for_s: "Seconds" };
     return [
       headline(
         total

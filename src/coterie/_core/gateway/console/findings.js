@@ -4,31 +4,34 @@ import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
 import { count, quote } from "./format.js";
 import { live } from "./live.js";
+import { addedPages } from "./pages.js";
 import { address, currentView } from "./route.js";
 import { about } from "./session.js";
 import { badge, command, prose, remark, row } from "./widgets.js";
 
 /** @import { Finding } from "coterie-api" */
 
-/** @type {Record<string, [view: string, label: string, parameter?: string]>} */
+/** @type {Record<string, import("./pages.js").Area & { view: string }>} */
 const AREAS = {
-  workflows: ["workflows", "See the run", "run"],
-  topics: ["topics", "See the topic", "topic"],
-  locks: ["state", "See the locks"],
-  state: ["state", "See the maps"],
-  maps: ["maps", "See the copies", "map"],
-  actors: ["actors", "See the actors", "type"],
-  schedules: ["schedules", "See the schedule", "schedule"],
-  services: ["services", "See the methods"],
-  errors: ["errors", "See the error", "id"],
+  workflows: { view: "workflows", label: "See the run", parameter: "run" },
+  locks: { view: "state", label: "See the locks" },
+  state: { view: "state", label: "See the maps" },
+  schedules: { view: "schedules", label: "See the schedule", parameter: "schedule" },
+  errors: { view: "errors", label: "See the error", parameter: "id" },
 };
+
+/** Return where a finding links to. @param {Finding} finding @returns {Partial<(typeof AREAS)[string]>} */
+function linkOf({ area }) {
+  const page = addedPages().find(({ areas }) => areas?.[area]);
+  return page ? { view: page.name, ...page.areas?.[area] } : (AREAS[area] ?? {});
+}
 
 /** Other views need it only for the numbers in the menu. */
 export const diagnosis = () => live("doctor", {}, { everyS: currentView() === "overview" ? 3 : 10 });
 /** @param {Finding} finding */
 export const needsYou = (finding) => finding.urgency !== "healing";
 /** @param {Finding} finding */
-export const viewOf = (finding) => AREAS[finding.area]?.[0] ?? "overview";
+export const viewOf = (finding) => linkOf(finding).view ?? "overview";
 
 /** Answer "must I do something?". @param {Finding[]} findings */
 export function verdict(findings) {
@@ -53,7 +56,7 @@ const clauses = (summary) => /^(.*?)(?:[.:] |\.?$)(.*)/s.exec(summary)?.slice(1)
 /** @param {Finding} finding */
 function item(finding) {
   const { check, subjects, summary, consequence } = finding;
-  const [view, label, parameter] = AREAS[finding.area] ?? [];
+  const { view, label, parameter } = linkOf(finding);
   const urgent = needsYou(finding);
   const [title, cause] = clauses(summary);
   const parked = check === "parked_workflows";

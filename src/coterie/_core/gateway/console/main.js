@@ -6,9 +6,9 @@ import { diagnosis, needsYou, viewOf } from "./findings.js";
 import { moment } from "./format.js";
 import { isDark, onKey, openHelp, openPalette, toggleFreeze, toggleTheme } from "./keys.js";
 import { live, refresh, trackQueries, updates } from "./live.js";
+import { loadPages } from "./pages.js";
 import { address, currentView } from "./route.js";
 import { about, loginPage } from "./session.js";
-import { phone } from "./topology.js";
 import { menu, views } from "./views.js";
 import { button, headline, link, loaded } from "./widgets.js";
 
@@ -20,7 +20,7 @@ function page() {
   const answer = live("about", {});
   const { data, error } = answer;
   if (error?.status === 401 || error?.status === 403) return loginPage(error);
-  if (!data)
+  if (!data || !loadPages(data.pages))
     return h(
       "main.login",
       {},
@@ -141,5 +141,4 @@ addEventListener("answer", drawSoon);
 addEventListener("hashchange", navigate);
 addEventListener("keydown", onKey);
 addEventListener("focus", () => find(".login") && refresh()); // The user may have logged in elsewhere.
-phone.addEventListener("change", draw);
 draw();

@@ -113,7 +113,8 @@ const toRuns = (n, filter) => (n === "0" ? faint(n) : link(address("workflows", 
 export function countsPanel() {
   const { data: top } = live("top", { window_s: 300 }, { everyS: 5 });
   /** The busiest version stands for all. @param {string} name */
-  const red = (name) => top?.workflows.find((each) => each.name.split("@")[0] === name)?.red;
+  const red = (name) =>
+    top?.activities.workflow?.find(({ labels }) => labels.workflow.split("@")[0] === name)?.red;
   return panel(
     capitalize(runnables("s", " and ")),
     { note: "times are from start to end, in the last 5 minutes" },

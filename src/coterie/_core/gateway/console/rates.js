@@ -1,34 +1,36 @@
-// Sparklines of the recent past, and the time cursor that they share with the topology.
+// Sparklines of the recent past, and the time cursor that they share with the load of the nodes.
 
 import { h } from "./dom.js";
 import { duration, moment, number, percent } from "./format.js";
 import { live } from "./live.js";
 import { param, setParams } from "./route.js";
-import { RUNNABLES } from "./run.js";
-import { declares, hasCalls } from "./session.js";
 import { faint, loaded, missingNodes, panel, remark, row, tabs, withValue } from "./widgets.js";
 
-/** @import { Point } from "coterie-api" */
+/** @import { Kind, Point, Red } from "coterie-api" */
 
-/** @param {Point["calls"]} red */
+/** @param {Red} red */
 const failedShare = (red) => red.per_s && red.errors_per_s / red.per_s;
 /** @param {number} share */
 const asPercent = (share) => percent(share, 1);
 
-/** @returns {[string, (point: Point) => number | null, (value: number) => string, shown: boolean][]} */
-function series() {
-  const [calls, runs] = [hasCalls(), declares(...RUNNABLES)];
-  return [
-    ["Calls/s", (point) => point.calls.per_s, number, calls],
-    ["Failed", (point) => failedShare(point.calls), asPercent, calls],
-    ["Median", (point) => point.calls.p50_s, duration, calls],
-    ["p99", (point) => point.calls.p99_s, duration, calls],
-    ["Runs/s", (point) => point.workflows.per_s, number, runs],
-    ["Failed", (point) => failedShare(point.workflows), asPercent, runs && !calls],
-    ["Median", (point) => point.workflows.p50_s, duration, runs && !calls],
-    ["Events behind", (point) => point.lag_events, number, declares("topic")],
-    ["Loop lag", (point) => point.loop_lag_s, duration, true],
-  ];
+/** @typedef {[label: string, read: (point: Point) => number | null, format: (value: number) => string]} Series */
+
+/** The first kind of work gets four charts, and the others only their rates. @param {Kind[]} kinds */
+function series(kinds) {
+  /** @type {Series[]} */
+  const found = [];
+  for (const { name, title, pending_title } of kinds) {
+    found.push([`${title}/s`, ({ totals }) => totals[name].per_s, number]);
+    if (name === kinds[0].name)
+      found.push(
+        ["Failed", ({ totals }) => failedShare(totals[name]), asPercent],
+        ["Median", ({ totals }) => totals[name].p50_s, duration],
+        ["p99", ({ totals }) => totals[name].p99_s, duration],
+      );
+    if (pending_title) found.push([pending_title, ({ totals }) => totals[name].pending, number]);
+  }
+  found.push(["Loop lag", (point) => point.loop_lag_s, duration]);
+  return found;
 }
 
 /** The earlier moment that the user looks at, or 0 for now. */
@@ -46,17 +48,17 @@ export function ratesPanel() {
         ["hour", "1 hour"],
       ]),
     },
-    loaded(history, ({ points, silent }) => [
+    loaded(history, ({ kinds, points, silent }) => [
       points.length > 1
-        ? charts(points)
+        ? charts(kinds, points)
         : remark("The nodes have only just started. Charts will appear shortly."),
       missingNodes(silent),
     ]),
   );
 }
 
-/** @param {Point[]} points */
-function charts(points) {
+/** @param {Kind[]} kinds @param {Point[]} points */
+function charts(kinds, points) {
   const last = points.length - 1;
   const index = cursor()
     ? Math.max(
@@ -69,8 +71,7 @@ function charts(points) {
   return h(
     "div.rates",
     {},
-    series().map(([label, read, format, shown]) => {
-      if (!shown) return null;
+    series(kinds).map(([label, read, format]) => {
       const values = points.map((point) => read(point) ?? 0);
       const value = read(points[index]);
       return [

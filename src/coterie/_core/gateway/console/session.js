@@ -14,12 +14,10 @@ export function about() {
   return /** @type {About} */ (live("about", {}).data);
 }
 
-/** Whether the program has something of one of these kinds, such as "topic". @param {string[]} kinds */
+/** Whether the program has something of one of these kinds, such as "task". @param {string[]} kinds */
 export function declares(...kinds) {
   return kinds.some((kind) => about().declares.includes(kind));
 }
-
-export const hasCalls = () => declares("service", "actor");
 
 /** Whether to show the values of runs. With logins each look is logged, so the user has to ask for it. */
 export function showsValues() {

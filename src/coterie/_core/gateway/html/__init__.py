@@ -1,4 +1,4 @@
-"""Pages and drawings: HTML and SVG whose text is escaped by construction, in one style, light and dark.
+"""Pages: HTML whose text is escaped by construction, in one style, light and dark.
 
     TEMPLATE = Template(style=".late { color: var(--accent); }")
     TEMPLATE.render("Nodes", element("h1", "Nodes"), element("p", "<b> is shown as it is", class_="late"))
@@ -6,8 +6,7 @@
 A page loads nothing from elsewhere.
 """
 
-from .drawing import Drawing, Timeline
 from .markup import Markup, element
 from .page import Template
 
-__all__ = ["Drawing", "Markup", "Template", "Timeline", "element"]
+__all__ = ["Markup", "Template", "element"]

@@ -1,7 +1,7 @@
 """Executions: code that runs again after a crash or an error, and whose effects happen once.
 
-An idempotent call, a tick, the handling of an event, a workflow's step, an actor's message and a reminder are
-all executions. They share one promise:
+A task, a step of a workflow and a tick of a schedule are executions, and so are the handlers that extensions
+run. They share one promise:
 
     After any interruption, Coterie's data is what some uninterrupted run would have left, given the latest
     answers from outside. Otherwise the execution is parked before its next effect.
@@ -26,7 +26,7 @@ from .items import ItemMarks, variable_at
 from .journal import RAW, Journal, Owner, PendingCommits, SelfRecording, StepRecord, read_record
 from .lasting import Held, Variables
 from .once import once
-from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
+from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries, read_tries
 from .raised import preserve, revive
 from .records import Ask, RecordKind, classes_in, digest_of
@@ -52,7 +52,6 @@ from .supervisor import SUSPECT, Again, Done, Failed, RetryPolicy, Supervisor
 
 __all__ = [
     "EFFECT",
-    "MANY_OUTAGES",
     "OUTAGES",
     "PLAIN",
     "RAW",

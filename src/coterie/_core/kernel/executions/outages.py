@@ -10,14 +10,12 @@ from ...errors import DeadlineExceeded, LeaseLost, Overloaded, TimedOut, Unavail
 from ...ports.background import backoff_s
 from ...ports.codec import UndecodablePayload
 
-__all__ = ["MANY_OUTAGES", "OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s", "patiently"]
+__all__ = ["OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s", "patiently"]
 
 T = TypeVar("T")
 
 OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
 """The errors that mean "no answer for now"."""
-MANY_OUTAGES = 20
-"""This many in a row take about a minute. Then the doctor reports work that has had an effect."""
 
 
 def is_outage(error: BaseException) -> bool:

@@ -20,7 +20,7 @@ from ...errors import AlreadyExists, Conflict, LeaseLost, NotFound, Unavailable
 from ...ports.background import Background, wait_at_most
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
-from ...ports.store import ABSENT, Batch, Check, Commit, Put, Store, version_of
+from ...ports.store import ABSENT, ChangeBatch, Check, Commit, Put, Store, version_of
 from .. import StoreLease, follow
 from ..members import Event, EventKind, Member, MemberState, View
 from .absence import Absences
@@ -275,7 +275,7 @@ class Membership:
         raise LeaseLost("this node is no member of the cluster any more")
 
     async def _follow(self, ready: Callable[[], None]) -> None:
-        def apply(batch: Batch) -> None:
+        def apply(batch: ChangeBatch) -> None:
             self.fresh = True
             events = self.view.apply(batch)
             ready()

@@ -1,1 +1,1 @@
-"""Which node owns which partition. Consumer groups and actors both share their work this way."""
+"""Which node owns which partition. Extensions spread their work over the nodes this way."""

@@ -22,7 +22,7 @@ import msgspec
 from ...errors import Conflict, LeaseLost
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.codec import record_decoder
-from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put, version_of
+from ...ports.store import ABSENT, Change, ChangeBatch, Check, Commit, Put, version_of
 from .. import Runtime, StoreLease, follow
 from ..claims import Claim, Lost
 from ..membership import Member, MembershipBlock, MemberState
@@ -58,7 +58,7 @@ class Worker(Protocol):
 
 
 class Unit(msgspec.Struct, frozen=True, eq=False):
-    """Something whose partitions the nodes share: a consumer group, a topic's relays, an actor type."""
+    """Something whose partitions the nodes share, so that each partition has one owner."""
 
     name: str
     partitions: int
@@ -185,7 +185,7 @@ class Groups:
     async def _follow(self) -> NoReturn:
         await follow(self.runtime.ports.store, self.keys.groups, self._apply)
 
-    def _apply(self, batch: Batch) -> None:
+    def _apply(self, batch: ChangeBatch) -> None:
         if batch.snapshot:
             self._plans.clear()
             self._pins.clear()

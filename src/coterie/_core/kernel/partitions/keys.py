@@ -10,7 +10,7 @@ from __future__ import annotations
 __all__ = ["MOSTLY_IDLE", "GroupKeys"]
 
 MOSTLY_IDLE = "-"
-"""Units named `-/...`, such as the relays of topics, are balanced separately from the others."""
+"""Units named `-/...` are internal, and balanced separately from the others."""
 
 
 class GroupKeys:

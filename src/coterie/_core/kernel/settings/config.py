@@ -18,7 +18,7 @@ import msgspec
 
 from ...errors import InvalidConfiguration
 from ...ports import mask_url
-from ...ports.ranges import DAY_S, Field, Range, check_fields, fields_of
+from ...ports.ranges import DAY_S, Field, Range, check_fields, field_rules
 from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
 
@@ -295,7 +295,7 @@ def check_lines(name: str, lines: Sequence[str]) -> None:
 
 
 def check_address(name: str, address: str, alternative: str) -> None:
-    """Raise `InvalidConfiguration` unless the setting `name` is HOST:PORT. The error names the `alternative`."""
+    """Raise `InvalidConfiguration` unless the setting `name` is HOST:PORT."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise InvalidConfiguration(
@@ -314,7 +314,7 @@ def check_secrets(settings: NodeConfig | Settings) -> None:
 def options_of(kind: type[NodeConfig | Settings]) -> Mapping[str, Option]:
     """Return the fields of `kind` that are declared with `setting`, by name."""
     if kind not in _OPTIONS:
-        rules = fields_of(cast("type", kind))
+        rules = field_rules(cast("type", kind))
         _OPTIONS[kind] = {
             each.name: Option(
                 name=each.name,

@@ -4,7 +4,7 @@ Both go through a `Portal`. It lets a task on the node's loop do what a thread a
 exactly what a coroutine would: the same journal, locks, deadlines and errors.
 """
 
-from .blocking import Blocking, BlockingApp, Synchronous, blocking, on_own_loop, unwrapped
+from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped
 from .mistakes import follow_threads, on_a_loop
 from .plain import as_async, counts_as_async, in_thread, is_async, is_plain
 from .portal import has_loop
@@ -17,6 +17,7 @@ __all__ = [
     "Synchronous",
     "as_async",
     "blocking",
+    "blocking_type",
     "counts_as_async",
     "follow_threads",
     "has_loop",

@@ -15,19 +15,18 @@ from contextlib import (
 )
 from contextvars import ContextVar
 from functools import partial
-from types import TracebackType
+from types import GenericAlias, TracebackType
 from typing import Any, TypeVar
 
 from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ...ports.threads import ProgramThreads
-from .forms import blocking_form
 from .mistakes import on_a_loop
 from .plain import counts_as_async, is_async
 from .portal import Portal, check_may_block
 from .presence import Presence, own_loop
 
-__all__ = ["Blocking", "BlockingApp", "Synchronous", "blocking", "on_own_loop", "unwrapped"]
+__all__ = ["Blocking", "BlockingApp", "Synchronous", "blocking", "blocking_type", "on_own_loop", "unwrapped"]
 
 T = TypeVar("T")
 
@@ -50,14 +49,16 @@ class Synchronous:
             if inspect.isfunction(method) and is_async(method):
                 setattr(cls, name, counts_as_async(on_a_loop(method)))
 
-    @blocking_form
-    def sync(self) -> Blocking:
+    @property
+    def sync(self) -> Any:
         """The same handle for code that is not `async`: `stock.sync.get("tea")`.
 
         Calls block, `async for` becomes `for`, and `async with` becomes `with`. It works in any thread. If no
         node of the app runs in this process, the first use connects to the configured engine.
 
-        For annotations, `coterie._core.kernel.synchronous.forms` has the types, such as `BlockingHandle[int]`.
+        Coterie's handles declare exact types for it, such as `BlockingHandle[int]`, which are in the module
+        `forms` of their package. A subclass can do the same under `TYPE_CHECKING`, as `Task` does.
+        `BlockingHandle[int]`.
         """
         return Blocking(self, self.presence)
 
@@ -192,3 +193,10 @@ def _adapted(result: Any, presence: Presence) -> Any:
     if type(result) is list and result and isinstance(result[0], Synchronous):
         return [Blocking(each, presence) for each in result]
     return result
+
+
+def blocking_type(name: str) -> type:
+    """Return a placeholder for a type that only a stub defines. A module `forms` uses it as `__getattr__`."""
+    if not name.startswith("Blocking"):
+        raise AttributeError(name)
+    return type(name, (), {"__class_getitem__": classmethod(GenericAlias)})

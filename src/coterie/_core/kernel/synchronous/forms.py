@@ -1,18 +1,12 @@
-"""The types of `.sync`, such as `BlockingHandle[int]`. They are in `forms.pyi`, which type checkers read.
+"""The types of `.sync`, such as `BlockingHandle[int]`. Type checkers read them from `forms.pyi`.
 
 At run time, their names serve only in annotations.
 """
 
 from __future__ import annotations
 
-from types import GenericAlias
+from .blocking import blocking_type
 
-__all__ = ["blocking_form"]
+__all__: list[str] = []
 
-blocking_form = property
-
-
-def __getattr__(name: str) -> type:
-    if not name.startswith("Blocking"):
-        raise AttributeError(name)
-    return type(name, (), {"__class_getitem__": classmethod(GenericAlias)})
+__getattr__ = blocking_type

@@ -13,50 +13,29 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Generic, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
-from coterie.services.resilience.shared_rate import RateLimit
-from coterie.events.events import Event
-from coterie.events.positions import Start
-from coterie.events.topic import Subscription, Topic
-from ...gateway.admin.facts import NodeStatus
-from coterie.replicated.merged.session import Session
-from ..settings.config import NodeConfig
-from ...node.node import Node
-from ...ports.external import GivenHeaders
-from coterie.ledger.ledger import Ledger, LedgerEntry, LedgerStatus
-from coterie.ledger.notes import Checkpoint
-from coterie.ledger.receipts import Receipt
-from ...state.coordination.election import Election, Leader
-from ...state.coordination.lease import Lease
-from ...state.coordination.locks import Lock, Lockable, ReadWriteLock, Semaphore
-from coterie.replicated.crdt.kinds import Mergeable
-from coterie.replicated.large.maps import LargeMap
-from coterie.replicated.merged.maps import MergedMap
-from ...state.strong.deadlines import Ttl
-from ...state.strong.fencing import Fencing
-from ...state.strong.maps import MapChange, StrongMap
-from ...state.strong.transactions import Transactional
-from ...state.strong.values import Item
-from ...work.schedules.machine import Run, SchedulePolicy, Unparking
-from ...work.schedules.schedule import Schedule
-from ...work.schedules.stored import Schedules, StoredSchedule
-from ...work.tables.steps import SqlStep
-from ...work.workflows.batch import Batch, Progress
-from ...work.workflows.queries import Query
-from ...work.workflows.queues import Queue
-from ...work.workflows.records import Status
-from ...work.workflows.signals import Signal
-from ...work.workflows.status import RunStatus
-from ...work.workflows.task import Task
-from ...work.workflows.updates import Update
-from ...work.workflows.workflow import Handle, Starter, Workflow
+from coterie._core.gateway.admin.facts import NodeStatus
+from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.state.coordination.election import Leader
+from coterie._core.state.coordination.lease import Lease
+from coterie._core.state.strong.deadlines import Ttl
+from coterie._core.state.strong.fencing import Fencing
+from coterie._core.state.strong.maps import MapChange
+from coterie._core.state.strong.values import Item
+from coterie._core.work.schedules.machine import Run, SchedulePolicy, Unparking
+from coterie._core.work.workflows.batch import Progress
+from coterie._core.work.workflows.queries import Query
+from coterie._core.work.workflows.queues import Queue
+from coterie._core.work.workflows.records import Status
+from coterie._core.work.workflows.signals import Signal
+from coterie._core.work.workflows.status import RunStatus
+from coterie._core.work.workflows.updates import Update
+from coterie._core.work.workflows.workflow import Handle
 
 _A = TypeVar("_A")
 _B = TypeVar("_B")
 _D = TypeVar("_D")
-_E = TypeVar("_E")
-_Mergeable = TypeVar("_Mergeable", bound=Mergeable)
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _Ts = TypeVarTuple("_Ts")
@@ -69,27 +48,6 @@ class _Form:
 class BlockingConnection(_Form):
     def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
         """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
-
-class BlockingCluster(_Form):
-    @property
-    def nodes(self) -> list[Node]: ...
-    def run_until_idle(self, timeout_s: float = 30.0) -> None:
-        """Wait until no run is under way or due, and all events and rows of outboxes are dealt with."""
-    def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
-        """Return the arguments, by name, of each run of a task or a workflow, the oldest run first."""
-    def add(self, *, zone: str = "", weight: float = 1.0, queues: str = "") -> Node:
-        """Start one more node and return it. The parameters are the settings of these names."""
-    def restart(self, node: Node) -> Node:
-        """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
-    def add_edge(self, name: str, sync: str) -> Node:
-        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`. Use its handles with `on`."""
-    @staticmethod
-    def on(node: Node) -> AbstractContextManager[None]:
-        """Let the app's handles lead to `node` within the `with`."""
-    def stop(self, index: int) -> Node:
-        """End a node as SIGTERM would: it drains, and leaves the cluster."""
-    def kill(self, index: int) -> Node:
-        """End a node as a crash would: its calls are lost, and its lease ends only in its own time."""
 
 class BlockingApp(_Form):
     def connect(
@@ -104,10 +62,6 @@ class BlockingApp(_Form):
         """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
     def election(self, name: str, *, wait_s: float | None = None) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
-    def session(
-        self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False
-    ) -> AbstractContextManager[Session]:
-        """Run an `async with` block, and all that it calls, in a causal session."""
     @overload
     def __call__(
         self, function: Callable[_P, Awaitable[Handle[_R]]], /
@@ -182,33 +136,6 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
 
 class BlockingTransactional(_Form, Generic[_P, _R]):
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
-
-class BlockingTopic(_Form, Generic[_E]):
-    @property
-    def name(self) -> str: ...
-    @property
-    def dead_letters(self) -> BlockingTopic[_E]:
-        """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
-    def publish(
-        self,
-        event: _E,
-        *,
-        id: str = "",
-        after_s: float = 0.0,
-        key: str | bytes | None = None,
-        headers: GivenHeaders = ...,
-    ) -> None:
-        """Publish `event`. It is stored when this returns."""
-    def publish_many(self, events: Iterable[_E]) -> None:
-        """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
-    def read(self, *, start: Start = "latest") -> Iterator[Event[_E]]:
-        """Yield events as they are published, without a group: every reader gets all of them."""
-
-class BlockingSubscription(_Form, Generic[_E]):
-    def __call__(self, event: _E | Sequence[_E]) -> None:
-        """Call the handler, for tests: with a transaction, if it takes one."""
-    def lag(self) -> int:
-        """Return how many events the group has yet to handle, about."""
 
 class BlockingStrongMap(_Form, Generic[_V]):
     @property
@@ -326,41 +253,11 @@ class BlockingReadWriteLock(_Form):
     @property
     def write(self) -> BlockingLockable: ...
 
-class BlockingRateLimit(_Form):
-    def acquire(self, key: str = "", *, units: int = 1) -> None:
-        """Take `units` for `key`."""
-
 class BlockingQuery(_Form, Generic[_R]):
     def report(self, value: _R) -> None:
         """Set the answer from inside a step, and store it now. That costs one commit."""
     def reported(self) -> _R | None:
         """Return what the running step has last reported, also in an earlier attempt or on another node."""
-
-class BlockingMergedMap(_Form, Generic[_Mergeable]):
-    @property
-    def name(self) -> str: ...
-    def get(self, key: str, *, fresh: bool = False) -> _Mergeable:
-        """Return a snapshot of the value of `key`."""
-    def update(
-        self, key: str, fn: Callable[[_Mergeable], object], *, durable: bool = False, once: bool = True
-    ) -> _Mergeable:
-        """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
-    def put(self, key: str, value: object, *, durable: bool = False) -> None:
-        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
-    def delete(self, key: str, *, durable: bool = False) -> None:
-        """Remove all that its node has seen of `key`. Concurrent changes survive."""
-    def scan(
-        self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
-    ) -> Generator[Item[_Mergeable]]:
-        """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
-    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_Mergeable]]:
-        """Yield each change of the keys that start with `prefix`, beginning with the values that exist."""
-
-class BlockingLargeMap(BlockingMergedMap[_Mergeable]):
-    def scan(self, *_: object, **__: object) -> NoReturn:
-        """Raise `Unsupported`."""
-    def watch(self, *_: object, **__: object) -> NoReturn:
-        """Raise `Unsupported`."""
 
 class BlockingLockable(_Form):
     @property
@@ -384,20 +281,6 @@ class BlockingElection(BlockingLockable):
         """Return the names of all candidates, the leader first and then in their order."""
     def watch(self) -> Generator[Leader | None]:
         """Yield the present leader, then each change. Endless; raises `Unavailable` when the Store does."""
-
-class BlockingLedger(_Form, Generic[_E]):
-    def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:
-        """Return the receipt for the first event with an id, or for the event at a position."""
-    def checkpoint(self) -> Checkpoint | None:
-        """Return the latest checkpoint that the witnesses have cosigned; None before the first."""
-    def status(self) -> LedgerStatus:
-        """Return how far it is, and whether it has raised an alarm."""
-    def entries(self, start: int = 0) -> Iterator[LedgerEntry[_E]]:
-        """Yield the events from the position `start` on, also those that are not sealed yet."""
-    def erase(self, id: str | int, *, reason: str) -> None:
-        """Delete the data of all events with an id, or of the one at a position. The tree stays valid."""
-    def verify(self, *kept: Checkpoint | str) -> int:
-        """Read everything, compute the tree again, and return how many entries were checked."""
 
 class BlockingHandle(_Form, Generic[_R]):
     @property
@@ -436,52 +319,3 @@ class BlockingBatch(_Form, Generic[_R]):
         """Fold the results in the order of the inputs, in the caller. Raises the first error among them."""
     def cancel(self) -> None:
         """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""
-
-class blocking_form:
-    def __init__(self, getter: Callable[[Any], object], /) -> None: ...
-    @overload
-    def __get__(self, handle: Batch[_R], owner: object, /) -> BlockingBatch[_R]: ...
-    @overload
-    def __get__(self, handle: Handle[_R], owner: object, /) -> BlockingHandle[_R]: ...
-    @overload
-    def __get__(self, handle: Ledger[_E], owner: object, /) -> BlockingLedger[_E]: ...
-    @overload
-    def __get__(self, handle: Election, owner: object, /) -> BlockingElection: ...
-    @overload
-    def __get__(self, handle: Lock, owner: object, /) -> BlockingLock: ...
-    @overload
-    def __get__(self, handle: Semaphore, owner: object, /) -> BlockingSemaphore: ...
-    @overload
-    def __get__(self, handle: Lockable, owner: object, /) -> BlockingLockable: ...
-    @overload
-    def __get__(self, handle: LargeMap[_Mergeable], owner: object, /) -> BlockingLargeMap[_Mergeable]: ...
-    @overload
-    def __get__(self, handle: MergedMap[_Mergeable], owner: object, /) -> BlockingMergedMap[_Mergeable]: ...
-    @overload
-    def __get__(self, handle: Query[_R], owner: object, /) -> BlockingQuery[_R]: ...
-    @overload
-    def __get__(self, handle: RateLimit, owner: object, /) -> BlockingRateLimit: ...
-    @overload
-    def __get__(self, handle: ReadWriteLock, owner: object, /) -> BlockingReadWriteLock: ...
-    @overload
-    def __get__(self, handle: StoredSchedule, owner: object, /) -> BlockingStoredSchedule: ...
-    @overload
-    def __get__(self, handle: Schedule, owner: object, /) -> BlockingSchedule: ...
-    @overload
-    def __get__(self, handle: Schedules[*_Ts], owner: object, /) -> BlockingSchedules[*_Ts]: ...
-    @overload
-    def __get__(self, handle: SqlStep[_P, _R], owner: object, /) -> BlockingSqlStep[_P, _R]: ...
-    @overload
-    def __get__(self, handle: Starter[_P, _R], owner: object, /) -> BlockingStarter[_P, _R]: ...
-    @overload
-    def __get__(self, handle: StrongMap[_V], owner: object, /) -> BlockingStrongMap[_V]: ...
-    @overload
-    def __get__(self, handle: Subscription[_E], owner: object, /) -> BlockingSubscription[_E]: ...
-    @overload
-    def __get__(self, handle: Topic[_E], owner: object, /) -> BlockingTopic[_E]: ...
-    @overload
-    def __get__(self, handle: Transactional[_P, _R], owner: object, /) -> BlockingTransactional[_P, _R]: ...
-    @overload
-    def __get__(self, handle: Task[_P, _R], owner: object, /) -> BlockingTask[_P, _R]: ...
-    @overload
-    def __get__(self, handle: Workflow[_P, _R], owner: object, /) -> BlockingWorkflow[_P, _R]: ...

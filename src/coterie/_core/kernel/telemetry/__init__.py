@@ -2,7 +2,7 @@
 
 from .metrics import Counter, Family, Histogram, counter, counters, gauge, gauges
 from .prometheus import render
-from .red import Key, Meter, Reading
+from .red import Key, Meter, Reading, WorkKind
 
 __all__ = [
     "Counter",
@@ -11,6 +11,7 @@ __all__ = [
     "Key",
     "Meter",
     "Reading",
+    "WorkKind",
     "counter",
     "counters",
     "gauge",

@@ -1,4 +1,4 @@
-"""`Failures`: which methods, workflows and topics fail on a node now, and with what. No I/O.
+"""`Failures`: which work fails on a node now, and with what error. No I/O.
 
 A meter counts since the node started. The doctor needs to know how long the trouble has lasted, and whether
 it is over. So failures are kept in streaks, which successes end, or time.
@@ -17,16 +17,17 @@ from .red import Meter
 __all__ = ["RECENT_S", "Failing", "Failures"]
 
 RECENT_S = 300.0
-"""For how long failures, errors, events of policies and dropped log lines count as a present problem."""
+"""For how long events such as failures, errors and dropped log lines count as a present problem."""
 _ENDS_A_STREAK = 100
 """This many successes in a row. Work that fails more rarely never has a long streak."""
 _FEWEST_TO_RECOVER = 10
 
 
 class Failing(msgspec.Struct, frozen=True, kw_only=True):
-    """A `method`, `workflow` or `topic` that has failed `failed` times of `count`, from the first on."""
+    """Work that has failed `failed` times of `count`, counted from its first failure."""
 
     kind: str
+    """The name of its `WorkKind`, such as `workflow`."""
     name: str
     failed: int
     count: int

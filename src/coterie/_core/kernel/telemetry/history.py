@@ -62,7 +62,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a node did in `seconds`: one reading for each kind of work that it had."""
+    """What a node did in `seconds`: one reading for each kind of work that it measures, even if idle."""
 
     seconds: float
     totals: dict[str, Reading]
@@ -134,15 +134,13 @@ class MetricHistory:
     def _frame(self, now: Snapshot) -> _Frame:
         last = self._last
         readings: list[tuple[Key, Reading]] = []
-        by_kind: defaultdict[str, list[Reading]] = defaultdict(list)
+        by_kind: dict[str, list[Reading]] = {key[0]: [] for key in now.readings}
         for key, reading in now.readings.items():
             before = last.readings.get(key)
             if reading.pending or (reading != before and reading.count):
                 readings.append((key, change := reading.since(before)))
                 by_kind[key[0]].append(change)
-        totals = {
-            kind: Reading.total(by_kind[kind]) for kind in ("method", "group", "workflow") if kind in by_kind
-        }
+        totals = {kind: Reading.total(changes) for kind, changes in by_kind.items()}
         summary = Summary(
             now.time - last.time, totals, now.cpu_s - last.cpu_s, now.memory_bytes, now.loop_lag_s
         )

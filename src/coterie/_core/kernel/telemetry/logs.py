@@ -23,7 +23,7 @@ __all__ = [
     "ErrorGroups",
     "add_context",
     "conceal",
-    "describe",
+    "describe_error",
     "exception_of",
     "logged_as",
     "mark_logged",
@@ -47,14 +47,14 @@ _secrets: set[str] = set()
 
 
 def parse_levels(text: str) -> dict[str, int]:
-    """Return the levels in a text such as `info,coterie.topics=debug` by logger; the root's name is empty."""
+    """Return the levels in a text like `info,coterie.workflows=debug` by logger; the root's name is empty."""
     levels = {}
     for part in filter(None, text.replace(" ", "").split(",")):
         name, _, level = part.rpartition("=")
         if level.lower() not in _LEVELS or not re.fullmatch(r"[\w.-]{0,100}", name):
             raise InvalidConfiguration(
                 f"log_level must be LEVEL or LOGGER=LEVEL, separated by commas, not {part[:120]!r}",
-                hint=f"for instance info,coterie.topics=debug; the levels are {', '.join(_LEVELS)}",
+                hint=f"for instance info,coterie.workflows=debug; the levels are {', '.join(_LEVELS)}",
             )
         levels["" if name == "root" else name] = logging.getLevelNamesMapping()[level.upper()]
     return levels
@@ -85,7 +85,7 @@ def _masked(url: re.Match[str]) -> str:
     return mask_url(bare) + url[0][len(bare) :] if "@" in bare or "=" in bare else url[0]
 
 
-def describe(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return an exception as `Type: message`, shortened and without secrets."""
     try:
         message = redact(str(error), 1000)[:256]

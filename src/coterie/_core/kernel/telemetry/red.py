@@ -5,42 +5,45 @@ from __future__ import annotations
 import operator
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TypeAlias
 
 import msgspec
 
 from .metrics import LATENCY_BUCKETS_S, Distribution, Family, counters, histograms
 
-__all__ = ["BOUNDS_S", "Key", "Meter", "Reading", "red_families"]
+__all__ = ["Key", "Meter", "Reading", "WorkKind"]
 
 Key: TypeAlias = tuple[str, ...]
-"""A kind of work, as in `BOUNDS_S`, and then the values of its labels: `("group", "shipping", "orders")`."""
+"""The name of a `WorkKind`, followed by the values of its labels: `("workflow", "checkout")`."""
 
-BOUNDS_S: Mapping[str, tuple[float, ...]] = {
-    "method": LATENCY_BUCKETS_S,
-    "peer": (),  # Only the mean: the number of these series grows with the square of the nodes.
-    "topic": LATENCY_BUCKETS_S,
-    "group": LATENCY_BUCKETS_S,
-    "workflow": (
-        0.01,
-        0.03,
-        0.1,
-        0.3,
-        1,
-        3,
-        10,
-        30,
-        100,
-        300,
-        1200,
-        3600,
-        21_600,
-        86_400,
-        604_800,
-        2_592_000,
-    ),
-}
-"""The upper bounds of the buckets of each kind of work."""
+
+@dataclass(frozen=True, kw_only=True)
+class WorkKind:
+    """A kind of work that a block measures. The block lists it in `Block.work`.
+
+    `count`, `errors` and `duration` are each the name of a Prometheus metric and its help text.
+    """
+
+    name: str
+    labels: tuple[str, ...]
+    count: tuple[str, str]
+    errors: tuple[str, str]
+    duration: tuple[str, str]
+    buckets_s: tuple[float, ...] = LATENCY_BUCKETS_S
+    """The upper bounds of the buckets for durations."""
+    title: str = ""
+    """What the console calls this work, in the plural: "Runs". Without a title, the overview omits it."""
+    pending_title: str = ""
+    """The title of a chart of `Reading.pending`, if the overview should have one."""
+
+    def families(self, readings: Mapping[Key, Reading]) -> Iterator[Family]:
+        """Yield the three metrics of this kind. Series start at 0, so that `rate` sees the first error."""
+        rows = {key[1:]: reading for key, reading in readings.items() if key[0] == self.name}
+        took = {key: Distribution(self.buckets_s, each.buckets, each.seconds) for key, each in rows.items()}
+        yield counters(*self.count, self.labels, {key: each.count for key, each in rows.items()})
+        yield counters(*self.errors, self.labels, {key: each.errors for key, each in rows.items()})
+        yield histograms(*self.duration, self.labels, took)
 
 
 class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -52,7 +55,7 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
     buckets: tuple[int, ...] = ()
     """As `Distribution.counts`. Their sum can differ from `count`: a batch has only one duration."""
     pending: int = 0
-    """The work that was left at the end: calls under way, events of lag, or runs."""
+    """The work that was under way or waiting at the end, such as active runs."""
 
     def since(self, before: Reading | None) -> Reading:
         """Return what was added after `before`. If the count has fallen, it has restarted from 0."""
@@ -75,12 +78,12 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
         merged = tuple(map(sum, zip(*filter(None, buckets), strict=False)))
         return cls(sum(count), sum(errors), sum(seconds), merged, sum(left) if pending is None else pending)
 
-    def quantile_s(self, kind: str, quantile: float) -> float | None:
+    def quantile_s(self, kind: WorkKind, quantile: float) -> float | None:
         """Estimate a quantile as Prometheus's `histogram_quantile` does. None if nothing was timed."""
         rank, lower = quantile * sum(self.buckets), 0.0
         if not rank:
             return None
-        for upper, count in zip(BOUNDS_S[kind], self.buckets, strict=False):
+        for upper, count in zip(kind.buckets_s, self.buckets, strict=False):
             if rank <= count:
                 return lower + (upper - lower) * rank / count
             rank, lower = rank - count, upper
@@ -92,8 +95,8 @@ class Meter:
 
     __slots__ = ("_bounds", "count", "counts", "errors", "seconds")
 
-    def __init__(self, kind: str) -> None:
-        self._bounds = BOUNDS_S[kind]
+    def __init__(self, kind: WorkKind) -> None:
+        self._bounds = kind.buckets_s
         self.count: int = 0
         self.errors: int = 0
         self.seconds: float = 0.0
@@ -107,47 +110,3 @@ class Meter:
     def reading(self, pending: int = 0) -> Reading:
         """Return what was counted so far."""
         return Reading(self.count, self.errors, self.seconds, tuple(self.counts), pending)
-
-
-def red_families(readings: Mapping[Key, Reading]) -> Iterator[Family]:
-    """Yield three metrics for each kind of work. Series start at 0, so that `rate` sees the first error."""
-    count, errors, took = _columns(readings, "method")
-    labels: tuple[str, ...] = ("service", "method")
-    yield counters("coterie_calls_total", "Calls that the node has answered or refused.", labels, count)
-    yield counters("coterie_call_errors_total", "Calls that failed by the service's fault.", labels, errors)
-    yield histograms("coterie_call_duration_seconds", "How long methods took to answer.", labels, took)
-
-    count, errors, took = _columns(readings, "peer")
-    labels = ("service", "peer")
-    yield counters("coterie_peer_calls_total", "Attempts to call another node.", labels, count)
-    yield counters("coterie_peer_errors_total", "Attempts that failed by that node's fault.", labels, errors)
-    yield histograms("coterie_peer_duration_seconds", "How long attempts took; no buckets.", labels, took)
-
-    count, errors, took = _columns(readings, "topic")
-    labels = ("topic",)
-    yield counters("coterie_publishes_total", "Events that the node has sent to the log.", labels, count)
-    yield counters("coterie_publish_errors_total", "Events that the log did not confirm.", labels, errors)
-    yield histograms("coterie_publish_duration_seconds", "How long a batch took to append.", labels, took)
-
-    count, errors, took = _columns(readings, "group")
-    labels = ("group", "topic")
-    yield counters("coterie_deliveries_total", "Attempts to handle an event.", labels, count)
-    yield counters("coterie_delivery_errors_total", "Attempts in which the handler failed.", labels, errors)
-    yield histograms("coterie_delivery_duration_seconds", "How long handlers took.", labels, took)
-
-    count, errors, took = _columns(readings, "workflow")
-    labels = ("workflow",)
-    yield counters("coterie_workflows_total", "Runs that ended or were parked on the node.", labels, count)
-    yield counters("coterie_workflow_errors_total", "Runs that failed or were parked.", labels, errors)
-    yield histograms("coterie_workflow_duration_seconds", "Time from a run's start to its end.", labels, took)
-
-
-def _columns(
-    readings: Mapping[Key, Reading], kind: str
-) -> tuple[dict[Key, float], dict[Key, float], dict[Key, Distribution]]:
-    rows = [(key[1:], reading) for key, reading in readings.items() if key[0] == kind]
-    return (
-        {labels: each.count for labels, each in rows},
-        {labels: each.errors for labels, each in rows},
-        {labels: Distribution(BOUNDS_S[kind], each.buckets, each.seconds) for labels, each in rows},
-    )

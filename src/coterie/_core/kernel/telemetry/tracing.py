@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import AsyncGenerator, Generator, Iterable, Mapping
-from contextlib import aclosing, contextmanager
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
 from ...ports.context import CURRENT, Carrier, Metadata, trace_in
@@ -34,7 +34,6 @@ __all__ = [
     "resumed",
     "resumed_span",
     "trace_ids",
-    "traced_items",
 ]
 
 T = TypeVar("T")
@@ -264,22 +263,3 @@ def resumed_span(
     if not is_tracing():
         return Span(trace_in(parent))
     return _RecordedSpan(name, kind, attributes, parent=_extracted(parent), links=links, expected=expected)
-
-
-async def traced_items(items: AsyncGenerator[T, None], span: Span) -> AsyncGenerator[T, None]:
-    """Yield `items` within one span. It is current while an item is made, but not while the reader has it."""
-    failure = None
-    try:
-        async with aclosing(items):
-            while True:
-                with span.current():
-                    try:
-                        item = await anext(items)
-                    except StopAsyncIteration:
-                        return
-                yield item
-    except BaseException as error:
-        failure = error
-        raise
-    finally:
-        span.end(failure)

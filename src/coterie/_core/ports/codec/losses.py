@@ -24,7 +24,7 @@ def loss_check(info: Any) -> Callable[[], Any] | None:
     """Return what says whether values of a type may hold something that `find_loss` finds.
 
     That is so if one of its classes has subclasses, and always for a TypedDict and a time. None if there are
-    no such types. Each call of a service runs it, so for a single class it is that class's own method.
+    no such types. Each remote call runs it, so for a single class it is that class's own method.
     """
     if any(
         isinstance(each, inspect.TypedDictType | inspect.TimeType) for each in parts(info, in_models=True)

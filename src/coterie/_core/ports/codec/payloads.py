@@ -15,7 +15,7 @@ _ENCODED = b"\xc1e"
 class PayloadCodec(Protocol):
     """Transforms the payloads that an app stores, usually to encrypt them: `App("shop", payload_codec=...)`.
 
-    Payloads are arguments, results, signals, the values of maps, the state of actors, and events, also in the
+    Payloads are arguments, results, signals, the values of maps, and the like of extensions, also in the
     rows that Coterie writes to your own database. Keys, ids, headers and errors are not payloads.
 
     Both methods are called on the event loop and on other threads, so they must be quick and thread-safe.

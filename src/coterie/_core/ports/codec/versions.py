@@ -228,16 +228,6 @@ def _without_defaults(value: Any) -> Any:
     return value
 
 
-def fields_with_defaults(value: Any) -> list[str]:
-    """Return the names of the fields that have their default in each object inside of `value`.
-
-    Another version that lacks such a field may ignore it.
-    """
-    names: dict[str, bool] = {}
-    _note_defaults(value, names)
-    return sorted(name for name, default in names.items() if default and "," not in name)
-
-
 def _note_defaults(value: Any, names: dict[str, bool]) -> None:
     """Note for the name of each field inside of `value` whether it has had its default so far."""
     inside: Iterable[Any] = ()
@@ -291,3 +281,13 @@ def _is_default(field: msgspec.inspect.Field, held: Any) -> bool:
 @lru_cache(maxsize=1024)
 def _described(cls: type) -> Any:
     return msgspec.inspect.type_info(cls)
+
+
+def fields_with_defaults(value: Any) -> list[str]:
+    """Return the names of the fields that have their default in each object inside of `value`.
+
+    Another version that lacks such a field may ignore it.
+    """
+    names: dict[str, bool] = {}
+    _note_defaults(value, names)
+    return sorted(name for name, default in names.items() if default and "," not in name)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
+from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...kernel.synchronous import forms
 from .coordination import bound
 from .lock_machine import Queued, apply_batch
 from .locks import Lockable
@@ -38,6 +40,11 @@ class Election(Lockable):
 
     def __init__(self, name: str, *, wait_s: float | None = None) -> None:
         super().__init__(QueueSpec("election", checked_name("an election", name)), wait_s)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingElection: ...
 
     async def leader(self) -> Leader | None:
         """Return the present leader, or None."""

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 import msgspec
 
 from ...errors import CorruptData
-from ...ports.store import Batch
+from ...ports.store import ChangeBatch
 
 __all__ = [
     "Granted",
@@ -122,7 +122,7 @@ def read_request(id_: str, version: int, value: bytes) -> Queued:
         raise CorruptData(f"the queue entry {id_!r} was not written by this version: {error}") from error
 
 
-def apply_batch(queue: dict[str, Queued], batch: Batch, prefix: str) -> None:
+def apply_batch(queue: dict[str, Queued], batch: ChangeBatch, prefix: str) -> None:
     """Bring `queue`, requests by id, up to date with a batch from a watch of `prefix`."""
     if batch.snapshot:
         queue.clear()

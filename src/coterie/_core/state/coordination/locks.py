@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 from ...errors import InvalidArgument
-from ...kernel.synchronous import Synchronous
+from ...kernel.synchronous import Synchronous, forms
 from .coordination import DEFAULT_WAIT_S, bound
 from .lease import Lease
 from .lock_machine import Mode
@@ -27,6 +28,11 @@ class Lockable(Synchronous):
             raise InvalidArgument(f"wait_s must be at least 0, or None for any time, not {wait_s}")
         self._spec = spec
         self._wait_s = wait_s
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingLockable: ...
 
     @property
     def name(self) -> str:
@@ -89,6 +95,11 @@ class ReadWriteLock(Synchronous):
         """`async with lock.read as lease:`, together with other readers."""
         self.write: Lockable = Lockable(QueueSpec("rwlock", name, Mode.EXCLUSIVE, mixed=True), wait_s)
         """`async with lock.write as lease:`, alone."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingReadWriteLock: ...
 
     def __repr__(self) -> str:
         return f"ReadWriteLock({self.name!r})"

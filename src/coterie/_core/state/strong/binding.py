@@ -45,7 +45,7 @@ class MapBinding(Generic[V]):
     entropy: Entropy
     operations: Operations = field(default_factory=Operations)
     expiry: Expiry | None = None
-    """None on an edge node, since the centre deletes expired entries."""
+    """None where the Store is only a view of another one, which deletes the expired entries."""
     lines: Lines | None = None
 
     # Finding keys
@@ -127,8 +127,8 @@ class MapBinding(Generic[V]):
     def _expiry(self) -> Expiry:
         if self.expiry is None:
             raise Unsupported(
-                f"an edge node cannot use ttl_s in the map {self.values.name!r}",
-                hint="let the centre write entries that expire",
+                f"this node cannot use ttl_s in the map {self.values.name!r}",
+                hint="write entries that expire on a node that reaches the engine itself",
             )
         return self.expiry
 

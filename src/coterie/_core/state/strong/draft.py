@@ -17,7 +17,7 @@ from ...kernel.executions.pages import Send
 from ...ports import Entropy
 from ...ports.context import acting
 from ...ports.participant import Branch, HostedCommit
-from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
+from ...ports.store import Check, Commit, Entry, KeyRange, Page, Put, Store, version_of
 from .batches import read_many
 from .deadlines import Ttl, without_deadline
 from .fencing import Fencing, all_of, commit_fenced, unapplied
@@ -41,7 +41,7 @@ class Draft:
         self.reads: dict[str, Entry | None] = {}
         self.expected: dict[str, int] = {}
         """The versions that keys must have, whether or not they were read."""
-        self.ranges: list[Range] = []
+        self.ranges: list[KeyRange] = []
         self.fences: list[Fencing] = []
         self.puts: dict[str, bytes] = {}
         self.deletes: set[str] = set()
@@ -52,7 +52,7 @@ class Draft:
         self.callbacks: list[Callable[[], None]] = []
         """What to call when it is committed."""
         self.outgoing: list[tuple[Put, Callable[[], None]]] = []
-        """The writes that send what was added with `Transaction.add`, each with what to call when it is committed."""
+        """The writes that send `Staged` messages, each with what to call when it is committed."""
         self.asked: list[object] = []
         """What the program has asked it to write, without ids and times. A replay knows it by this."""
         self.ended = False

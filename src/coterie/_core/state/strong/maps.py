@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
-from typing import Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import msgspec
 
 from ...errors import InvalidArgument
-from ...kernel.synchronous import Synchronous
+from ...kernel.synchronous import Synchronous, forms
 from ...ports.background import AT_ONCE
 from ...ports.codec import PLAIN_PAYLOADS, PayloadHook, type_name
 from ...ports.guarantees import Consistency, Durability
-from ...ports.store import Batch, Change, Entry
+from ...ports.store import Change, ChangeBatch, Entry
 from .binding import binding_of
 from .deadlines import Ttl, deadline_of, expires_at
 from .fencing import Fencing
@@ -62,6 +62,11 @@ class StrongMap(MapValues[V], Synchronous):
         super().__init__(name, tp, payload_hook)
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingStrongMap[V]: ...
 
     def __repr__(self) -> str:
         return f"StrongMap({self.name!r}, {type_name(self.type)})"
@@ -232,7 +237,7 @@ class StrongMap(MapValues[V], Synchronous):
                 yield MapChange(key, value, entry.version)
 
 
-def _with_deletions(batch: Batch, known: Iterable[str]) -> Iterator[Change]:
+def _with_deletions(batch: ChangeBatch, known: Iterable[str]) -> Iterator[Change]:
     """Yield the changes of `batch`. If it is a snapshot, the `known` keys that it lacks were deleted."""
     missing = dict.fromkeys(known) if batch.snapshot else {}
     for change in batch.changes:

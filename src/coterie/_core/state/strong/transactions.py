@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Set
 from types import ModuleType
 from typing import (
+    TYPE_CHECKING,
     Any,
     Concatenate,
     Generic,
@@ -40,12 +41,12 @@ from ...kernel.executions import (
     recording,
     within_scope,
 )
-from ...kernel.synchronous import Synchronous
+from ...kernel.synchronous import Synchronous, forms
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, result_codec
 from ...ports.context import Scope, current
 from ...ports.entropy import Entropy
-from ...ports.store import Entry, Page, Range, Store
+from ...ports.store import Entry, KeyRange, Page, Store
 from .binding import MapBinding, binding_of
 from .contenders import Contender
 from .deadlines import Ttl, expires_at
@@ -189,7 +190,7 @@ class Transaction:
             if len(items) >= limit or not page.more or wanted >= _MAX_SCANNED:
                 break
             wanted = min(2 * wanted, _MAX_SCANNED)
-        draft.ranges.append(Range(start, last, len(page.entries), page.revision))
+        draft.ranges.append(KeyRange(start, last, len(page.entries), page.revision))
         return items[:limit]
 
     def _items(self, binding: MapBinding[V], page: Page, start: str, last: str) -> list[Item[V]]:
@@ -257,7 +258,7 @@ class Transaction:
         """
         if isinstance(self._step, RecordedStep):
             raise InvalidArgument(
-                "a transaction that changes another system cannot be a part of a larger task, step or handler",
+                "a transaction that changes another system cannot be part of a larger task, step or handler",
                 hint="make it a whole step, as in `await step(transfer, ...)`, or a task of its own",
             )
         self._own_draft()
@@ -344,8 +345,17 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         self.function = function
         self.name: str = getattr(function, "__qualname__", repr(function))
         self._codec: Codec[Any] | None = None
-        self._signature: inspect.Signature | None = None
         functools.update_wrapper(self, function)
+        self._signature = signature_of(function)
+        given = [*self._signature.parameters.values()]
+        if given and given[0].kind is not inspect.Parameter.VAR_POSITIONAL:
+            del given[0]  # Callers leave out the transaction, and so does `app.task`.
+        self.__signature__: inspect.Signature = self._signature.replace(parameters=given)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingTransactional[P, R]: ...
 
     def __repr__(self) -> str:
         return f"<transactional {self.name}>"
@@ -386,7 +396,6 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         """
         if recording() is None:
             return ()
-        self._signature = self._signature or signature_of(self.function)
         given = self._signature.bind(None, *args, **kwargs).arguments
         defaults = {name: each.default for name, each in self._signature.parameters.items()}
         if "<locals>" in self.name:
@@ -401,7 +410,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     async def _replay(
         self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
     ) -> tuple[R] | None:
-        """Return the result of an earlier attempt in a tuple, or raise its error. None if there is neither."""
+        """Return the result of an earlier attempt in a tuple, or raise its error; else None."""
         if isinstance(step, RecordedStep) and isinstance(ended := _read_record(step.answer), _Ended):
             return (self._results().decode(ended.value),)
         return await rehearse(step, bound.store, lambda draft: _drafted(step, Transaction(draft, step), run))

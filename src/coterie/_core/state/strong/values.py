@@ -49,7 +49,7 @@ class MapValues(Generic[V]):
         self.payload_hook: PayloadHook = payload_hook
         self.codec: Codec[V] = codec_for(tp)
         self.after_edit: Callable[[Runtime, str], Awaitable[object]] | None = None
-        """Is called with the stored key after an operator has changed an entry, for whoever caches entries."""
+        """Is called with the stored key when an operator has changed an entry, to invalidate caches."""
         self._unknown = UnknownFields(self.codec)
 
     def encode(self, value: V, former: Entry | None = None) -> bytes:

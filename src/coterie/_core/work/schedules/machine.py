@@ -29,7 +29,7 @@ import msgspec
 from ...errors import NotFound
 from ...ports.codec import record_decoder
 from ...ports.ranges import DAY_S, Range, check_fields
-from ...ports.store import ABSENT, Batch
+from ...ports.store import ABSENT, ChangeBatch
 from .cron import Every, Timing, due
 
 __all__ = [
@@ -146,7 +146,7 @@ class ScheduleView(msgspec.Struct):
     alive: dict[float, int] = msgspec.field(default_factory=dict)
     """The version of each run's key, by its tick."""
 
-    def apply(self, batch: Batch, prefix: str) -> None:
+    def apply(self, batch: ChangeBatch, prefix: str) -> None:
         """Take over a batch from a watch of `prefix`, except for what this node has changed since."""
         if batch.snapshot:
             self.alive = {tick: version for tick, version in self.alive.items() if version > batch.revision}

@@ -20,7 +20,7 @@ from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import resumed_span
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.context import CURRENT, Call, Metadata, current
-from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put
+from ...ports.store import ABSENT, Change, ChangeBatch, Check, Commit, Put
 from ...state.coordination.coordination import Coordination
 from .machine import (
     Decided,
@@ -106,7 +106,7 @@ class ScheduleRunner:
             self._changed.set()
             await cancel_and_wait(tuple(self._runs))
 
-    def apply(self, batch: Batch) -> None:
+    def apply(self, batch: ChangeBatch) -> None:
         """Take over what a watch has seen of the schedule's keys."""
         self._view.apply(batch, self._prefix)
         self._note_decision(followed=not batch.snapshot)
@@ -121,7 +121,7 @@ class ScheduleRunner:
         if not self._changed.is_set():
             changes = (Change(each.key, each.value, each.version) for each in (record, *alive) if each)
             self._view = ScheduleView()
-            self.apply(Batch(0, tuple(changes), snapshot=True))
+            self.apply(ChangeBatch(0, tuple(changes), snapshot=True))
 
     def retire(self) -> None:
         """Let the runs that are cancelled from now on pass to other nodes, without counting as a death."""

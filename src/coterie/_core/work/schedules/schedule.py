@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import datetime
 from functools import partial
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
 
@@ -17,7 +17,7 @@ from ...kernel.clock import ClusterClock
 from ...kernel.declarations import Started
 from ...kernel.executions import Step, begin_step, is_outage, recorded
 from ...kernel.names import quoted
-from ...kernel.synchronous import Synchronous
+from ...kernel.synchronous import Synchronous, forms
 from ...kernel.table import Table
 from ...ports.annotations import signature_of
 from ...ports.context import acting, current
@@ -74,6 +74,11 @@ class Schedule(Synchronous):
         self._takes_tick = parameters == 1
         workflow: object = function
         self._start = start or (workflow.on_schedule(name) if isinstance(workflow, Startable) else None)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingSchedule: ...
 
     def __repr__(self) -> str:
         return f"Schedule({self.name!r}, {self.timing})"

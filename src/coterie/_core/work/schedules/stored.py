@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cached_property, partial
-from typing import Any, Generic, NamedTuple, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVarTuple, cast
 from zlib import crc32
 
 import msgspec
@@ -33,12 +33,12 @@ from ...kernel.commits import joined
 from ...kernel.executions import Step, begin_step, recorded
 from ...kernel.names import quoted, unquoted
 from ...kernel.reading import pages
-from ...kernel.synchronous import Presence, Synchronous
+from ...kernel.synchronous import Presence, Synchronous, forms
 from ...kernel.table import Table
 from ...ports.background import Background
 from ...ports.codec import ENCODER, record_decoder
 from ...ports.context import Principal, current
-from ...ports.store import ABSENT, Batch, Change, Commit
+from ...ports.store import ABSENT, Change, ChangeBatch, Commit
 from ...state.coordination.coordination import Coordination, bound
 from ..workflows import Handle, Workflow
 from ..workflows.options import Options
@@ -90,6 +90,11 @@ class StoredSchedule(Schedule):
         self._workflow = workflow
         self._arguments = stored.arguments
 
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingStoredSchedule: ...
+
     @property
     def arguments(self) -> dict[str, Any]:
         """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
@@ -131,6 +136,11 @@ class Schedules(Synchronous, Generic[*Ts]):
         self.name: str = workflow.base
         self.workflow: Workflow[..., Any] = workflow
         self._limit = limit
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingSchedules[*Ts]: ...
 
     def __repr__(self) -> str:
         return f"Schedules({self.name!r})"
@@ -302,7 +312,7 @@ class StoredRunners:
         finally:
             await self._background.stop()
 
-    def _apply(self, batch: Batch) -> None:
+    def _apply(self, batch: ChangeBatch) -> None:
         by_id: dict[str, list[Change]] = {id_: [] for id_ in self._running} if batch.snapshot else {}
         for change in batch.changes:
             id_ = unquoted(change.key[len(self._prefix) :].partition("/")[0])
@@ -312,7 +322,7 @@ class StoredRunners:
             if records or batch.snapshot:
                 self._define(id_, records[-1] if records else None)
             if (running := self._running.get(id_)) is not None:
-                running.runner.apply(Batch(batch.revision, tuple(changes), batch.snapshot))
+                running.runner.apply(ChangeBatch(batch.revision, tuple(changes), batch.snapshot))
 
     def _define(self, id_: str, record: bytes | None) -> None:
         """Start, replace or stop the runner of a schedule."""

@@ -13,7 +13,7 @@ import math
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
 
 import msgspec
 
@@ -101,11 +101,11 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
     def __repr__(self) -> str:
         return f"<transaction {self.__name__}>"
 
-    @forms.blocking_form
-    def sync(self) -> object:
+    @property
+    def sync(self) -> forms.BlockingSqlStep[P, R]:
         """The same for code that is not `async`, and has no open transaction."""
         self._connector.check_outside()
-        return super().sync
+        return cast("forms.BlockingSqlStep[P, R]", super().sync)
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the transaction. In a step, a handler or other code that is repeated, it commits once."""

@@ -36,7 +36,7 @@ from .letters import Row, of_message, of_signal, of_start
 from .relay import CHANNEL, Relay
 from .steps import SqlStep
 
-__all__ = ["AnyHandle", "AsyncTables", "BaseTables", "Startable", "Tables"]
+__all__ = ["AnyHandle", "AnyWorkflow", "AsyncTables", "BaseTables", "Tables"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -44,7 +44,7 @@ R = TypeVar("R")
 S = TypeVar("S")
 S_co = TypeVar("S_co", covariant=True)
 
-Startable: TypeAlias = (
+AnyWorkflow: TypeAlias = (
     "Workflow[P, R] | Starter[P, R] | forms.BlockingWorkflow[P, R] | forms.BlockingStarter[P, R]"
 )
 AnyHandle: TypeAlias = "Handle[Any] | forms.BlockingHandle[Any]"
@@ -164,7 +164,7 @@ class Tables(BaseTables, Generic[S]):
         """
         return self._transaction(function, isolation, idle_s)
 
-    def start(self, session: S, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def start(self, session: S, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a task or a workflow if the session's transaction commits, and only then.
 
         This inserts a row, and does not contact the engine. Options come from `run.options(...)`. The handle
@@ -204,7 +204,7 @@ class AsyncTables(BaseTables, Generic[S]):
         return self._transaction(function, isolation, idle_s)
 
     async def start(
-        self, session: S, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs
+        self, session: S, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Start a task or a workflow if the session's transaction commits, and only then."""
         return await self.connector.bridged(partial(self._start, session, run, args, kwargs))

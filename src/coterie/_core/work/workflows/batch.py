@@ -14,7 +14,7 @@ import itertools
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sized
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from ...errors import Cancelled, Conflict, InvalidArgument, KeyReused, NotFound
 from ...kernel import Attempts, read_all
 from ...kernel.executions import PLAIN, recorded
-from ...kernel.synchronous import Presence, Synchronous
+from ...kernel.synchronous import Presence, Synchronous, forms
 from ...ports.background import backoff_s
 from ...ports.codec import ENCODER, UNENCODABLE, Codec, record_decoder
 from ...ports.context import Principal, current
@@ -90,6 +90,11 @@ class Batch(Synchronous, Generic[R]):
         self.id: str = id_
         self.presence: Presence = task.presence
         self._task = task
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingBatch[R]: ...
 
     def __repr__(self) -> str:
         return f"<batch {path_of(self._task.name, self.id)}>"

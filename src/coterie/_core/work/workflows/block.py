@@ -21,7 +21,7 @@ from ..processes import Program, Workers
 from .history import waiting_since
 from .keys import Keys, path_in_index
 from .queues import DEFAULT
-from .runner import Runner
+from .runner import RUNS, Runner
 from .runs import Runs
 from .task import Task
 from .workflow import Workflow
@@ -38,6 +38,7 @@ class WorkflowBlock(Block):
     """Runs the workflows of an app."""
 
     name = "workflows"
+    work = (RUNS,)
     order = 40
 
     def __init__(self, runtime: Runtime) -> None:
@@ -113,7 +114,7 @@ class WorkflowBlock(Block):
         if self._runner is not None:
             runs = Counter(run.head.workflow for run in self._runner.runs.values())
             for name, meter in self._runner.meters.items():
-                yield ("workflow", name), meter.reading(runs[name])
+                yield (RUNS.name, name), meter.reading(runs[name])
 
     def queues(self) -> Iterable[Usage]:
         if self._runner is not None:

@@ -25,7 +25,7 @@ import msgspec
 from ...kernel import read_all
 from ...kernel.commits import joined
 from ...kernel.names import quoted
-from ...kernel.rate import grant
+from ...kernel.rate import grant_units
 from ...ports.codec import record_decoder
 from ...ports.store import Check, Commit, Put, Store, version_of
 from .keys import Keys
@@ -39,7 +39,7 @@ class _Served(msgspec.Struct, frozen=True, array_like=True):
     """The record of a queue."""
 
     due: float = 0.0
-    """When the rate has room for another run, in seconds since 1970; see `grant`."""
+    """When the rate has room for another run, in seconds since 1970; see `grant_units`."""
     last: Mapping[str, str] = {}
     """The key that was served last, by rank."""
 
@@ -114,7 +114,7 @@ class Places:
     def _within_rate(self, most: int) -> int:
         """Return how many runs the rate lets begin now, up to `most`."""
         if self._queue.rate is not None:
-            most, _, wait_s = grant(self._queue.rate, self._served.due, self._now, least=1, most=most)
+            most, _, wait_s = grant_units(self._queue.rate, self._served.due, self._now, least=1, most=most)
             self.free_at = self._now + wait_s if wait_s else math.inf
         return most
 
@@ -159,7 +159,7 @@ class Places:
         """Return the change of the queue's record, for the commit that takes the runs `taken`."""
         due, last = self._served.due, dict(self._served.last)
         if self._queue.rate is not None:
-            _, due, _ = grant(self._queue.rate, due, self._now, least=len(taken), most=len(taken))
+            _, due, _ = grant_units(self._queue.rate, due, self._now, least=len(taken), most=len(taken))
         for index in taken:
             rank, key, *_ = index[len(self._waiting) :].split("/")
             last[rank] = key

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from ...errors import InvalidArgument
 from ...kernel import checked_name
 from ...kernel.executions import recorded
-from ...kernel.synchronous import Synchronous
+from ...kernel.synchronous import Synchronous, forms
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from .steps import body_here, step_here
 
@@ -24,6 +24,11 @@ class Query(Synchronous, Generic[R]):
     def __init__(self, name: str, tp: type[R]) -> None:
         self.name: str = checked_name("a query", name)
         self.codec: Codec[R] = codec_for(tp)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingQuery[R]: ...
 
     def __repr__(self) -> str:
         return f"<query {self.name}>"

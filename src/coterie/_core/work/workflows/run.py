@@ -271,9 +271,10 @@ class Run(OwnedRun, Player):
 
     async def _concluded(self, record: StepRecord) -> StepRecord:
         """Return a record once the resource that the step's transaction has enlisted has committed too."""
-        if record.pending:
+        # A later version of the program may no longer have such a resource.
+        if record.pending and (commits := self._runtime.bindings.get(PendingCommits)) is not None:
             try:
-                await self.answer(partial(self._runtime.bindings[PendingCommits].conclude, record.pending))
+                await self.answer(partial(commits.conclude, record.pending))
             except CoterieError as error:
                 raise Stuck(str(error)) from error
         return record

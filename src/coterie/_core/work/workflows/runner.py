@@ -28,7 +28,7 @@ from ...kernel import Runtime, Step, read_all
 from ...kernel.commits import erase, joined
 from ...kernel.executions import OUTAGES, patiently
 from ...kernel.members import Event, EventKind, Member
-from ...kernel.telemetry import Counter, Meter
+from ...kernel.telemetry import Counter, Meter, WorkKind
 from ...kernel.timers import Timers
 from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.store import Check, Commit, Put
@@ -44,7 +44,17 @@ from .run import Run
 from .runs import POLL_S, WAKE, Runs, lenders_here
 from .workload import MAX_RUNS, STILL, THREADS, WORKERS, Workload
 
-__all__ = ["Runner"]
+__all__ = ["RUNS", "Runner"]
+
+RUNS: WorkKind = WorkKind(
+    name="workflow",
+    title="Runs",
+    labels=("workflow",),
+    count=("coterie_workflows_total", "Runs that ended or were parked on the node."),
+    errors=("coterie_workflow_errors_total", "Runs that failed or were parked."),
+    duration=("coterie_workflow_duration_seconds", "Time from a run's start to its end."),
+    buckets_s=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1200, 3600, 21_600, 86_400, 604_800, 2_592_000),
+)
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -92,7 +102,7 @@ class Runner(Runs):
             "Runs of workflows: started, adopted, and how they ended.",
             ("workflow", "event"),
         )
-        self.meters: dict[str, Meter] = {name: Meter("workflow") for name in workflows}
+        self.meters: dict[str, Meter] = {name: Meter(RUNS) for name in workflows}
         self._loans: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By lender: whose turn it is to borrow its place."""
         self._claiming: set[str] = set()
@@ -360,7 +370,7 @@ class Runner(Runs):
         meter.errors += head.status in {Status.FAILED, Status.PARKED}
         if head.status is Status.FAILED and head.cause and not self.errors.declares(head.cause.code):
             outage = head.cause.code in {each.code for each in (*OUTAGES, TimedOut)}
-            self.runtime.failures.add("workflow", head.workflow, meter, str(head.cause), outage=outage)
+            self.runtime.failures.add(RUNS.name, head.workflow, meter, str(head.cause), outage=outage)
         if head.has_ended:  # By the wall clocks of up to two nodes.
             meter.ended(max(0.0, head.ended - head.created))
 

@@ -375,7 +375,10 @@ class Runs:
         """Return whether the caller owns a run, or may manage it."""
         if (who := _caller()) is None or _same(owner, who):
             return True
-        return not self.runtime.app.authorizer.check(who, "manage", workflow, id_, dict)
+        reason = self.runtime.app.authorizer.check(who, "manage", workflow, id_, dict)
+        if reason and self.operations.is_restricted:
+            self.runtime.audit.denial(str(who), "manage", workflow, reason)
+        return not reason
 
     def error_of(self, cause: Cause) -> Exception:
         """Return the error that a run has ended with."""

@@ -95,12 +95,12 @@ class Task(Workflow[P, R]):
         """What Celery calls `start`. This raises an error that says so."""
         raise AttributeError(
             f"write {self.base}.sync.start(...), or in async code, await {self.base}.start(...). "
-            "In Django, or within a SQL transaction, use db.start, which waits for the commit"
+            "Within a SQL transaction, use db.start, which waits for the commit"
         )
 
     apply_async = delay
 
-    if TYPE_CHECKING:  # If `P` or `R` contains `Any`, mypy could not choose between this and a workflow's.
+    if TYPE_CHECKING:
 
         @property
         def sync(self) -> forms.BlockingTask[P, R]: ...

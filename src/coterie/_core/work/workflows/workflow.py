@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast
 
 from msgspec.structs import asdict, replace
 
@@ -33,7 +33,7 @@ from ...kernel.executions import (
     recorded,
     recording,
 )
-from ...kernel.synchronous import Presence, Synchronous, counts_as_async
+from ...kernel.synchronous import Presence, Synchronous, counts_as_async, forms
 from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, principal_in
@@ -76,6 +76,11 @@ class Handle(Synchronous, Generic[R]):
         self.presence: Presence = workflow.presence
         self.path: str = path_of(workflow.name, id_)
         """The run's name on the command line: `checkout/order-7`."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingHandle[R]: ...
 
     def __repr__(self) -> str:
         return f"<run {self.path}>"
@@ -243,6 +248,11 @@ class Starter(Synchronous, Generic[P, R]):
         self.chosen = options
         self.message = message
 
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingStarter[P, R]: ...
+
     def with_signal(self, signal: Signal[A], value: A, *, id: str = "") -> Starter[P, R]:  # noqa: A002
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists.
 
@@ -313,6 +323,11 @@ class Starter(Synchronous, Generic[P, R]):
 
 class Workflow(WorkflowDefinition[P, R], Synchronous):
     """A function whose runs continue until they end, on another node if necessary."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingWorkflow[P, R]: ...
 
     @counts_as_async
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:

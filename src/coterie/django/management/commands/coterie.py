@@ -9,7 +9,8 @@ from typing import Any
 
 from django.core.management import BaseCommand, CommandParser
 
-from coterie._core.cli import main
+from coterie.lowlevel import main
+
 from ...project import SIMULATED, TARGET
 
 __all__ = ["Command"]

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Any, Literal
 
 from coterie.errors import InvalidArgument
+
 from ..operations import NEVER, Interval, describe, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, refuse

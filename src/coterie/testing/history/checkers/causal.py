@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
 from coterie.errors import InvalidArgument
+
 from ..operations import Interval
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, refuse, unwritten

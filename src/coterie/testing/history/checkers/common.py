@@ -6,6 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 from coterie.errors import InvalidArgument
+
 from ..operations import Interval, show
 from ..verdict import Verdict, passed, violated
 

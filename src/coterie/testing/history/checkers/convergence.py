@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from coterie.errors import InvalidArgument
+
 from ..operations import NEVER, Interval
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, per_key

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 
 from coterie.errors import InvalidArgument
+
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import per_key, refuse, shrink

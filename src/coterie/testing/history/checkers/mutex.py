@@ -10,6 +10,7 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from coterie.errors import InvalidArgument
+
 from ..operations import NEVER, Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import falls, per_key, refuse, shrink, these

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from coterie._core.node import App
 from coterie._core.ports.guarantees import Durability, Scope
 from coterie._core.state.coordination.locks import Lockable, ReadWriteLock
+
 from ..findings import Finding
 from ..program import Place, Program, place_of
 from ..source import function_of

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import EnumType
 
-from coterie.events import Topic
 from coterie._core.state.strong import StrongMap
+
 from ..findings import Finding
 from ..program import Program, Use
 from ..source import Code, names_in
@@ -15,15 +15,12 @@ from ..source import Code, names_in
 __all__ = ["calls_in_loops"]
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset, range, str, EnumType)
-_BATCHES = {
-    (StrongMap, "get"): "get_many",
-    (StrongMap, "put"): "put_many",
-    (Topic, "publish"): "publish_many",
-}
+_BATCHES = ((StrongMap, "get", "get_many"), (StrongMap, "put", "put_many"))
 
 
 def calls_in_loops(program: Program) -> Iterator[Finding]:
     """Yield each loop that waits for a call per item, unless the order of the calls seems to matter."""
+    batches = (*_BATCHES, *(each for support in program.supports for each in support.batches))
     for part, use in program.uses():
         if use.function is not use.call.func:  # As in `step(prices.of, sku)`, which is meant to wait.
             continue
@@ -32,7 +29,7 @@ def calls_in_loops(program: Program) -> Iterator[Finding]:
         if use.callee and not use.callee.method.streaming:
             what = use.callee.method.target
             remedy = "make the calls at once, with asyncio.gather, or give the method all items in one call"
-        elif (batch := _BATCHES.get((type(use.handle), use.method))) and not use.call.keywords:
+        elif (batch := _batch_for(use, batches)) and not use.call.keywords:
             what, remedy = ast.unparse(use.function), f"use {batch}"
         else:
             continue
@@ -44,6 +41,10 @@ def calls_in_loops(program: Program) -> Iterator[Finding]:
                 problem = f"{part} calls {what} for each item, and waits for one call after the other"
                 yield Finding("call-in-loop", each.place, problem, remedy, (use.place,))
                 break
+
+
+def _batch_for(use: Use, batches: Iterable[tuple[type, str, str]]) -> str:
+    return next((many for cls, one, many in batches if type(use.handle) is cls and use.method == one), "")
 
 
 def _is_waited_for(use: Use) -> bool:

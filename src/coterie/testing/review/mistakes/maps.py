@@ -10,6 +10,8 @@ import sys
 import time
 from collections.abc import Iterator
 
+from coterie._core.state.strong import StrongMap
+
 from ..findings import Finding
 from ..program import Program, Use
 from ..source import Code, is_installed, names_in, tree_of
@@ -22,7 +24,7 @@ _READS = {"get", "get_many", "get_item", "scan", "watch"}
 
 def maps_that_only_grow(program: Program) -> Iterator[Finding]:
     """Yield each map whose writes all add to a value, or all add a new key that nobody looks up."""
-    for name, mapping in program.app.maps.items():
+    for name, mapping in program.app.declared(StrongMap).items():
         uses = [use for _, use in program.uses() if use.handle is mapping]
         writes = [use for use in uses if use.method not in _READS]
         if not writes:
@@ -30,7 +32,7 @@ def maps_that_only_grow(program: Program) -> Iterator[Finding]:
         if all(map(_adds_to_a_value, writes)):
             harmless = _READS
             problem = "writers of a key conflict with each other, although their order does not matter"
-            remedy = 'use a PNCounter or an AddWinsSet in a map with consistency="eventual"'
+            remedy = "use a PNCounter or an AddWinsSet in a coterie.replicated.EventualMap"
         elif all(map(_adds_a_key, writes)):
             harmless = {"scan", "watch"}
             problem = (

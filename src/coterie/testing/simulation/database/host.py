@@ -12,7 +12,6 @@ import itertools
 from contextlib import suppress
 from typing import NoReturn
 
-from lab.servers.postgres import Postgres
 from ..errors import Refused, os_error
 from ..program.aim import Aim
 from ..program.writes import Writes
@@ -28,7 +27,7 @@ __all__ = ["ADDRESS", "HOST", "URL", "Database"]
 
 HOST = "db"
 ADDRESS = (HOST, 5432)
-URL = f"{Postgres.scheme}://postgres@{HOST}/postgres"
+URL = f"postgresql://postgres@{HOST}/postgres"
 _KEEPALIVE_S = 10.0
 """How often the server looks for clients whose machine has gone. Until then they keep their locks."""
 

@@ -9,6 +9,8 @@ import sys
 from coterie._core.node import App
 from coterie._core.work.tables import BaseTables
 
+from ...declarations import Declared
+
 __all__ = ["create_schema"]
 
 
@@ -17,12 +19,12 @@ async def create_schema(app: App, url: str) -> None:
 
     `url` leads to the simulated database, as the program's own connections do.
     """
-    if app.schema is None:
+    if (create := app.state(Declared).schema) is None:
         await asyncio.to_thread(_migrate)
-    elif inspect.iscoroutinefunction(app.schema):
-        await app.schema(url)
+    elif inspect.iscoroutinefunction(create):
+        await create(url)
     else:
-        await asyncio.to_thread(app.schema, url)
+        await asyncio.to_thread(create, url)
     for tables in app.declared(BaseTables).values():
         connector = tables.connector
         await (connector.bridged if connector.is_async else asyncio.to_thread)(connector.create_tables)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coterie._core.ports.background import wait_at_most
+
 from ..errors import Refused
 from ..program.aim import Aim, Hit
 from ..program.writes import Writes

@@ -7,9 +7,11 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
 from typing import NamedTuple
 
-from coterie.errors import InvalidConfiguration
 from coterie._core.node import App
 from coterie._core.work.tables import BaseTables
+from coterie.errors import InvalidConfiguration
+
+from ...declarations import Declared
 from ..errors import without_simulator
 from ..host import sqlite_files
 from ..host.patches import Patches
@@ -43,13 +45,13 @@ def make_template(trial: Trial, app: App) -> Templates:
 
     The tables are created in a universe, so that the program's own connections lead to the template.
     """
-    if app.databases:
-        raise InvalidConfiguration(
-            f"the database {min(app.databases)!r} of app.database cannot be simulated",
-            hint="two-phase commit is not; the tables of app.sqlalchemy and coterie.django are",
-        )
     template = Templates(None if sys.modules.keys().isdisjoint(DRIVERS) else Template(), {})
-    if not (template.postgres or app.schema or app.declared(BaseTables) or "django.apps" in sys.modules):
+    if not (
+        template.postgres
+        or app.state(Declared).schema
+        or app.declared(BaseTables)
+        or "django.apps" in sys.modules
+    ):
         return template
 
     async def fill(world: World) -> dict[str, bytes]:

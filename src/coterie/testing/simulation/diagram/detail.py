@@ -9,7 +9,9 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 
-from coterie._core.gateway.html import Drawing, Markup
+from coterie._core.gateway.html import Markup
+
+from .drawing import Drawing
 from .scene import Arrow, Scene
 
 __all__ = ["draw_detail", "window"]

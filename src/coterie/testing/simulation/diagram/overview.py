@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 
-from coterie._core.gateway.html import Markup, Timeline
+from coterie._core.gateway.html import Markup
+
+from .drawing import Timeline
 from .scene import Scene
 
 __all__ = ["draw_overview"]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from coterie._core.gateway.html import Drawing, Markup, Template, element
+from coterie._core.gateway.html import Markup, Template, element
+
 from ...pages import PAGE, fault_list, headline
 from ..universes.universe import Result, Verdict
 from .detail import draw_detail, window
+from .drawing import Drawing
 from .focus import focus
 from .overview import draw_overview
 from .scene import compose

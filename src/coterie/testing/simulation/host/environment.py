@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 from coterie._core.ports.system import SystemClock
+
 from ..loop.loop import VirtualLoop
 from ..network.fabric import Fabric
 from ..network.sockets import Descriptors

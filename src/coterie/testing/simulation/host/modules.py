@@ -22,6 +22,7 @@ from types import ModuleType
 from typing import Any, TypeAlias, cast
 
 from coterie.errors import InvalidArgument
+
 from ..errors import refuse
 from . import djangos
 from .process import Host, Process

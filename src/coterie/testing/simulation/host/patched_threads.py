@@ -15,6 +15,7 @@ from typing import Any
 
 from coterie._core.kernel.synchronous import follow_threads, presence
 from coterie._core.ports import threads as pools
+
 from ..errors import refuse
 from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .environment import Environment

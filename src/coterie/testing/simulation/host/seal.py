@@ -62,7 +62,7 @@ _LOOKUPS = ("/nscd/", "/systemd/", "/sss/", "/uuidd/")
 """The local services that the system's libraries ask for names and ids. They do without them."""
 _HINT = (
     "nothing may reach a real server: do not connect while the program is imported (create tables in "
-    "@app.simulated_database), and use a client that is written in Python, a driver that the simulator "
+    "@sim.simulated_database), and use a client that is written in Python, a driver that the simulator "
     "knows, or a fake"
 )
 

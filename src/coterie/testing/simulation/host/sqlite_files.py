@@ -21,6 +21,7 @@ from typing import Any, Self, TypeAlias, TypeVar
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from coterie._core.kernel.settings.config import DEFAULT_URL
+
 from ..errors import own_place, refuse
 from ..loop.threads import running_thread
 from ..network.loop import SimulationLoop

@@ -10,6 +10,7 @@ from contextlib import suppress
 from ipaddress import AddressValueError, IPv4Address
 
 from coterie.errors import InvalidArgument
+
 from ..errors import os_error
 from ..loop.loop import VirtualLoop
 from ..tape import Tape

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.errors import InvalidArgument
+
 from ..tape import Stream
 
 __all__ = ["LOOPBACK", "PERFECT", "RTO_MAX_S", "RTO_S", "Conditions", "Cut", "Disturbance", "Link"]

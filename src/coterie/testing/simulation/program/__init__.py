@@ -1,7 +1,7 @@
-"""Runs a whole app under faults, and checks what the app and its blocks promise.
+"""Runs a whole app under faults, and checks what it promises.
 
 A `Campaign` runs an app in many universes; `coterie sim` prints what it finds. The app's workloads are
-the clients. What its blocks do is recorded and checked by `coterie.testing.history`, without test code.
+the clients. What its blocks do is recorded for explanations, diagrams and the `judges` of a `Trial`.
 """
 
 from .campaign import Campaign, Finding, Progress

@@ -10,12 +10,13 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie._core.node import Ports
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.log import Log, Record
 from coterie._core.ports.store import Commit, Entry, Page, Store
 from coterie._core.ports.wire import Channel, Failure, Wire
+from coterie.errors import CoterieError, Outcome, Unavailable
+
 from ..errors import own_place
 from .aim import Aim
 

@@ -69,7 +69,7 @@ class Progress:
     parts: Counter[str] = field(default_factory=Counter)
     """In how many universes each part of the program has run."""
     sometimes: Counter[str] = field(default_factory=Counter)
-    """In how many universes each of `app.sometimes` was true."""
+    """In how many universes each of `Simulation.sometimes` was true."""
     is_sealed: bool = True
 
     @property
@@ -92,12 +92,12 @@ class Progress:
             self.calls.update(result.value["calls"])
             self.runs.update(result.value["runs"])
             self.workflows.update(result.value["workflows"])
-            self.merged.update(result.value["merged"])
+            self.merged.update(result.value.get("merged", ()))
             self.looks += result.value["looks"]
-            self.events += result.value["events"]
-            self.messages += result.value["messages"]
-            self.undrained.update(result.value["undrained"])
-            self.not_judged.update(result.value["not_judged"])
+            self.events += result.value.get("events", 0)
+            self.messages += result.value.get("messages", 0)
+            self.undrained.update(result.value.get("undrained", ()))
+            self.not_judged.update(result.value.get("not_judged", ()))
             self.worked.update(result.value["worked"])
             self.refused.update(result.value["refused"])
             self.parts.update(result.value["parts"])

@@ -7,9 +7,10 @@ import random
 from itertools import count
 from typing import Any
 
-from coterie.errors import CoterieError
 from coterie._core.kernel.synchronous import as_async
-from ...declarations import Workload
+from coterie.errors import CoterieError
+
+from ...declarations import Declared, Workload
 from ..nodes import connected
 from .exceptions import Failed, described
 from .stage import Stage
@@ -24,7 +25,7 @@ class Client:
     """One client of one workload, on a host of its own."""
 
     def __init__(self, stage: Stage, index: int, number: int) -> None:
-        declared = stage.app.workloads[index]
+        declared = stage.declared.workloads[index]
         self.name: str = f"{declared.name.replace('_', '-')}-{number + 1}"
         self.runs: int = 0
         """How many runs of the workload were completed."""
@@ -43,7 +44,9 @@ class Client:
         """The main coroutine of its host."""
         stage = self._stage
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(self.name, client=True)) as app:
-            declared = next((each for each in app.workloads if each.name == self.workload), None)
+            declared = next(
+                (each for each in app.state(Declared).workloads if each.name == self.workload), None
+            )
             if declared is None:
                 return  # This host runs an old version of the program, which has no such users.
             tape = stage.world.tape

@@ -11,7 +11,7 @@ from functools import partial
 from operator import attrgetter
 from types import ModuleType
 
-from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.kernel import Observer, Operation
 from coterie._core.node import App
 from coterie._core.state.coordination.leaders import LeaderFunction
 from coterie._core.work.schedules import Schedule
@@ -19,7 +19,7 @@ from coterie._core.work.workflows import Workflow, step
 
 __all__ = ["PARTS", "Coverage", "parts_of"]
 
-PARTS: dict[Kind, str] = {
+PARTS: dict[str, str] = {
     "serve": "method",
     "message": "method",
     "play": "workflow",
@@ -36,7 +36,7 @@ PARTS: dict[Kind, str] = {
 class Coverage(Observer):
     """Notes the parts that begin to run, under the names that `parts_of` gives them."""
 
-    kinds: frozenset[Kind] = frozenset(PARTS)
+    kinds: frozenset[str] = frozenset(PARTS)
 
     def __init__(self) -> None:
         self.ran: set[str] = set()
@@ -50,16 +50,14 @@ class Coverage(Observer):
 
 
 def parts_of(app: App) -> list[str]:
-    """Return the parts of an app, such as `schedule nightly` and `undo refund`."""
-    workflows = app.workflows.values()
+    """Return the parts of an app that the core runs, such as `schedule nightly` and `undo refund`."""
+    workflows = app.declared(Workflow).values()
     modules = dict.fromkeys(sys.modules.get(each.__module__) for each in workflows)
     return [
         *(f"schedule {name}" for name in app.declared(Schedule)),
         *(f"task {each.base}" if each.kind == "task" else f"workflow {each.name}" for each in workflows),
         *(part for module in modules if module is not None for part in _steps_in(module)),
-        *(f"handler {name}" for name in app.subscriptions),
         *(f"leader {name}" for name in app.declared(LeaderFunction)),
-        *(f"method {each.target}" for service in app.services.values() for each in service.methods.values()),
     ]
 
 

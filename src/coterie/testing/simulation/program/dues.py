@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from coterie._core.kernel.names import unquoted
 from coterie._core.ports.ranges import DAY_S
 from coterie._core.ports.store import Commit, Put
-from coterie.actors.records import read_reminder
 from coterie._core.work.schedules.cron import Cron, Every
 from coterie._core.work.schedules.machine import ScheduleRecord, read_record
 from coterie._core.work.schedules.schedule import Schedule
 from coterie._core.work.schedules.stored import Schedules, StoredSchedule
+
 from ..loop.scope import TimerHandle
 from .stage import Stage
 
@@ -47,7 +47,7 @@ class Dues:
 
     def stops(self) -> list[float]:
         """Return what has to happen on time, and what is just overdue."""
-        app, timers = self._stage.app.name, self._timers()
+        timers = self._timers()
         self._long = {each for each, in_s in timers.items() if in_s > HOUR_S or each in self._long}
         times = [
             schedule.timing.next_after(self._now)
@@ -55,10 +55,8 @@ class Dues:
             if not self._is_frequent(schedule)
         ]
         times += [at for key, at in self._keys() if "/expiry/" not in key]  # Readers delete what has expired.
-        for change in self._store.snapshot(f"{app}/actor/reminder/").changes:
-            reminder = read_reminder(change.value or b"")
-            if not reminder.parked and not self._is_skipped(reminder.every_s or DAY_S):
-                times.append(reminder.next_attempt)
+        for plugin in self._stage.plugins:
+            times += [at for at, every_s in plugin.timers() if not self._is_skipped(every_s or DAY_S)]
         found = [*(at - self._now for at in times), *(timers[each] for each in self._long)]
         return [in_s for in_s in found if -60 < in_s < _HORIZON_S]
 

@@ -8,14 +8,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from coterie.replicated.edge.block import EdgeBlock
-from coterie.replicated.edge.disk import subscriptions
 from coterie._core.kernel import Block
 from coterie._core.node import App
+from coterie._core.state.strong import StrongMap
 from coterie.replicated.crdt import Dot, Entries
+from coterie.replicated.edge.block import EdgeBlock
+from coterie.replicated.edge.disk import subscriptions
 from coterie.replicated.merged.durable import WriteObserver
 from coterie.replicated.merged.maps import MergedMap
-from coterie._core.state.strong import StrongMap
+
 from ..nodes import Watch, load_app, run_edge
 from ..standin import StandIn
 from .broken import Broken

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
-from coterie.services.resilience import Rate
 from coterie._core.ports.store import Fence
+
 from ...history import NEVER, Interval
 
 __all__ = [
@@ -19,6 +19,7 @@ __all__ = [
     "Noted",
     "Passed",
     "Ran",
+    "Rate",
     "Rated",
     "Scanned",
     "Seen",
@@ -70,10 +71,6 @@ class Call(Noted):
     """Whether a check of a promise made it, and not the program."""
     refused: bool = False
     """Whether the caller got an error that says that no handler ran."""
-    past: Any = None
-    """The causal past of the caller's session; after the reply, that of the method's."""
-    served: Any = None
-    """The context in which the method ran."""
     handled: list[Noted] = field(default_factory=list)
 
 
@@ -211,6 +208,19 @@ class Passed:
 
     noted: Noted
     units: int
+
+
+class Rate(Protocol):
+    """The numbers of a rate limit."""
+
+    @property
+    def rate(self) -> float: ...
+    @property
+    def per(self) -> float: ...
+    @property
+    def burst(self) -> int: ...
+    @property
+    def interval_s(self) -> float: ...
 
 
 @dataclass(slots=True, eq=False)

@@ -18,12 +18,14 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from coterie.errors import CoterieError, InvalidArgument
-from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.kernel import Observer, Operation
 from coterie._core.kernel.executions import is_outage
 from coterie._core.kernel.telemetry.logs import exception_of
 from coterie._core.node import App
 from coterie._core.work.tables.connector import Trouble, trouble_of
+from coterie.errors import CoterieError, InvalidArgument
+
+from ...declarations import Declared
 from ..errors import is_own, without_simulator
 from ..host.patches import Patches
 from ..host.process import Process
@@ -35,7 +37,7 @@ from .writes import Writes
 
 __all__ = ["Exceptions", "Failed", "described", "raise_failure"]
 
-_CALLS: frozenset[Kind] = frozenset({"serve", "message"})
+_CALLS: frozenset[str] = frozenset({"serve", "message"})
 """Coterie runs all other code again, so it does no harm there if a database rolls a transaction back."""
 _OF_FAULTS = frozenset({
     "builtins.ConnectionError", "builtins.TimeoutError", "socket.gaierror", "ssl.SSLEOFError",
@@ -81,13 +83,13 @@ def described(error: BaseException) -> str:
 class Exceptions(Observer):
     """Judges the exceptions of all hosts, and keeps the first that is not expected."""
 
-    kinds: frozenset[Kind] = frozenset(PARTS)
+    kinds: frozenset[str] = frozenset(PARTS)
 
     def __init__(self, world: World, app: App, writes: Writes, *, is_upgrade: bool) -> None:
         self._world = world
         self._writes = writes
         self._is_upgrade = is_upgrade
-        self._stand_ins = app.stand_ins
+        self._stand_ins = app.state(Declared).stand_ins
         self._failed: Failed | None = None
         self._declared: set[tuple[str, str]] = set()
         """By module and name, since each host has its own copy of a class."""
@@ -95,7 +97,7 @@ class Exceptions(Observer):
 
     def learn(self, app: App) -> None:
         """Expect what a version of the app declares."""
-        classes = (*(cls for _, cls, _ in app.errors.declared()), *app.expected_errors)
+        classes = (*(cls for _, cls, _ in app.errors.declared()), *app.state(Declared).expected_errors)
         self._declared.update((cls.__module__, cls.__qualname__) for cls in classes)
 
     def is_expected(self, error: BaseException, *, retried: bool = False) -> bool:

@@ -20,6 +20,7 @@ from coterie._core.ports.ranges import DAY_S
 from coterie._core.work.schedules import Schedule
 from coterie._core.work.schedules.cron import Cron
 from coterie._core.work.workflows.keys import Keys
+
 from ..host.patches import Patches
 from ..standin.server import SHORT_LEASE_S
 from ..storms import Fired, Plan, Storm
@@ -109,8 +110,8 @@ class Jumps:
             if stream.chance(0.6 if number else 1.0):
                 if not await rest():
                     break
-                if stage.replicas is not None:  # Those of nodes that have left are forgotten after an hour.
-                    await stage.replicas.settle()
+                for plugin in stage.plugins:
+                    await plugin.before_jump()
                 is_aimed = stream.chance(0.3) and AIMED in (stage.trial.faults or (AIMED,))
                 async with stage.aim.active() if is_aimed else nullcontext():
                     await self._jump(label, stream, rest)
@@ -153,7 +154,7 @@ class Jumps:
         stage, world = self._stage, self._world
         stage.rest.close()
         keys, store = Keys(stage.app.name), stage.engine.memory.store
-        work = (keys.owned, *keys.ready, stage.events.keys.outboxes)
+        work = (keys.owned, *keys.ready, *(prefix for plugin in stage.plugins for prefix in plugin.work))
         end_s, quiet = world.time + _PATIENCE_S, 0
         while quiet < 3 and world.time < end_s:  # One look could fall between an event and its handler.
             await asyncio.sleep(0.03)

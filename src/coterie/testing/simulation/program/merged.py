@@ -1,8 +1,8 @@
 """The oracle of eventual and causal maps. It works on entries, so it serves every type. No I/O.
 
 A state *reflects* a write if it holds nothing that the write has replaced, and all that the write has added,
-unless it reflects a write that has replaced that. The oracle tracks each session's causal past
-by itself, and never looks at tokens.
+unless it reflects a write that has replaced that. A *session* is a chain of operations that pass
+tokens on. The oracle tracks its causal past by itself, and never looks inside a token.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
 from coterie.replicated.crdt import Dot, Entries
+
 from ...history.checkers.causal import GUARANTEES
 from .broken import Broken
 from .evidence import Noted
@@ -36,10 +37,6 @@ class Past(NamedTuple):
     def join(self, other: Past) -> Past:
         """Return the past of a session that continues both."""
         return Past(*(ours | theirs for ours, theirs in zip(self, other, strict=True)))
-
-    def common(self, other: Past) -> Past:
-        """Return the past of a session that continues one of the two."""
-        return Past(*(ours & theirs for ours, theirs in zip(self, other, strict=True)))
 
     def after_reading(self, write: Write) -> Past:
         """Return the past once the session has seen `write`."""

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from coterie.services.resilience import Rate
-from coterie.errors import CoterieError, Outcome
 from coterie._core.ports.context import Principal
 from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Fence, Put
 from coterie._core.ports.wire import Failure
 from coterie._core.state.strong.deadlines import without_deadline
+from coterie.errors import CoterieError, Outcome
+
 from ...history import Interval
 from ...history.operations import show
 from ..host.environment import Stretch
@@ -31,6 +31,7 @@ from .evidence import (
     Noted,
     Passed,
     Ran,
+    Rate,
     Rated,
     Scanned,
     Seen,
@@ -60,8 +61,6 @@ class Notebook:
         """Reads and writes of single entries."""
         self.merged: list[Noted] = []
         """Those of eventual and causal maps."""
-        self.past: Callable[..., Any] = lambda *_: None
-        """`ReplicaLedger.past`, if the app has such maps."""
         self.reading: Callable[..., None] = lambda *_, **__: None
         self.sending: Callable[[str, Commit], None] = lambda *_: None
         """These two tell `Writes`, if the universe is recorded."""

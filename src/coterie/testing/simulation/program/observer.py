@@ -11,15 +11,16 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
-from coterie.errors import CoterieError, Unavailable
 from coterie._core.kernel.synchronous import as_async
 from coterie._core.node import App
-from ...declarations import Promise
 from coterie._core.ports.background import wait_at_most
+from coterie._core.work.workflows import Workflow
+from coterie.errors import CoterieError, Unavailable
+
+from ...declarations import Declared, Promise
 from ..nodes import connected
 from ..universes.universe import Violation
 from .exceptions import Failed, described, raise_failure
-from .judge_topics import drain_groups
 from .runs import settle_runs
 from .stage import Stage
 
@@ -62,10 +63,10 @@ class PromiseChecker:
                     await self._look_for_occasions(app)
             if self.failed is None:
                 await self._at_the_end(app)
-                if app.workflows:  # A run that is stuck says more than what follows from it.
+                if app.declared(Workflow):  # A run that is stuck says more than what follows from it.
                     self.failed = await settle_runs(app, self.workflow_runs) or self.failed
-                if app.subscriptions:
-                    await drain_groups(app, stage.events)
+                for plugin in stage.plugins:
+                    await plugin.finish(app)
                 await self._look_for_occasions(app)
 
     def finish(self) -> None:
@@ -75,7 +76,7 @@ class PromiseChecker:
     async def _look(self, app: App) -> None:
         """Check `always` when nothing is under way, if there is such a moment soon."""
         book, gate = self._stage.notebook, self._stage.gate
-        if not app.invariants:
+        if not app.state(Declared).invariants:
             return
         gate.close()
         try:
@@ -85,7 +86,7 @@ class PromiseChecker:
                 await asyncio.sleep(0.05)
             else:
                 return
-            for declared in app.invariants:
+            for declared in app.state(Declared).invariants:
                 before = (book.activity, self._stage.changes)
                 try:
                     async with asyncio.timeout(_CHECK_TIMEOUT_S):
@@ -102,7 +103,7 @@ class PromiseChecker:
             gate.open()
 
     async def _look_for_occasions(self, app: App) -> None:
-        for declared in app.occasions:
+        for declared in app.state(Declared).occasions:
             if declared.name not in self.occurred:
                 with suppress(CoterieError, TimeoutError):
                     async with asyncio.timeout(_CHECK_TIMEOUT_S):
@@ -115,14 +116,14 @@ class PromiseChecker:
     async def _at_the_end(self, app: App) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        for declared in app.goals:
+        for declared in app.state(Declared).goals:
             problem = await self._until(app, declared, began + declared.within_s, again=True)
             if problem is not None:
                 problem.sentence += f", {declared.within_s:g} s after the last fault"
                 self.failed = problem
                 return
             self.looks += 1
-        for declared in app.invariants:
+        for declared in app.state(Declared).invariants:
             self.failed = await self._until(app, declared, loop.time() + 30.0, again=False)
             if self.failed is not None:
                 return
@@ -148,8 +149,9 @@ class PromiseChecker:
 
     async def _broken(self, app: App, declared: Promise) -> Failed | None:
         """Return why a promise does not hold, or None. Raises errors of Coterie."""
+        own = app.state(Declared)
         kind = (
-            "always" if declared in app.invariants else "eventually" if declared in app.goals else "sometimes"
+            "always" if declared in own.invariants else "eventually" if declared in own.goals else "sometimes"
         )
         try:
             with self._stage.writes.looking(OBSERVER, f"{kind} {declared.name}"):

@@ -1,4 +1,4 @@
-"""Systems outside of the program: the stand-ins of `@app.outside`, and fakes behind `httpx.MockTransport`.
+"""Systems outside of the program: the stand-ins of `@sim.outside`, and fakes behind `httpx.MockTransport`.
 
 Each stand-in has a host with its name, which is never killed. These hosts and the observer have one copy of
 the program between them, so that promises can read the variables of a stand-in.
@@ -22,10 +22,12 @@ from msgspec.structs import replace
 
 from coterie._core.gateway import GatewayConfig
 from coterie._core.gateway.accepted import Connections
-from coterie._core.gateway.request import Message, Receive, Scope, Send
+from coterie._core.gateway.request import AsgiMessage, Receive, Scope, Send
 from coterie._core.kernel.synchronous import as_async
 from coterie._core.ports.background import backoff_s
 from coterie._core.ports.context import CURRENT
+
+from ...declarations import Declared
 from ..errors import os_error, own_place, refuse
 from ..faults import NOWHERE
 from ..host import patched_tls
@@ -49,8 +51,8 @@ def outside_systems(stage: Stage) -> Generator[None, None, None]:
     """Let HTTP clients reach stand-ins and fakes in the block, and refuse all other addresses."""
     stage.world.network.on_unknown = _refuse_address
     with closing(Patches()) as patches:
-        if stage.app.stand_ins:
-            patched_tls.patch(patches, stage.app.stand_ins)
+        if stage.declared.stand_ins:
+            patched_tls.patch(patches, stage.declared.stand_ins)
         for httpx in filter(None, map(sys.modules.get, ("httpx", "httpx2"))):
             fakes = _Fakes(stage, httpx)
             answers = {"handle_request": fakes.answer, "handle_async_request": fakes.answer_async}
@@ -62,13 +64,13 @@ def _refuse_address(name: str) -> None:
     if name not in {NOWHERE, f"localhost:{WIRE_PORT}"}:
         host = "its.host.name" if name.replace(".", "").isdigit() or ":" in name else name
         what = f"a connection to {name}, which {own_place() or 'the program'} asks for,"
-        raise refuse(what, f'declare a stand-in for it with @app.outside("{host}")')
+        raise refuse(what, f'declare a stand-in for it with @sim.outside("{host}")')
 
 
 async def start_outside(stage: Stage) -> list[str]:
     """Start a host for each stand-in, and return their names once they listen."""
     world, systems = stage.world, dict[str, _System]()
-    for name in stage.app.stand_ins:
+    for name in stage.declared.stand_ins:
         system = systems[name] = _System(stage, name)
         world.add_host(name).modules = world.add_host(OBSERVER).modules
         process = await world.start(name, system.main, systems)
@@ -96,10 +98,10 @@ class _System:
         stage = self._stage
         watch = stage.watch(self._name, client=True)
         async with connected(stage.engine, stage.trial.app, watch=watch) as app:
-            declared = app.stand_ins[self._name]
+            declared = app.state(Declared).stand_ins[self._name]
             self._asgi = declared.make()
             self._context = contextvars.copy_context()
-            app.webhook_sender = partial(_send_webhook, systems)
+            app.state(Declared).webhook_sender = partial(_send_webhook, systems)
             for port in declared.ports:
                 await stage.world.loop.create_server(self._connection, self._name, port)
             self.listening.set_result(None)
@@ -112,7 +114,7 @@ class _System:
             # The next request waits until this returns, but must not wait for what follows the answer.
             answered = asyncio.Event()
 
-            async def answer(message: Message) -> None:
+            async def answer(message: AsgiMessage) -> None:
                 await send(message)
                 if message["type"] == "http.response.body" and not message.get("more_body"):
                     answered.set()
@@ -150,10 +152,10 @@ class _System:
         site = _site(self._name, scope["method"], scope["path"])
         hit = None if caller == OBSERVER else self._draw(site, _REFUSED, _SLOW, _LOST, _LATE)
 
-        async def read() -> Message:
+        async def read() -> AsgiMessage:
             return parts.pop(0) if parts else await receive()
 
-        async def answer(message: Message) -> None:
+        async def answer(message: AsgiMessage) -> None:
             if message["type"] == "http.response.start":
                 await _wait_if(hit, _LATE)
             if not (hit and hit.action == _LOST):

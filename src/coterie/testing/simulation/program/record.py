@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from ..world import World
-from .events import EventLedger
 from .evidence import Noted
 from .notebook import Notebook
 
 __all__ = ["write_down"]
 
 
-def write_down(world: World, notebook: Notebook, events: EventLedger) -> None:
-    """Add an event of the kind `operation` or `call` for each entry of the notebook."""
+def write_down(world: World, notebook: Notebook, more: Iterable[Noted]) -> None:
+    """Add an event of the kind `operation` or `call` for each entry of the notebook, and for `more`."""
     witness = {interval.start for interval in notebook.witness}
-    for noted in (*notebook.operations, *notebook.other(), *events.operations()):
+    for noted in (*notebook.operations, *notebook.other(), *more):
         _write(world, noted, "operation", witness)
     for call in notebook.calls:
         ran = [(each.host, each.start_ns / 1e9, _end_s(each), each.outcome) for each in call.handled]

@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
-from coterie.errors import CoterieError, Outcome
-from coterie._core.kernel.sessions.calls import unwrap
 from coterie._core.node import Ports
 from coterie._core.ports.context import Metadata
-from coterie._core.ports.store import Batch, Change, Commit, Entry, Page, Store, StoreGuarantees, Watch
+from coterie._core.ports.store import Change, ChangeBatch, Commit, Entry, Page, Store, StoreGuarantees, Watch
 from coterie._core.ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuarantees
+from coterie.errors import CoterieError, Outcome
+
 from .evidence import Call, FencedWrite, Seen
 from .notebook import TAG_BYTES, Notebook
 
@@ -160,13 +160,13 @@ class _Untagged(Watch):
     def __init__(self, inner: Watch) -> None:
         self._inner = inner
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         batch = await self._inner.__anext__()
         changes = tuple(
             change if change.value is None else Change(change.key, change.value[:-TAG_BYTES], change.version)
             for change in batch.changes
         )
-        return Batch(batch.revision, changes, batch.snapshot)
+        return ChangeBatch(batch.revision, changes, batch.snapshot)
 
     async def aclose(self) -> None:
         await self._inner.aclose()
@@ -214,7 +214,6 @@ class RecordedWire:
                 if not call.quiet:
                     book.leave()
             book.ok(ran)
-            call.past = call.served and book.past(None, call.served)
             return reply
 
         async def stream(received: Request) -> AsyncGenerator[bytes, None]:
@@ -272,14 +271,13 @@ class _RecordedChannel:
     ) -> bytes:
         if target.startswith("_"):
             return await self._inner.request(target, _packed(0, body), timeout_s=timeout_s, metadata=metadata)
-        past = self._notebook.past()
         if self._gate is not None:
             await self._gate.passed()
         book = self._notebook
         call = book.call(
             self._host, _method(target), self.address.partition(":")[0], quiet=self._quiet or _QUIET.get()
         )
-        call.past, counted = past, self._gate is not None
+        counted = self._gate is not None
         if counted:
             book.enter()
         try:
@@ -294,10 +292,9 @@ class _RecordedChannel:
             if counted:
                 book.leave()
         book.ok(call)
-        book.past(call.past)
         if metadata is not None and metadata.idempotency_key is not None:
             keyed = book.under(_method(target), metadata.idempotency_key, metadata.principal)
-            keyed.replies.append((call, unwrap(bytes(reply))[1]))
+            keyed.replies.append((call, bytes(reply)))
         return reply
 
     async def stream(

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import reduce
 from typing import Any
 
-from coterie.events.events import SEEN, header
-from coterie._core.kernel import Block, Kind, Observer, Operation
-from coterie._core.ports.context import CURRENT
-from coterie._core.ports.log import Record
+from coterie._core.kernel import Block
 from coterie.replicated.crdt import Delta, Dot, Entries, render
 from coterie.replicated.merged.access import Access
 from coterie.replicated.merged.block import ReplicationBlock
@@ -20,6 +18,8 @@ from coterie.replicated.merged.changes import Mutator
 from coterie.replicated.merged.durable import WriteObserver
 from coterie.replicated.merged.local import Written
 from coterie.replicated.merged.maps import MergedMap
+from coterie.replicated.merged.tokens import Dependencies
+
 from ...history import MODELS
 from ...history.operations import show
 from ..tape import Stream
@@ -28,17 +28,14 @@ from .broken import Broken
 from .evidence import Noted
 from .merged import KeyHistory, Past
 from .notebook import Notebook
-from .recording import SERVED
 
 __all__ = ["ReplicaLedger"]
 
 _POLL_S = 0.5
 
 
-class ReplicaLedger(Observer, WriteObserver):
-    """Judges each read as it happens. A method inherits the past of its caller, a handler its publisher's."""
-
-    kinds: frozenset[Kind] = frozenset({"serve", "stamp", "inherit"})
+class ReplicaLedger(WriteObserver):
+    """Judges each read as it happens. An operation inherits the pasts of those whose tokens it is given."""
 
     def __init__(self, world: World, book: Notebook, settle_s: float) -> None:
         self.broken: Broken | None = None
@@ -49,10 +46,8 @@ class ReplicaLedger(Observer, WriteObserver):
         self._world = world
         self._settle_s = settle_s
         self._nodes: dict[str, ReplicationBlock] = {}
-        self._pasts: dict[int, tuple[object, Past]] = {}
-        self._published: dict[tuple[str, bytes, str], Past] = {}
+        self._pasts: dict[object, Past] = {}
         self._writes = 0
-        self.book.past = self.past
         world.replace_disk = self._replace_disk
 
     def block(self) -> type[Block]:
@@ -63,7 +58,7 @@ class ReplicaLedger(Observer, WriteObserver):
             name = "recording"
 
             async def open(self) -> None:
-                if "replication" in self.runtime.app.features:  # An old version may have no merged maps.
+                if self.runtime.app.declared(MergedMap):  # An old version may have no merged maps.
                     attach(self.runtime.block(ReplicationBlock))
 
         return Recording
@@ -101,34 +96,16 @@ class ReplicaLedger(Observer, WriteObserver):
         self._writes += 1
         self.keys[key].add(dot, before, after, self._writes)
 
-    def past(self, more: Past | None = None, call: Any = None) -> Past:
-        """Add `more` to the past of the session of `call`, by default the current one, and return it."""
-        if (call := call or CURRENT.get(None)) is None or call.session is None:
-            return Past()
-        identity = call.session.dependencies  # Nested `app.session()` blocks share it.
-        _, past = self._pasts.get(id(identity), (None, Past()))
-        if more is not None:
-            self._pasts[id(identity)] = identity, (past := past.join(more))
-        return past
+    def past(self, tokens: Iterable[object]) -> Past:
+        """Return what an operation has to see that is given these tokens."""
+        return reduce(Past.join, (self._pasts.get(each, Past()) for each in tokens), Past())
 
-    def began(self, operation: Operation) -> None:
-        if operation.kind == "serve" and (request := SERVED.get()) is not None and request.served is None:
-            request.served = operation.call
-            self.past(request.past, operation.call)
-
-    def ended(self, operation: Operation) -> None:
-        if operation.kind == "stamp":
-            identity, past = _identity(operation.result), self.past()
-            # Equal events cannot be told apart, so their handlers owe only what all publishers have seen.
-            self._published[identity] = past.common(self._published.get(identity, past))
-        elif operation.kind == "inherit":
-            for event in operation.subject:
-                past = self._published.get(_identity(event.record), Past())
-                self.checks["events in sessions"] += any(past)
-                self.past(past)
+    def returned(self, token: str, past: Past) -> None:
+        """Note the past of an operation that has returned `token`. Equal tokens owe all of their pasts."""
+        self._pasts[token] = self.past([token]).join(past)
 
     def has_given_up(self) -> bool:
-        """Return whether a node has waited a minute for a session's changes, and has gone on without them."""
+        """Return whether a node has waited a minute for a token's changes, and has gone on without them."""
         return any(each.messenger.counters.lost_dependencies for each in self._nodes.values())
 
     def judged(self, promise: str, broken: Broken | None) -> None:
@@ -176,8 +153,25 @@ class ReplicaLedger(Observer, WriteObserver):
 class _RecordedAccess:
     """Stands between a map and its `Access`."""
 
-    def __init__(self, inner: Access, ledger: ReplicaLedger) -> None:
-        self._inner, self._ledger = inner, ledger
+    def __init__(self, inner: Access, ledger: ReplicaLedger, needs: Dependencies | None = None) -> None:
+        self._inner, self._ledger, self._needs = inner, ledger, needs
+
+    def after(self, needs: Dependencies) -> _RecordedAccess:
+        return _RecordedAccess(self._inner.after(needs), self._ledger, needs)
+
+    def _past(self) -> Past:
+        return self._ledger.past(self._needs.given if self._needs else ())
+
+    def _judge(self, key: str, noted: Noted, entries: Entries, past: Past, written: int = 0) -> Past:
+        """Check that a causal operation has seen `past`. Return what it has seen, without its own write."""
+        ledger, history = self._ledger, self._ledger.keys[key]
+        if self._needs is None:
+            return past
+        if any(past) and not self._needs.stale and not ledger.has_given_up():
+            ledger.judged("operations after tokens", history.check_session(noted, entries, past))
+        past = history.shown_by(entries, past)
+        ledger.returned(self._needs.token, past.join(Past(written)))
+        return past
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
@@ -194,22 +188,19 @@ class _RecordedAccess:
 
     async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> Entries:
         ledger = self._ledger
-        past, history = ledger.past(), ledger.keys[key]
+        past, history = self._past(), ledger.keys[key]
         durable = [each for each in history.writes.values() if each.is_durable] if fresh else []
         with self._noted("get", key) as noted:
             entries = await self._inner.read(mapping, key, fresh=fresh)
         ledger.book.ok(noted, _text(entries))
         if durable:
             ledger.judged("fresh reads", history.check(noted, entries, durable, "fresh"))
-        if mapping.consistency == "causal":
-            if any(past) and not CURRENT.get().session.stale and not ledger.has_given_up():
-                ledger.judged("operations in sessions", history.check_session(noted, entries, past))
-            ledger.past(history.shown_by(entries, past))
+        self._judge(key, noted, entries, past)
         return entries
 
     async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
         ledger = self._ledger
-        past, history = ledger.past(), ledger.keys[key]
+        past, history = self._past(), ledger.keys[key]
         earlier = [each for each in history.writes.values() if each.is_durable] if durable else []
         drafts: list[Entries] = []
 
@@ -227,19 +218,18 @@ class _RecordedAccess:
             ledger.broken = Broken(
                 "merged maps: lost", f"no replica stored an update of {key!r}", (noted.interval(),)
             )
-        if mapping.consistency == "causal":
-            if not ledger.has_given_up():
-                ledger.judged("operations in sessions", history.check_session(noted, before, past))
-            past = history.shown_by(before, past)
-            ledger.past(past.join(Past(write.bit if write else 0)))
+        past = self._judge(key, noted, before, past, write.bit if write else 0)
         if write:
             ledger.checks["acknowledged writes"] += 1
             write.acknowledged, write.past, write.is_durable = noted, past, durable
         return entries, dot
 
-
-def _identity(record: Record) -> tuple[str, bytes, str]:
-    return record.key, bytes(record.value), header(record, SEEN)
+    async def write_once(self, *args: Any, **options: Any) -> Entries:
+        """The keeper makes this write, so it is not judged. But its token stands for those that it got."""
+        past, entries = self._past(), await self._inner.write_once(*args, **options)
+        if self._needs is not None:
+            self._ledger.returned(self._needs.token, past)
+        return entries
 
 
 def _text(entries: Entries) -> str:

@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
-from coterie.errors import CoterieError
 from coterie._core.node import App
 from coterie._core.ports.context import current
-from coterie._core.work.workflows import Head, Runs, Status
+from coterie._core.work.workflows import Head, Runs, Status, Workflow
 from coterie._core.work.workflows.history import Filter, find_runs, read_run
 from coterie._core.work.workflows.replay import replay
+from coterie.errors import CoterieError
+
 from ..universes.universe import Violation
 from .exceptions import Failed
 
@@ -75,7 +76,7 @@ async def _why_stuck(app: App, runs: Runs, head: Head) -> Failed | None:
     told = head.error
     if head.status is not Status.PARKED:
         head, records = await read_run(runs, head.path)
-        told = replay(app.workflows, app.errors, head, records).problem
+        told = replay(app.declared(Workflow), app.errors, head, records).problem
     if not told:
         return None
     sentence = f"the run {head.path}, which began on {head.title}, cannot go on: {told}"

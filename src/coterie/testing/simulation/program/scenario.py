@@ -17,6 +17,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import Any
 
+from coterie._core.work.workflows import Workflow
+
+from ...declarations import Declared
 from ..database.host import HOST
 from ..database.setup import make_template, own_database
 from ..host.deadlocks import blocked_for_good
@@ -30,15 +33,12 @@ from .broken import Broken
 from .clients import Client
 from .coverage import parts_of
 from .exceptions import raise_failure
-from .judge import judge
-from .judge_rates import not_judged
-from .judge_topics import judge_topics
 from .jumps import Jumps
 from .observer import OBSERVER, PromiseChecker
 from .outside import outside_systems, start_outside
 from .record import write_down
 from .runs import SETTLE_S
-from .stage import Stage
+from .stage import Stage, plugins_for
 from .swarm import faults_of, with_length
 from .target import find_app
 from .trial import Trial
@@ -55,15 +55,16 @@ _MORE_STARTS = 6
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = find_app(trial.app)
-    parts = parts_of(app)
-    import_spares(trial.nodes + sum(each.clients for each in app.workloads) + _MORE_STARTS)
+    declared, plugins = app.state(Declared), plugins_for(trial, app)
+    parts = [*parts_of(app), *(part for plugin in plugins for part in plugin.parts(app))]
+    import_spares(trial.nodes + sum(each.clients for each in declared.workloads) + _MORE_STARTS)
     template = make_template(trial, app)
     compile_ahead()
-    if app.stand_ins or trial.edges:
+    if declared.stand_ins:
         import_module("aiohttp.web")  # Once, and not in each universe.
 
     async def universe(world: World) -> dict[str, Any]:
-        stage = Stage(world, with_length(trial, app, world.tape), app)
+        stage = Stage(world, with_length(trial, app, world.tape), app, plugins)
         jumps = Jumps(stage)
         try:
             with (
@@ -77,7 +78,8 @@ def scenario(trial: Trial) -> Scenario:
             return {**statistics, "parts": {part: int(part in stage.coverage.ran) for part in parts}}
         finally:
             if world.trace.recording:
-                write_down(world, stage.notebook, stage.events)
+                more = (noted for plugin in stage.plugins for noted in plugin.operations())
+                write_down(world, stage.notebook, more)
 
     return universe
 
@@ -87,7 +89,7 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
     members = world.members = Members(world, trial.nodes, _node, stage)
     clients = [
         Client(stage, index, number)
-        for index, declared in enumerate(stage.app.workloads)
+        for index, declared in enumerate(stage.declared.workloads)
         for number in range(declared.clients)
     ]
     observer = PromiseChecker(stage)
@@ -99,9 +101,8 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
         await world.start(client.name, client.main)
     await world.start(OBSERVER, observer.main)
     hosts = [*members.first, stage.engine.name]
-    if stage.edges is not None:
-        await stage.edges.start(members.first)
-        hosts += stage.edges.names
+    for plugin in stage.plugins:
+        hosts += await plugin.start(members.first)
     async with _faults(stage, hosts, [*(client.name for client in clients), *outside]):
         upgrading = asyncio.create_task(upgrade(stage)) if trial.old else None
         for second in range(math.ceil(trial.duration_s)):
@@ -122,10 +123,8 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
     if not _has_failed(stage, clients, observer):
         await _settle(stage, clients)
     if not _has_failed(stage, clients, observer):
-        if stage.edges is not None:
-            await stage.edges.settle()
-        if stage.replicas is not None:
-            await stage.replicas.settle()
+        for plugin in stage.plugins:
+            await plugin.settle()
         await _final_look(stage, observer)
     await _judge(stage, clients, observer)
     return _statistics(stage, clients, observer)
@@ -133,7 +132,7 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
 
 async def _node(stage: Stage) -> None:
     stage.exceptions.learn(load_app(stage.engine, stage.trial.app))  # It may be the old version.
-    served = stage.edges.served() if stage.edges else ""
+    served = "".join(plugin.edge_maps() for plugin in stage.plugins)
     await run_node(stage.engine, stage.trial.app, watch=stage.watch(socket.gethostname()), edge_maps=served)
 
 
@@ -165,7 +164,7 @@ def _has_failed(stage: Stage, clients: list[Client], observer: PromiseChecker) -
 
 async def _pass_time(stage: Stage, jumps: Jumps, clients: list[Client], observer: PromiseChecker) -> None:
     if jumps.most():
-        if stage.app.subscriptions:  # Once retention has deleted events, their topic cannot be judged.
+        if any(plugin.judges_before_jumps for plugin in stage.plugins):
             await _judge_blocks(stage)
         await jumps.run(
             lambda: any(each.running for each in clients), lambda: _has_failed(stage, clients, observer)
@@ -212,11 +211,10 @@ def _check_locks(world: World) -> None:
 
 async def _final_look(stage: Stage, observer: PromiseChecker) -> None:
     observer.finish()
-    limit_s = 60.0 + max((goal.within_s for goal in stage.app.goals), default=0.0)
-    if stage.app.workflows:
+    limit_s = 60.0 + max((goal.within_s for goal in stage.declared.goals), default=0.0)
+    if stage.app.declared(Workflow):
         limit_s += 3 * SETTLE_S
-    if stage.app.subscriptions:
-        limit_s += 2 * SETTLE_S
+    limit_s += sum(plugin.finish_s for plugin in stage.plugins)
     try:
         async with asyncio.timeout(limit_s):
             await stage.world.wait(OBSERVER)
@@ -229,15 +227,14 @@ async def _final_look(stage: Stage, observer: PromiseChecker) -> None:
 
 async def _judge_blocks(stage: Stage) -> Broken | None:
     """Raise the first broken promise of a block; return one that could not be judged."""
-    stage.notebook.clocks = {host.name: host.clock.stretches() for host in stage.world.hosts.values()}
-    broken = stage.actors.broken or judge(stage.notebook)
-    broken = (stage.replicas and stage.replicas.broken) or broken
-    if broken is None or broken.inconclusive or broken.promise == "executions":  # Topics say more about it.
-        broken = await judge_topics(stage.app, stage.events, stage.engine.memory.log) or broken
-    if broken is not None and not broken.inconclusive:
-        stage.notebook.witness = broken.witness
-        raise Violation(broken.sentence, promise=broken.promise, witness=broken.text())
-    return broken
+    unsure = None
+    for plugin in stage.plugins:
+        broken = await plugin.judge()
+        if broken is not None and not broken.inconclusive:
+            stage.notebook.witness = broken.witness
+            raise Violation(broken.sentence, promise=broken.promise, witness=broken.text())
+        unsure = unsure or broken
+    return unsure
 
 
 async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) -> None:
@@ -258,16 +255,12 @@ def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -
     book = stage.notebook
     return {
         "operations": dict(Counter(noted.outcome for noted in (*book.operations, *book.merged))),
-        "merged": dict(stage.replicas.checks) if stage.replicas else {},
         "calls": dict(Counter(call.outcome for call in book.calls)),
         "runs": {client.name: client.runs for client in clients},
         "worked": [each.workload for each in clients if each.has_worked],
         "refused": {each.workload: each.refusal for each in clients if each.refusal},
-        "sometimes": {each.name: int(each.name in observer.occurred) for each in stage.app.occasions},
+        "sometimes": {each.name: int(each.name in observer.occurred) for each in stage.declared.occasions},
         "looks": observer.looks,
         "workflows": dict(observer.workflow_runs),
-        "events": sum(len(each.offsets) for group in stage.events.effects.values() for each in group),
-        "messages": stage.actors.answers,
-        "undrained": [name for name in stage.app.subscriptions if name not in stage.events.drains],
-        "not_judged": [f"rate limit {name}" for name in not_judged(book)],
+        **{name: value for plugin in stage.plugins for name, value in plugin.statistics().items()},
     }

@@ -10,6 +10,8 @@ import math
 from dataclasses import replace
 
 from coterie._core.node import App
+
+from ...declarations import Declared
 from ..tape import Tape
 from ..world import swarm
 from .aim import AIMED
@@ -27,7 +29,7 @@ def with_length(trial: Trial, app: App, tape: Tape) -> Trial:
     """Return `trial` with the `duration_s` of one universe."""
     if not trial.is_length_drawn:
         return trial
-    runs_per_s = sum(each.clients / max(each.pause_s, 0.01) for each in app.workloads)
+    runs_per_s = sum(each.clients / max(each.pause_s, 0.01) for each in app.state(Declared).workloads)
     length_s = tape.stream("swarm/length").choose(_RUNS) / runs_per_s
     return replace(trial, duration_s=min(max(length_s, _SHORTEST_S), trial.duration_s))
 

@@ -7,19 +7,23 @@ import sys
 from operator import attrgetter
 from pathlib import Path
 
-from coterie.errors import InvalidConfiguration
 from coterie._core.node import App, load_app
 from coterie._core.node.target import module_of
+from coterie.errors import InvalidConfiguration
+
+from ...declarations import Declared
 
 __all__ = ["find_app", "importable"]
 
 _EXAMPLE = """add what its users do, and what must hold, to the program:
 
-    @app.workload
+    sim = coterie.testing.Simulation(app)
+
+    @sim.workload
     async def buyer() -> None:
         await shop.buy(Order(...))
 
-    @app.always
+    @sim.always
     async def nothing_is_sold_twice() -> bool:
         return (await shop.books()).balanced
 """
@@ -57,7 +61,7 @@ def find_app(name: str) -> App:
 
 
 def _check(app: App, target: str) -> None:
-    if not app.workloads:
+    if not app.state(Declared).workloads:
         raise InvalidConfiguration(
             f"the app {app.name!r} of {target} has no workload, so nothing would happen in its universes",
             hint=_EXAMPLE,

@@ -29,6 +29,8 @@ class Trial:
     """The classes of faults; None lets each universe draw some."""
     weak: tuple[str, ...] = ()
     """The weaknesses of the engine; see `standin.Weakness`."""
+    judges: str = ""
+    """The name of a module whose `PLUGIN` makes further checks in each universe."""
     old: tuple[str, ...] = ()
     """The folders in which an old version of the program is found under the same name. If there are any, each
     universe is a rolling upgrade from that version."""

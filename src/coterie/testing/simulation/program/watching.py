@@ -5,24 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.engines.memory.watches import MemoryWatch
-from coterie.events.parked import BATCH, PARKED
-from coterie._core.kernel import Kind, Observer, Operation
-from coterie._core.kernel.executions import TRIES, recording
-from coterie._core.kernel.names import unquoted
-from coterie._core.ports.store import Batch
+from coterie._core.kernel import Observer, Operation
+from coterie._core.kernel.executions import recording
+from coterie._core.ports.store import ChangeBatch
 from coterie._core.state.coordination.lock_machine import Mode
-from coterie._core.work.schedules import TickStatus
-from coterie._core.work.schedules.machine import read_record
+
 from ..loop.loop import VirtualLoop
 from ..loop.scope import Scope, drop
 from .evidence import Acquired, Noted, Passed, Ran, Rated, Scanned
 from .notebook import Notebook
 
-__all__ = ["Holders", "Journal", "Schedules", "Snapshot", "UnderWay", "recorders"]
+__all__ = ["Holders", "Snapshot", "UnderWay", "recorders"]
 
-Snapshot: TypeAlias = Callable[[str], Batch]
+Snapshot: TypeAlias = Callable[[str], ChangeBatch]
 """Returns all entries under a prefix as the engine itself has them at this moment."""
 
 
@@ -85,7 +80,7 @@ class Holders:
 
 
 class _Acquisitions(_Recorder):
-    kinds: frozenset[Kind] = frozenset({"acquire"})
+    kinds: frozenset[str] = frozenset({"acquire"})
 
     def __init__(self, host: str, notebook: Notebook, holders: Holders) -> None:
         super().__init__(host, notebook)
@@ -106,7 +101,7 @@ class _Acquisitions(_Recorder):
 
 
 class _Executions(_Recorder):
-    kinds: frozenset[Kind] = frozenset({"execute"})
+    kinds: frozenset[str] = frozenset({"execute"})
 
     def note(self, operation: Operation) -> Noted:
         ran = self._notebook.begin(self._host, "run", operation.name, operation.subject)
@@ -116,7 +111,7 @@ class _Executions(_Recorder):
 
 
 class _Runs(_Recorder):
-    kinds: frozenset[Kind] = frozenset({"run"})
+    kinds: frozenset[str] = frozenset({"run"})
 
     def note(self, operation: Operation) -> Noted:
         job, tick = operation.subject
@@ -127,7 +122,7 @@ class _Runs(_Recorder):
 
 
 class _Scans(_Recorder):
-    kinds: frozenset[Kind] = frozenset({"scan"})
+    kinds: frozenset[str] = frozenset({"scan"})
 
     def note(self, operation: Operation) -> Scanned:
         book, (prefix, limit) = self._notebook, operation.subject
@@ -151,7 +146,7 @@ class _Scans(_Recorder):
 class _Transactions(Observer):
     """Notes what transactions have read, whether or not their commits check it."""
 
-    kinds: frozenset[Kind] = frozenset({"transaction"})
+    kinds: frozenset[str] = frozenset({"transaction"})
 
     def __init__(self, _host: str, notebook: Notebook) -> None:
         self._notebook = notebook
@@ -163,7 +158,7 @@ class _Transactions(Observer):
 class _Units(Observer):
     """Notes the units that rate limits let through after they have asked the Store."""
 
-    kinds: frozenset[Kind] = frozenset({"take"})
+    kinds: frozenset[str] = frozenset({"take"})
 
     def __init__(self, host: str, notebook: Notebook) -> None:
         self._host = host
@@ -187,7 +182,7 @@ class _Units(Observer):
 class UnderWay(Observer):
     """Knows which ticks, handlers and messages of actors are running."""
 
-    kinds: frozenset[Kind] = frozenset({"run", "handle", "message"})
+    kinds: frozenset[str] = frozenset({"run", "handle", "message"})
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
@@ -201,51 +196,3 @@ class UnderWay(Observer):
 
     def ended(self, operation: Operation) -> None:
         del self._scopes[operation]
-
-
-class Journal(MemoryWatch):
-    """Notes the steps of executions that were committed again, as the engine itself has them."""
-
-    __slots__ = ("_committed", "_notebook")
-
-    def __init__(self, store: MemoryStore, prefix: str, notebook: Notebook) -> None:
-        super().__init__(store, prefix)
-        self._notebook = notebook
-        self._committed: set[str] = set()
-
-    def offer(self, batch: Batch) -> None:
-        for change in batch.changes:
-            if change.value is None:
-                self._committed.discard(change.key)
-            elif change.key.rpartition("/")[2].startswith((TRIES, PARKED, BATCH)):
-                continue  # These are no steps, and are rewritten.
-            elif change.key in self._committed:
-                execution, _, step = change.key[len(self.prefix) :].rpartition("/")
-                self._notebook.repeated_steps.append(f"step {step.lstrip('0')} of {execution}")
-            else:
-                self._committed.add(change.key)
-
-
-class Schedules(MemoryWatch):
-    """Notes which ticks are over, as the engine itself has it."""
-
-    __slots__ = ("_notebook",)
-
-    def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
-        super().__init__(store, f"{app}/schedule/")
-        self._notebook = notebook
-
-    def offer(self, batch: Batch) -> None:
-        for change in batch.changes:
-            name, _, kind = change.key[len(self.prefix) :].partition("/")
-            if kind != "record" or change.value is None:
-                continue
-            for run in read_record(change.value).runs:
-                # One entry for missed ticks stands for many.
-                if run.status not in {
-                    TickStatus.RUNNING,
-                    TickStatus.WAITING,
-                    TickStatus.PARKED,
-                    TickStatus.MISSED,
-                }:
-                    self._notebook.note_over(unquoted(name), run.tick, change.version)

@@ -7,11 +7,12 @@ import signal
 import socket
 from functools import partial
 
-from coterie.errors import Outcome, RemoteError
 from coterie._core.kernel import Block
 from coterie._core.work.processes import Job, Program, Workers
 from coterie._core.work.processes.jobs import Reply, Request
 from coterie._core.work.processes.template import reply_to
+from coterie.errors import Outcome, RemoteError
+
 from ..host.process import State
 from ..world import World
 from .aim import Aim

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel import Kind, Observer, Operation
-from coterie._core.ports.store import Batch, Commit
+from coterie._core.kernel import Observer, Operation
+from coterie._core.ports.store import ChangeBatch, Commit
 from coterie._core.state.strong.draft import Draft
+
 from ..errors import own_place
 from ..host.environment import Environment
 from ..host.patches import Patches
@@ -147,7 +148,7 @@ class _Commits(MemoryWatch):
             place = self._drafted.pop((host, key, value and value[:-TAG_BYTES]), "") or own_place()
             self._sent[key, value] = host, self._world.time, place
 
-    def offer(self, batch: Batch) -> None:
+    def offer(self, batch: ChangeBatch) -> None:
         now_s = self._world.time
         for change in batch.changes:
             name = self._notebook.name(change.key)
@@ -160,7 +161,7 @@ class _Commits(MemoryWatch):
 class _Updates(Observer):
     """Notes what happens to eventual and causal maps, and which methods change the state of an actor."""
 
-    kinds: frozenset[Kind] = frozenset({"get", "update", "message"})
+    kinds: frozenset[str] = frozenset({"get", "update", "message"})
 
     def __init__(self, writes: Writes, world: World, notebook: Notebook) -> None:
         self._writes, self._world, self._notebook = writes, world, notebook

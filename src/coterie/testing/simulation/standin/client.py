@@ -8,11 +8,24 @@ from collections.abc import Sequence
 
 from coterie._core.engines.memory.log import MemoryLog
 from coterie._core.engines.memory.store import MemoryStore
-from coterie.errors import Outcome, Unavailable
 from coterie._core.ports.guarantees import Consistency, Durability, Scope
 from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
 from coterie._core.ports.rows import Row
-from coterie._core.ports.store import Batch, Commit, Entry, Page, StoreGuarantees, Watch, validate_commit, validate_key, validate_prefix, validate_scan, validate_ttl
+from coterie._core.ports.store import (
+    ChangeBatch,
+    Commit,
+    Entry,
+    Page,
+    StoreGuarantees,
+    Watch,
+    validate_commit,
+    validate_key,
+    validate_prefix,
+    validate_scan,
+    validate_ttl,
+)
+from coterie.errors import Outcome, Unavailable
+
 from ..network.stack import Stack
 from .connection import EngineConnection
 from .server import StandInServer
@@ -120,14 +133,14 @@ class StandInWatch(Watch):
         self._store = store
         self._prefix = prefix
         self._known = known
-        self._batches: deque[Batch] = deque()
+        self._batches: deque[ChangeBatch] = deque()
         self._news = asyncio.Event()
         self._error: BaseException | None = None
         self._closed = False
         self._task: asyncio.Task[None] | None = None
         """The engine's side; it belongs to the engine's process."""
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> ChangeBatch:
         if self._task is None and not self._closed and self._error is None:
             await self._connection.call(self._subscribe)
         while not self._closed:
@@ -159,7 +172,7 @@ class StandInWatch(Watch):
     def _wanted(self) -> bool:
         return not self._closed and self._error is None
 
-    def _arrive(self, batch: Batch) -> None:
+    def _arrive(self, batch: ChangeBatch) -> None:
         self._batches.append(batch)
         self._news.set()
 

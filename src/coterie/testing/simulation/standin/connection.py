@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from coterie.errors import Outcome, Unavailable
+
 from ..loop.scope import SCOPE
 from ..network.links import RTO_S
 from ..network.loop import SimulationLoop

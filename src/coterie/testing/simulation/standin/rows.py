@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
 from coterie._core.ports.rows import Row
+
 from ..world import World
 
 __all__ = ["LaggingRows"]

@@ -9,8 +9,9 @@ from typing import cast
 
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.memory.watches import MemoryWatch
+from coterie._core.ports.store import ChangeBatch, Commit, Entry, Put
 from coterie.errors import CoterieError
-from coterie._core.ports.store import Batch, Commit, Entry, Put
+
 from ..host.process import Host, Process
 from ..loop.scope import Scope
 from ..storms import Injected
@@ -172,11 +173,11 @@ class _History(MemoryWatch):
     def __init__(self, server: StandInServer) -> None:
         super().__init__(server.memory.store, "")
         self._server = server
-        self._batches: list[tuple[float, Batch]] = []
+        self._batches: list[tuple[float, ChangeBatch]] = []
         self._state: dict[str, Entry] = {}
         self._applied = 0
 
-    def offer(self, batch: Batch) -> None:
+    def offer(self, batch: ChangeBatch) -> None:
         if self._server.weak:
             self._batches.append((self._server.world.time, batch))
 

@@ -32,9 +32,10 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from coterie.errors import InvalidArgument
 from coterie._core.node import App
 from coterie._core.ports.annotations import signature_of
+from coterie.errors import InvalidArgument
+
 from ..diagram import render
 from ..errors import without_simulator
 from ..nodes import connected, run_node

@@ -31,6 +31,7 @@ from types import TracebackType
 from typing import Any, BinaryIO, Self
 
 from coterie.errors import InvalidArgument
+
 from ..errors import SimulationError
 from ..host import patched_locks
 from ..host.install import importing

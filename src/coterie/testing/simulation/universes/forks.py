@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from types import FrameType
 from typing import Any, TypeVar
 
-from lab.servers.linux import die_with_parent
+from ...postgres.linux import die_with_parent
 from ..errors import SimulationError
 from ..host.install import importing, installed
 from ..host.patches import outside

@@ -23,6 +23,7 @@ from types import FrameType
 from typing import Any
 
 from coterie.errors import Outcome
+
 from ..errors import ProcessFailed, SimulationError, without_simulator
 from ..host.seal import is_sealed
 from ..loop.tasks import describe_waiting

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from coterie._core.engines.common.urls import ClientConfig, options_of, split_url
+from coterie._core.engines.common.urls import options_of, split_url
 from coterie._core.node import open_engine
 from coterie._core.ports.engine import mask_url
 from coterie._core.ports.system import SystemClock, SystemEntropy
@@ -22,17 +22,7 @@ def test_options_are_read_and_unknown_ones_refused() -> None:
     assert refused.value.hint == "there are: ca_file, timeout_s"
 
 
-def test_certificates_that_cannot_be_used_are_refused() -> None:
-    ClientConfig(tls=True, ca_file="ca", cert_file="cert", key_file="key")
-    with pytest.raises(InvalidConfiguration, match="belong together"):
-        ClientConfig(tls=True, cert_file="cert")
-    with pytest.raises(InvalidConfiguration, match="without TLS"):
-        ClientConfig(ca_file="ca")
-    with pytest.raises(InvalidConfiguration, match="cannot be read"):
-        ClientConfig(tls=True, ca_file="/nowhere/ca.pem").tls_context()
-
-
-@pytest.mark.parametrize("scheme", ["postgresql", "redis", "etcd", "kafka", "sqlite"])
+@pytest.mark.parametrize("scheme", ["postgresql", "sqlite"])
 @pytest.mark.parametrize("mark", "/?#[]")
 async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: str, mark: str) -> None:
     with pytest.raises(InvalidConfiguration) as refused:

@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator, AsyncIterator
 
 import pytest
 
-from coterie._core.engines.memory.network import MemoryNetwork
 from coterie._core.ports.wire import Handlers, Request
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
+from coterie.testing.memory.network import MemoryNetwork
 
 
 class Echo:

@@ -18,7 +18,6 @@ from coterie._core.engines.sqlite.config import SqliteConfig
 from coterie._core.engines.sqlite.schema import OpenFile, connect, prepare
 from coterie._core.gateway.admin.doctor import doctor
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
-from coterie.events import Topic
 from coterie.testing import Cluster
 
 LATER = (2).to_bytes(4, "big")
@@ -193,11 +192,11 @@ async def test_a_full_file_keeps_what_was_acknowledged(tmp_path: Path) -> None:
 
 
 async def test_the_doctor_finds_a_full_file_that_still_takes_small_writes(tmp_path: Path) -> None:
-    """No call fails: a handler waits, and tries again."""
+    """No call fails: a task waits, and tries again."""
     app, tried = App("a"), asyncio.Event()
-    files, uploads = app.map("files", bytes), Topic(app, "uploads", str, partitions=1)
+    files = app.map("files", bytes)
 
-    @uploads.subscribe(group="storing")
+    @app.task
     async def store(name: str) -> None:
         try:
             await files.put(name, os.urandom(500_000))
@@ -208,7 +207,7 @@ async def test_the_doctor_finds_a_full_file_that_still_takes_small_writes(tmp_pa
         runtime = cluster.nodes[0].runtime
         (engine,) = runtime.ports.engines
         await configure_writer(engine, "max_page_count = 60")
-        await uploads.publish("film")
+        await store.start("film")
         await tried.wait()
         findings = (await doctor(runtime)).findings
         assert [(each.check, "no disk space" in each.summary) for each in findings] == [("engine_full", True)]

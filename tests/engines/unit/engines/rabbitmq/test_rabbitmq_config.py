@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,7 @@ from coterie import App
 from coterie._core.cli import main
 from coterie.engines.rabbitmq.config import RabbitConfig
 from coterie.errors import InvalidConfiguration
+from coterie.events import Topic
 
 
 def test_a_url_names_brokers_login_virtual_host_and_queue() -> None:
@@ -45,18 +48,27 @@ def test_mistakes_are_explained(url: str, message: str) -> None:
         "topics shop --events amqp://mq/jobs",
         "topics shop --events rabbitmq://mq:5552",
         "status shop --engine rabbitmqs://mq",
-        "up shop --events rabbitmq",
-        "verify postgres+rabbitmq",
     ],
 )
 def test_it_is_no_log_and_the_error_says_what_is(
     words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coterie._core.cli.options.load_app", lambda _: App("shop"))
+    Topic(app := App("shop"), "orders", int)
+    monkeypatch.setattr("coterie._core.cli.extensions.load_app", lambda _: app)
     with pytest.raises(SystemExit) as ended:
         main([*words.split(), "--json"])
     assert ended.value.code == 2
     hint = json.loads(capsys.readouterr().out)["error"]["hint"]
-    assert "postgres, redis, kafka" in hint
+    assert all(name in hint for name in ("postgres", "redis", "kafka"))
+    assert "at=URL" in hint
+
+
+@pytest.mark.slow
+def test_the_lab_does_not_verify_it_as_a_log() -> None:
+    command = [sys.executable, "-m", "lab", "verify", "postgres+rabbitmq", "--json"]
+    ran = subprocess.run(command, cwd=Path(__file__).parents[5], capture_output=True, check=False)
+    assert ran.returncode == 2
+    hint = json.loads(ran.stdout)["error"]["hint"]
+    assert all(name in hint for name in ("postgres", "redis", "kafka"))
     assert "at=URL" in hint

@@ -35,7 +35,7 @@ async def lock_in_task(first: int, how: str) -> None:
         ASYNC_LOCKS[first].release()
 
 
-@locking.workload
+@Simulation(locking).workload
 async def locker() -> None:
     how, task = os.environ["HOW"], lock_in_task if os.environ["IN"] == "task" else lock_in_thread
     await asyncio.gather(task.start(0, how), task.start(int(how == "crossed"), how))

@@ -1,0 +1,170 @@
+"""Checks what rate limits let through. Pure.
+
+In any period, the units that pass under one key are at most
+
+* what the hosts hold at its beginning: each the rest of a batch, which is less than one call may ask for, and
+  one batch that may still be on its way from the Store; and
+* what the Store gives during the period. By GCRA that is the burst and what is earned: the rate times the
+  period, prolonged by as much as the clocks of the hosts differ.
+
+A host whose clock is more than a minute behind the last one that the Store saw does not trust the Store, and
+grants a burst of its own. So periods in which clocks differ by more are not judged.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from coterie.testing.simulation.host.environment import Stretch
+from coterie.testing.simulation.program.broken import Broken
+from coterie.testing.simulation.program.evidence import Passed, Rated
+from coterie.testing.simulation.program.notebook import Notebook
+
+__all__ = ["judge_rates", "not_judged"]
+
+_AGREE_S = 60.0
+"""Clocks that are further apart than this are not judged; `resilience.rate` forgives as much."""
+_ROUNDING_S = 2.5e-7
+"""The rounding error of seconds since 1970 in a float."""
+_LEASE_S = 60.0
+"""The Store keeps the record of a key for as long as a burst takes to earn, and at least so long."""
+_DRIFT = 0.03
+"""By which share drifting clocks may shorten that: those of the node and of the engine count twice."""
+_SHOWN = 16
+"""How many of the excess operations are shown as the witness."""
+
+
+def judge_rates(notebook: Notebook) -> Iterator[Broken]:
+    """Yield each time in which a rate limit let too much through."""
+    for (name, key), rated in notebook.rated.items():
+        for period in _periods(notebook.clocks, rated):
+            span = period.first_excess() if period.spread_s <= _AGREE_S else None
+            if span is not None:
+                yield _broken(name, key, period, span)
+                break
+
+
+def not_judged(notebook: Notebook) -> list[str]:
+    """Return the rate limits that let something through while clocks were too far apart."""
+    return sorted(
+        {
+            name
+            for (name, _), rated in notebook.rated.items()
+            for period in _periods(notebook.clocks, rated)[1:]
+            if period.passed and period.spread_s > _AGREE_S
+        }
+    )
+
+
+@dataclass(slots=True, frozen=True)
+class _Period:
+    """What passed under a key in a period in which clocks differed by at most `spread_s`."""
+
+    rated: Rated
+    passed: Sequence[Passed]
+    spread_s: float
+
+    def most(self, span_s: float) -> float:
+        """Return how many units may pass within `span_s` seconds."""
+        return self._at_once() + self._per_s() * span_s
+
+    def first_excess(self) -> Sequence[Passed] | None:
+        """Return the operations of the first, shortest span with too many units, or None."""
+        at_once, per_s = self._at_once(), self._per_s()
+        # Units that passed before, less those earned until then. The lowest value is the worst beginning.
+        before, lowest = 0, math.inf
+        for end, last in enumerate(self.passed):
+            lowest = min(lowest, before - per_s * _time_s(last))
+            before += last.units
+            if before - per_s * _time_s(last) - lowest > at_once:
+                return self._shortest(end)
+        return None
+
+    def _shortest(self, end: int) -> Sequence[Passed]:
+        units = 0
+        for begin in range(end, -1, -1):
+            units += self.passed[begin].units
+            if units > self.most(_time_s(self.passed[end]) - _time_s(self.passed[begin])):
+                break
+        return self.passed[begin : end + 1]
+
+    def held(self) -> int:
+        """Return how many unspent units the hosts may hold at one time."""
+        rate, most = self.rated.rate, self.rated.most
+        return len(self.rated.hosts) * (max(most, rate.burst // 4) + most - 1)
+
+    def _at_once(self) -> float:
+        rate = self.rated.rate
+        unsure_s = self.spread_s + _ROUNDING_S * len(self.passed)
+        return rate.burst + self.held() + unsure_s / rate.interval_s + 1
+
+    def _per_s(self) -> float:
+        """Return the rate, raised by what the Store grants again when it forgets a record too early."""
+        rate = self.rated.rate
+        burst_s = rate.interval_s * rate.burst
+        if burst_s + self.spread_s < (1 - _DRIFT) * _LEASE_S:
+            return 1 / rate.interval_s
+        kept_s = max(burst_s, _LEASE_S)
+        again = (self.spread_s + _DRIFT * kept_s) / ((1 - _DRIFT) * kept_s)
+        return (1 + again) / rate.interval_s
+
+
+def _time_s(passed: Passed) -> float:
+    return (passed.noted.end_ns or 0) / 1e9
+
+
+def _periods(clocks: Mapping[str, Sequence[Stretch]], rated: Rated) -> list[_Period]:
+    """Return one period for everything, and one for each span between two changes of a clock."""
+    stretches = [each for host in rated.hosts for each in clocks.get(host, ())]
+    whole = _Period(rated, rated.passed, _spread_s(stretches))
+    edges = sorted({each.begin_s for each in stretches})
+    if len(edges) < 2:
+        return [whole]
+    return [whole, *(_between(rated, stretches, *ends) for ends in pairwise([*edges, math.inf]))]
+
+
+def _between(rated: Rated, stretches: Sequence[Stretch], begin_s: float, end_s: float) -> _Period:
+    # An operation at the moment of the change may have seen the clock before or after it.
+    first = bisect_right(rated.passed, begin_s, key=_time_s)
+    last = bisect_left(rated.passed, end_s, key=_time_s)
+    at_work = [each for each in stretches if each.begin_s < end_s and each.end_s > begin_s]
+    return _Period(rated, rated.passed[first:last], _spread_s(at_work))
+
+
+def _spread_s(stretches: Sequence[Stretch]) -> float:
+    ahead = [ahead_s for each in stretches for ahead_s in (each.first_ahead_s, each.last_ahead_s)]
+    return max(ahead) - min(ahead) if ahead else 0.0
+
+
+def _broken(name: str, key: str, period: _Period, span: Sequence[Passed]) -> Broken:
+    units = sum(each.units for each in span)
+    span_s = _time_s(span[-1]) - _time_s(span[0])
+    shares = Counter[str]()
+    for each in span:
+        shares[each.noted.host] += each.units
+    apart = (
+        f", the clocks of which were up to {period.spread_s:.3f} s apart" if period.spread_s > 1e-3 else ""
+    )
+    shown = span if len(span) <= _SHOWN else (*span[: _SHOWN // 2], *span[-_SHOWN // 2 :])
+    return Broken(
+        "rate limits",
+        f"the rate limit {name!r} let {units} units{f' of {key!r}' if key else ''} through in {span_s:.3f} s "
+        f"({', '.join(f'{host} {count}' for host, count in sorted(shares.items()))}), "
+        f"and no more than {math.floor(period.most(span_s))} may pass: {_terms(period)}{apart}",
+        tuple(each.noted.interval() for each in shown),
+    )
+
+
+def _terms(period: _Period) -> str:
+    rate = period.rated.rate
+    count = len(period.rated.hosts)
+    hosts = "1 host" if count == 1 else f"{count} hosts"
+    return (
+        f"a burst of {rate.burst}, {rate.rate:g} in {rate.per:g} s, "
+        f"and {period.held()} that {hosts} may have held"
+    )

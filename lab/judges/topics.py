@@ -1,0 +1,134 @@
+"""Checks what topics promise, for every consumer group of a program.
+
+* Every acknowledged event is handled, or goes to the dead letters.
+* Events with the same key take effect in the order in which they were published.
+* The transaction of a handler commits once for each event.
+* A node that has lost a partition commits nothing for it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Mapping
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+
+from coterie._core.node import App
+from coterie._core.ports import Log
+from coterie._core.ports.log import Record
+from coterie.errors import NotFound
+from coterie.events import Subscription
+from coterie.events.events import ID, NUMBER, TIME, header
+from coterie.events.publishing import IDS_S
+from coterie.testing.history import MODELS, Interval
+from coterie.testing.history.operations import NEVER
+from coterie.testing.simulation.program.broken import Broken
+from coterie.testing.simulation.program.extensions.events import EventLedger, Handled
+from coterie.testing.simulation.program.notebook import text_of
+
+__all__ = ["judge_topics"]
+
+_Stored: TypeAlias = Mapping[tuple[int, int], Record]
+"""The records of a topic by partition and offset."""
+
+
+class _Event(NamedTuple):
+    stream: str
+    """Events of one stream are in order."""
+    label: str
+    first_ns: int = 0
+    """When it was first published."""
+
+
+async def judge_topics(app: App, ledger: EventLedger, log: Log) -> Broken | None:
+    """Return the first broken promise. `log` is the engine's own."""
+    for zombie in ledger.zombies:
+        sentence = (
+            f"{zombie.noted.host} committed events of {zombie.noted.key} after it had lost the partition"
+        )
+        return Broken("topics: zombie", sentence, (zombie.noted.interval(),))
+    for name, group in app.declared(Subscription).items():
+        stored = await _read(log, f"{app.name}.{group.topic.name}", group.topic.partitions)
+        if stored is None:
+            ledger.drains.pop(name, None)
+        elif broken := next(_judge_group(group, ledger, stored), None):
+            return broken
+    return None
+
+
+async def _read(log: Log, topic: str, partitions: int) -> _Stored | None:
+    """Return all records that a topic ever had; None if it is elsewhere, or retention has deleted some."""
+    stored: dict[tuple[int, int], Record] = {}
+    try:
+        for partition in range(partitions):
+            if (await log.bounds(topic, partition)).first:
+                return None
+            offset = 0
+            while (segment := await log.read(topic, partition, offset)).records:
+                stored |= {(partition, each.offset): each.record for each in segment.records}
+                offset = segment.next_offset
+    except NotFound:
+        return None
+    return stored
+
+
+def _judge_group(group: Subscription[Any], ledger: EventLedger, stored: _Stored) -> Iterator[Broken]:
+    events, publishes = _publishes(ledger, group.topic.name)
+    effects: dict[str, list[tuple[str, Handled]]] = defaultdict(list)
+    places: dict[_Event, tuple[int, int]] = {}
+    for effect in ledger.effects[group.name]:
+        for place in effect.places:
+            if (record := stored.get(place)) is not None:  # Otherwise it is newer than what was read.
+                event = (
+                    events.get(id(record))
+                    or events.get(_content(record))
+                    or _Event("", text_of(record.value))
+                )
+                is_copy = places.setdefault(event, place) != place
+                if not (
+                    is_copy and header(record, ID) and effect.noted.start_ns > event.first_ns + IDS_S * 1e9
+                ):
+                    effects[event.stream].append((event.label, effect))  # Else its id had been forgotten.
+    drain = ledger.drains.get(group.name)
+    for stream in publishes | effects:
+        labels = [label for label, _ in effects[stream]]
+        f, start = ("read", 0) if drain is None else ("drain", drain.start)
+        verdict = MODELS["topic"].decide(
+            [*publishes[stream], Interval("observer", f, stream, None, labels, "ok", start, NEVER)],
+            ordered=group.ordered and bool(stream),
+            at_least_once=any(effect.noted.f == "handle" for _, effect in effects[stream]),
+        )
+        if verdict.status == "violated":
+            witness = [each for each in verdict.witness if each.f == "publish"]
+            involved = {label for each in witness for label in each.argument}
+            witness += [effect.noted.interval() for label, effect in effects[stream] if label in involved]
+            sentence = f"in the group {group.name}, {verdict.sentence}"
+            yield Broken(
+                f"topics: {verdict.anomaly}", sentence, tuple(sorted(witness, key=attrgetter("start")))
+            )
+
+
+def _publishes(ledger: EventLedger, topic: str) -> tuple[dict[Hashable, _Event], dict[str, list[Interval]]]:
+    """Return the events of a topic by their identity, and the operations that published each stream."""
+    events: dict[Hashable, _Event] = {}
+    operations: dict[str, list[Interval]] = defaultdict(list)
+    for noted, records, route in ledger.published[topic]:
+        labels: dict[str, list[str]] = defaultdict(list)
+        for record in records:
+            # Direct events may be equal, but the stand-in engine keeps the very objects. The others have ids.
+            identity = id(record) if route == "direct" else _content(record)
+            if identity not in events and id(record) not in ledger.diverted:
+                stream = f"{record.key} ({route})" if record.key and route != "delayed" else ""
+                events[identity] = _Event(
+                    stream, f"#{len(events) + 1} {text_of(record.value)}", noted.start_ns
+                )
+                labels[stream].append(events[identity].label)
+        for stream, argument in labels.items():
+            operations[stream].append(replace(noted.interval(), key=stream, argument=argument))
+    return events, operations
+
+
+def _content(record: Record) -> Hashable:
+    return record.key, record.value, tuple(each for each in record.headers if each[0] not in {NUMBER, TIME})

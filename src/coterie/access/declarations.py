@@ -1,0 +1,72 @@
+"""How an app grants roles, and restricts its maps, tasks and workflows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TypedDict, TypeVar, Unpack, cast, overload
+
+from coterie import App, Workflow
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import maps_of
+
+from .permissions import permissions_of
+from .rules import Grant, Role, Who
+
+__all__ = ["grant", "restrict"]
+
+
+D = TypeVar("D")
+
+
+class _Rules(TypedDict, total=False):
+    read: Who | None
+    write: Who | None
+    start: Who | None
+    manage: Who | None
+
+
+def grant(app: App, role: Role, *, to: Iterable[str] = ()) -> Role:
+    """Give `role` to the principals that match a pattern, such as `user:*@example.org` or `group:staff`.
+
+    Without `to`, only an API key or a login link that names the role has it. Returns `role`.
+    """
+    permissions_of(app).grant(Grant(role, to))
+    return role
+
+
+@overload
+def restrict(app: App, declaration: D, /, **rules: Unpack[_Rules]) -> D: ...
+@overload
+def restrict(app: App, /, **rules: Unpack[_Rules]) -> Callable[[D], D]: ...
+def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -> object:
+    """Say for which principals the app's code may use a map, a task or a workflow, and return that.
+
+        stock = restrict(app, app.map("stock", int), read=ANYONE, write=clerk)
+
+        @restrict(app, start=customer, manage=clerk)
+        @app.workflow
+        async def checkout(order: Order) -> None: ...
+
+    A map takes `read` and `write`. A task or a workflow takes `start` and `manage`. A run belongs to the
+    principal who started it, and its steps act for that principal. `manage` says who else may see, signal or
+    cancel it. Raises `InvalidConfiguration` for anything that `app` does not declare, and for a second rule.
+    """
+    if declaration is None:
+        return lambda declared: restrict(app, declared, **rules)
+    name = getattr(declaration, "name", "")
+    if app.declared(Workflow).get(name) is declaration:
+        actions = ("start", "manage")
+    elif maps_of(app).get(name) is declaration:
+        actions = ("read", "write")
+    else:
+        raise InvalidConfiguration(
+            f"{declaration!r} is not a map, a task or a workflow of the app {app.name!r}",
+            hint="put @restrict directly above @app.task or @app.workflow",
+        )
+    if unknown := rules.keys() - actions:
+        raise InvalidConfiguration(
+            f"{name!r} has no rule {min(unknown)}=", hint=f"it has {' and '.join(actions)}"
+        )
+    for action, who in rules.items():
+        permissions_of(app).restrict(action, name, cast("Who | None", who))
+    return declaration

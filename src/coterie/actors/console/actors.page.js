@@ -1,0 +1,179 @@
+// Actors: where does each one live, and is one of them hot?
+
+import { actionButton } from "./actions.js";
+import { count, duration, list, moment, number, sum } from "./format.js";
+import { live } from "./live.js";
+import { param } from "./route.js";
+import { about, cli } from "./session.js";
+import {
+  badge,
+  facts,
+  faint,
+  filter,
+  footer,
+  headline,
+  jsonBlock,
+  loaded,
+  meter,
+  missingNodes,
+  padded,
+  panel,
+  pick,
+  prose,
+  remark,
+  row,
+  table,
+} from "./widgets.js";
+
+/** @import { ActorType, ReminderSummary } from "coterie-api" */
+
+/** @type {import("./pages.js").Page} */
+export const page = {
+  name: "actors",
+  title: "Actors",
+  draw: actors,
+  areas: { actors: { label: "See the actors", parameter: "type" } },
+};
+
+function actors() {
+  return loaded(live("actors", {}), ({ types, silent }) => {
+    if (!types.length)
+      return headline("This app has no actors.", prose("Declare a type with `@actor(app)`."));
+    const chosen = types.find(({ name }) => name === param("type")) ?? types[0];
+    return [
+      story(types),
+      panel(
+        "Types",
+        { columns: 5 },
+        table(types, { key: ({ name }) => name, current: chosen.name }, [
+          ["Type", ({ name }) => pick({ type: name, key: "" }, name), "wrap"],
+          ["Active", ({ nodes }) => number(sum(nodes, (node) => node.active)), "numeric"],
+          ["Messages/s", ({ nodes }) => number(sum(nodes, (node) => node.messages_per_s)), "numeric"],
+        ]),
+        missingNodes(silent),
+        footer(cli("actors")),
+      ),
+      placement(chosen),
+      about().may_act
+        ? [busiest(chosen), actorPanel(chosen), failing(chosen)]
+        : panel("Busiest actors", {}, remark("Only operators may see the keys and the state of actors.")),
+    ];
+  });
+}
+
+/** @param {ActorType[]} types */
+function story(types) {
+  const nodes = types.flatMap((type) => type.nodes);
+  const unowned = sum(types, (type) => type.unowned);
+  const failures = sum(nodes, (node) => node.failing_reminders);
+  const hot = (about().may_act && live("activations", {}).data?.filter((each) => each.hot)) || [];
+  if (unowned)
+    return headline(
+      `${count(unowned, "partition has", "partitions have")} no owner.`,
+      "Calls to their actors wait until a node takes them over.",
+    );
+  if (hot.length)
+    return headline(
+      `${list(hot.map(({ type, key }) => `${type} ${key}`))} ${hot.length > 1 ? "are" : "is"} hot.`,
+      "An actor handles one message at a time, so more nodes do not help. Spread its work over more keys.",
+    );
+  return headline(
+    `${count(
+      sum(nodes, (node) => node.active),
+      "actor is",
+      "actors are",
+    )} active.`,
+    failures
+      ? `${count(failures, "reminder keeps", "reminders keep")} failing.`
+      : "Every partition has an owner, and no reminder is failing.",
+  );
+}
+
+/** @param {ActorType} type */
+function placement({ name, partitions, nodes }) {
+  return panel(
+    `Placement of ${name}`,
+    { columns: 7, note: count(partitions, "partition") },
+    table(nodes, { key: ({ node }) => node, empty: "No node hosts this type." }, [
+      ["Node", ({ node }) => node],
+      ["Share", (node) => meter(node.partitions, partitions), "wide"],
+      ["Partitions", (node) => node.partitions, "numeric"],
+      ["Active", ({ active }) => number(active), "numeric"],
+      ["Messages/s", ({ messages_per_s }) => number(messages_per_s), "numeric"],
+    ]),
+  );
+}
+
+/** @param {{ key: string }} actor */
+const opener = ({ key }) => pick({ key }, key);
+
+/** @param {ActorType} type */
+function busiest({ name }) {
+  const current = param("key");
+  return panel(
+    "Busiest actors",
+    { columns: 5 },
+    loaded(live("activations", { name }, { holdWhile: "tbody:hover" }), (active) =>
+      table(active, { key: ({ key }) => key, current, empty: "None is in memory." }, [
+        ["Key", (actor) => row(opener(actor), actor.hot && badge("need", "Hot")), "wrap"],
+        ["Node", ({ node }) => node],
+        ["Messages/s", ({ messages_per_s }) => number(messages_per_s), "numeric"],
+        ["Waiting", ({ waiting }) => waiting, "numeric wide"],
+      ]),
+    ),
+  );
+}
+
+/** @param {ActorType} type */
+function actorPanel({ name }) {
+  const key = param("key");
+  return panel(
+    "Actor",
+    { columns: 7, detail: true },
+    padded(filter("key", "Key")),
+    key
+      ? loaded(live("actor", { name, key }, { smooth: true }), (actor) => [
+          padded(
+            facts({
+              Node: [actor.node || "none", faint(actor.active ? ", in memory" : ", not in memory")],
+              Partition: actor.partition,
+              State: actor.version ? jsonBlock(actor.state) : "Nothing is saved yet.",
+            }),
+          ),
+          reminderTable(actor.reminders),
+          footer(cli("actors show", name, key)),
+        ])
+      : remark("Pick an actor or type any key. Looking at an actor does not activate it."),
+  );
+}
+
+/** @param {ActorType} type */
+function failing({ name, nodes }) {
+  if (!nodes.some((node) => node.failing_reminders)) return null;
+  return panel(
+    "Failing reminders",
+    {},
+    loaded(live("reminders", { name, failing: true }, { everyS: 10 }), reminderTable),
+  );
+}
+
+/** @param {ReminderSummary[]} reminders */
+function reminderTable(reminders) {
+  return table(reminders, { key: ({ key, name }) => `${key}/${name}`, empty: "No reminders." }, [
+    ["Reminder", ({ name, every_s }) => [name, every_s && faint(` every ${duration(every_s)}`)], "wrap"],
+    ["Actor", opener, "wrap wide"],
+    ["Due", ({ due, parked }) => (parked ? badge("need", "Parked") : moment(due))],
+    ["Failures", ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")), "wrap wide"],
+    [
+      "Actions",
+      ({ type: name, key, name: reminder, parked }) => {
+        const which = { name, key, reminder };
+        return row(
+          parked && actionButton("Resume", "resume_reminder", which),
+          actionButton("Cancel", "cancel_reminder", which),
+        );
+      },
+      "controls",
+    ],
+  ]);
+}

@@ -1,0 +1,110 @@
+"""What `coterie doctor` finds about actors."""
+
+from __future__ import annotations
+
+import msgspec
+
+from coterie.lowlevel import (
+    ENGINE_DOWN,
+    MAX_COUNTED,
+    DoctorCheck,
+    DoctorChecks,
+    Facts,
+    Finding,
+    Runtime,
+    counted,
+    pages,
+    unquoted,
+)
+
+from .records import UNFINISHED, read_reminder
+from .spec import ActorSpec
+
+__all__ = ["CHECKS", "ReminderSummary", "actor_findings", "find_reminders"]
+
+_MANY_OUTAGES = 20
+"""A message that has met this many outages in a row is reported as waiting."""
+
+CHECKS = DoctorChecks({
+    "actor_parked": DoctorCheck(
+        "warning", "actors", "coterie actors resume-reminder TARGET {0} {1} {2}",
+        "It waits for you, and after an effect its actor refuses all calls. Correct the cause and resume it. "
+        "--restart repeats its effects, and cancel-reminder ends it.",
+    ),
+    "actor_waiting": DoctorCheck(
+        "warning", "actors", "coterie actors reminders TARGET --failing {0}",
+        "The actor handles nothing else meanwhile. What the code has read before its last effect is final: "
+        "if it raises to wait until that changes, it waits for ever. Let it check before it acts.",
+        causes=ENGINE_DOWN,
+    ),
+    "reminders_failing": DoctorCheck(
+        "warning", "actors", "coterie actors reminders TARGET --failing",
+        "They are retried, and parked when their attempts are used up. Outages do not count.",
+    ),
+    "hot_actor": DoctorCheck(
+        "warning", "actors", "coterie actors TARGET",
+        "An actor handles one message at a time, so more nodes do not help. Spread its work over more keys.",
+    ),
+})  # fmt: skip
+
+
+class ReminderSummary(msgspec.Struct, frozen=True):
+    """A reminder. `due` is its next attempt, in seconds since 1970."""
+
+    type: str
+    key: str
+    name: str
+    due: float
+    every_s: float | None
+    failures: int
+    error: str
+    """The type of its last error. If that is `Diverged`, also what differs."""
+    parked: bool
+    """Whether it has given up, and waits for a person."""
+    outages: int
+    """How many attempts in a row have met an outage."""
+
+
+async def find_reminders(
+    runtime: Runtime, spec: ActorSpec, prefix: str, limit: int, *, failing: bool
+) -> list[ReminderSummary]:
+    found = []
+    async for page in pages(runtime.ports.store, prefix):
+        for entry in page:
+            if (each := read_reminder(entry.value)).failures or not (failing or each.is_cleanup):
+                name = unquoted(entry.key.rpartition("/")[2])
+                summary = ReminderSummary(
+                    spec.name, each.actor_key, name, each.next_attempt, each.every_s,
+                    each.failures, each.error, each.parked, each.outages,
+                )  # fmt: skip
+                found.append(summary)
+        if len(found) >= limit:
+            break
+    return found[:limit]
+
+
+async def actor_findings(runtime: Runtime, facts: Facts) -> list[Finding]:
+    """Return the findings about parked and failing reminders, unfinished messages and hot actors."""
+    statuses = {member.name: node.blocks.get("actors", {}) for member, node in facts.nodes.items()}
+    reminders: list[ReminderSummary] = []
+    if any(status.get("failing_reminders") for status in statuses.values()):  # The scan reads all reminders.
+        for spec in runtime.app.declared(ActorSpec).values():
+            room = MAX_COUNTED - len(reminders)
+            reminders += await find_reminders(runtime, spec, spec.keys.reminders, room, failing=True)
+    found, finding = [], CHECKS.finding
+    for each in sorted(reminders, key=lambda each: each.due):
+        what = "A message" if each.name == UNFINISHED else f"The reminder {each.name}"
+        what, subjects = f"{what} of {each.type}[{each.key}]", (each.type, each.key, each.name)
+        if each.parked:
+            found.append(finding("actor_parked", f"{what} is parked: {each.error}", *subjects))
+        elif each.name == UNFINISHED and each.outages >= _MANY_OUTAGES:
+            summary = f"{what} is half done, and waits for an outage to end"
+            found.append(finding("actor_waiting", summary, *subjects))
+    all_parked = reminders and all(each.parked for each in reminders)
+    for name, status in statuses.items():
+        if (failing := status.get("failing_reminders")) and not all_parked:
+            summary = f"{name} has {counted(failing, 'failing reminder')}"
+            found.append(finding("reminders_failing", summary, name))
+        if hot := status.get("hot"):
+            found.append(finding("hot_actor", f"{name} has {counted(hot, 'hot actor')}", name))
+    return found

@@ -1,0 +1,83 @@
+"""What the URLs of these engines have in common: lists of servers, logins and certificates."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+from urllib.parse import SplitResult, unquote
+
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import Form, check_fields, strict_tls
+
+__all__ = ["CERTIFICATES", "ClientConfig", "Prefix", "login_of", "servers_of"]
+
+CERTIFICATES = ("ca_file", "cert_file", "key_file")
+"""The options of a URL that name files for TLS."""
+
+
+Prefix = Annotated[str, Form(r"[A-Za-z0-9-]{1,32}", "up to 32 letters, digits and dashes")]
+
+
+_SERVER = re.compile(r"(?:\[[0-9a-fA-F:.]+\]|[^\[\]:,/@\s]+)(:[1-9][0-9]{0,4})?")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientConfig:
+    """The login and the certificates of an engine's client. Validated on construction."""
+
+    user: str = ""
+    password: str = field(default="", repr=False)
+    tls: bool = False
+    ca_file: str = ""
+    """The certificates to verify the servers with; those of the machine when empty."""
+    cert_file: str = ""
+    """The client's certificate, with `key_file`, for servers that ask for one."""
+    key_file: str = ""
+
+    def __post_init__(self) -> None:
+        check_fields(self)
+        if bool(self.cert_file) != bool(self.key_file):
+            raise InvalidConfiguration("cert_file and key_file belong together: give both or neither")
+        if not self.tls and (self.ca_file or self.cert_file):
+            raise InvalidConfiguration(
+                "the URL names certificates but is without TLS", hint="add an s to its scheme"
+            )
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """Return what the client verifies the servers with; None without TLS."""
+        if not self.tls:
+            return None
+        try:
+            context = strict_tls(ssl.create_default_context(cafile=self.ca_file or None))
+            if self.cert_file:
+                context.load_cert_chain(self.cert_file, self.key_file)
+        except (OSError, ssl.SSLError) as error:
+            raise InvalidConfiguration(f"the certificates cannot be read: {error}") from error
+        return context
+
+
+def servers_of(parts: SplitResult, port: int) -> tuple[str, ...]:
+    """Return `host:port` of each server that a URL lists, where `port` is the default."""
+    servers = []
+    for server in parts.netloc.rpartition("@")[2].split(","):
+        if not (found := _SERVER.fullmatch(server)) or not _is_name(server.removesuffix(found[1] or "")):
+            problem = (
+                "a part of the URL is not the address of a server" if server else "the URL names no server"
+            )
+            raise InvalidConfiguration(problem, hint=f"write {parts.scheme}://host:{port},host:{port}")
+        servers.append(server if found[1] else f"{server}:{port}")
+    return tuple(servers)
+
+
+def _is_name(host: str) -> bool:
+    try:
+        return bool(host.encode("idna"))
+    except UnicodeError:
+        return False
+
+
+def login_of(parts: SplitResult) -> dict[str, Any]:
+    """Return the `user` and the `password` of a URL."""
+    return {"user": unquote(parts.username or ""), "password": unquote(parts.password or "")}

@@ -1,0 +1,150 @@
+// Topics: which group is behind, and which events has it given up on?
+
+import { actionButton, offer } from "./actions.js";
+import { count, duration, moment, number, sum } from "./format.js";
+import { live } from "./live.js";
+import { param } from "./route.js";
+import { about, cli } from "./session.js";
+import {
+  badge,
+  block,
+  footer,
+  headline,
+  jsonBlock,
+  loaded,
+  meter,
+  padded,
+  panel,
+  pick,
+  prose,
+  remark,
+  table,
+} from "./widgets.js";
+
+/** @import { Api, GroupFacts, TopicSummary } from "coterie-api" */
+
+const BEHIND_S = 5;
+
+/** @type {import("./pages.js").Page} */
+export const page = {
+  name: "topics",
+  title: "Topics",
+  draw: topics,
+  areas: { topics: { label: "See the topic", parameter: "topic" } },
+};
+
+function topics() {
+  const rates = live("top", {}).data?.activities.topic;
+  return loaded(live("topics", {}), (all) => {
+    if (!all.length) return headline("This app has no topics.", prose("Declare one with `Topic(app, …)`."));
+    const chosen =
+      all.find(({ topic }) => topic === param("topic")) ?? all.find((each) => each.dead_letters) ?? all[0];
+    return [
+      story(all),
+      panel(
+        "Topics",
+        { columns: 5 },
+        table(all, { key: ({ topic }) => topic, current: chosen.topic }, [
+          ["Topic", ({ topic }) => pick({ topic, letter: "" }, topic), "wrap"],
+          ["Events", ({ events }) => number(events), "numeric wide"],
+          [
+            "Events/s",
+            ({ topic }) =>
+              rates && number(rates.find(({ labels }) => labels.topic === topic)?.red.per_s ?? 0),
+            "numeric wide",
+          ],
+          ["Lag", ({ groups }) => number(sum(groups, (group) => group.lag)), "numeric"],
+          ["Dead letters", ({ dead_letters: n }) => n && badge("need", number(n)), "numeric"],
+        ]),
+        footer(cli("topics")),
+      ),
+      panel(
+        `Consumers of ${chosen.topic}`,
+        { columns: 7, detail: !param("letter") },
+        partitions(chosen.groups),
+      ),
+      chosen.dead_letters > 0 && deadLetters(chosen),
+    ];
+  });
+}
+
+/** @param {TopicSummary[]} all */
+function story(all) {
+  const dead = sum(all, (topic) => topic.dead_letters);
+  const behind = all.flatMap((topic) => topic.groups).filter((group) => (group.oldest_s ?? 0) > BEHIND_S);
+  return headline(
+    [
+      dead ? `${count(dead, "event")} could not be handled. ` : "No dead letters. ",
+      behind.length
+        ? `${count(behind.length, "group is", "groups are")} behind.`
+        : "All groups are keeping up.",
+    ],
+    dead > 0 && "A dead letter waits until you replay or drop it. ",
+    behind
+      .slice(0, 3)
+      .map(
+        ({ group, lag, oldest_s }) =>
+          `${group} has ${count(lag, "event")} to handle; the oldest has waited ${duration(oldest_s)}. `,
+      ),
+  );
+}
+
+/** @param {GroupFacts[]} groups */
+function partitions(groups) {
+  const rows = groups.flatMap(({ group, partitions }) => partitions.map((each) => ({ ...each, group })));
+  const scale = Math.max(50, ...rows.map((each) => each.lag));
+  return table(
+    rows,
+    { key: (each) => `${each.group} ${each.partition}`, empty: "No group subscribes to this topic." },
+    [
+      ["Group", (each) => each.group],
+      ["Partition", (each) => each.partition, "numeric"],
+      ["Node", (each) => each.node ?? "none"],
+      ["Lag", (each) => number(each.lag), "numeric"],
+      ["Lag as a bar", (each) => meter(each.lag, scale), "controls wide"],
+      ["Oldest", (each) => (each.expired ? badge("need", "Expired") : duration(each.oldest_s)), "numeric"],
+    ],
+  );
+}
+
+/** @param {TopicSummary} topic */
+function deadLetters({ topic: name }) {
+  if (!about().may_act) return panel("Dead letters", {}, remark("Only operators may read events."));
+  const answer = live("dead_letters", { name });
+  const letters = answer.data?.dead_letters ?? [];
+  const chosen = letters.find(({ id }) => id === param("letter")) ?? letters.at(0);
+  return [
+    panel(
+      "Dead letters",
+      { columns: 5, note: answer.data?.more && `the first ${letters.length}` },
+      loaded(answer, () =>
+        table(letters, { key: ({ id }) => id, current: chosen?.id }, [
+          ["Event", ({ id, key }) => pick({ topic: name, letter: id }, key || id), "wrap"],
+
+          ["Error", ({ error }) => error.slice(0, 200), "wrap"],
+          ["Failed", ({ time }) => moment(time), "numeric wide"],
+        ]),
+      ),
+      footer(
+        actionButton("Replay all", "replay_dead_letters", { name, all: true }),
+        actionButton("Drop all", "drop_dead_letters", { name, all: true }),
+      ),
+    ),
+    chosen && letterPanel(name, chosen),
+  ];
+}
+
+/** @param {string} name @param {Api["dead_letters"]["result"]["dead_letters"][number]} letter */
+function letterPanel(name, { id, key, group, attempts, error, time, value, trace }) {
+  return panel(
+    `Event ${key || id}`,
+    { columns: 7, detail: true },
+    padded(
+      remark(`The group ${group} gave up at ${moment(time)}, after ${count(attempts, "attempt")}: ${error}`),
+      offer("Replay", "replay_dead_letters", { name, ids: [id] }, { primary: true }),
+      offer("Drop", "drop_dead_letters", { name, ids: [id] }),
+      jsonBlock(value),
+      trace && block(trace),
+    ),
+  );
+}

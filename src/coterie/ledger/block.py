@@ -1,0 +1,104 @@
+"""What a node does for ledgers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import (
+    LAG_S,
+    DoctorCheck,
+    DoctorChecks,
+    Extension,
+    Facts,
+    Finding,
+    Gateway,
+    Route,
+    Settings,
+    span,
+)
+
+from .http import LEDGERS, LedgerPages
+from .ledger import Ledgers
+from .records import Storage
+from .sealing import Sealer
+
+__all__ = ["LedgerBlock", "LedgerSettings"]
+
+_CHECKS = DoctorChecks({
+    "ledger_alarm": DoctorCheck(
+        "critical", "security", "coterie ledger verify TARGET {0}",
+        "Events are still appended, but none gets a receipt. Bring back the right data, or go on under a new "
+        "origin: docs/ledger.md says how.",
+    ),
+    "ledger_unsealed": DoctorCheck(
+        "warning", "security", "coterie ledger show TARGET",
+        "New events get no receipts until a quorum answers. The log of the leading node says which witnesses "
+        "fail, and why.",
+    ),
+})  # fmt: skip
+
+
+@dataclass(frozen=True, kw_only=True)
+class LedgerSettings(Settings):
+    """The table `[ledger]` of coterie.toml."""
+
+    table = "ledger"
+
+    ledgers: tuple[str, ...] = ()
+    """The ledgers whose checkpoints and tiles the gateway serves at `/ledgers/NAME/`."""
+
+
+class LedgerBlock(Extension):
+    """Seals and serves the ledgers of an app.
+
+    A node refuses to start with a key or a policy that could never seal, or a topic with several partitions.
+    """
+
+    name = "ledgers"
+    order = 55
+    settings: ClassVar[type[LedgerSettings]] = LedgerSettings
+    commands: ClassVar[tuple[str, ...]] = (f"{__package__}.cli",)
+    checks: ClassVar[Mapping[str, DoctorCheck]] = _CHECKS
+
+    async def open(self) -> None:
+        runtime = self.runtime
+        for ledger in runtime.app.state(Ledgers).values():
+            runtime.bindings[Storage, ledger.name] = ledger.storage
+            if not runtime.node:
+                continue
+            signer, policy = ledger.signer(), ledger.policy()
+            if policy.log != signer.verifier:
+                raise InvalidConfiguration(
+                    f"the policy of {ledger!r} has another key than the ledger",
+                    hint=f"write log {signer.verifier}",
+                )
+            if not policy.is_met([each.key for each in policy.witnesses.values() if each.url]):
+                raise InvalidConfiguration(f"too few witnesses of {ledger!r} have a URL to make a quorum")
+            ports = runtime.ports
+            runtime.bindings[Sealer, ledger] = Sealer(
+                ledger.storage, signer, policy, ports.clock, ports.entropy
+            )
+
+    async def prepare(self) -> None:
+        for ledger in self.runtime.app.state(Ledgers).values():
+            await self.runtime.with_engine(ledger.sequencer.check_partitions)
+
+    def routes(self, gateway: Gateway) -> Mapping[str, Route]:
+        if not (names := self.runtime.config.of(LedgerSettings).ledgers):
+            return {}
+        return {f"{LEDGERS}*": Route(LedgerPages(self.runtime, gateway, names).answer)}
+
+    async def findings(self, facts: Facts) -> Iterable[Finding]:
+        found = []
+        for name, ledger in self.runtime.app.state(Ledgers).items():
+            status = await ledger.status()
+            if status.alarm:
+                summary = f"The ledger {name} is no longer sealed: {status.alarm}"
+                found.append(_CHECKS.finding("ledger_alarm", summary, name))
+            elif status.waits_since is not None and (waited_s := facts.now - status.waits_since) >= LAG_S:
+                summary = f"The ledger {name} has waited for its witnesses for {span(waited_s)}"
+                found.append(_CHECKS.finding("ledger_unsealed", summary, name))
+        return found

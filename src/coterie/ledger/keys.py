@@ -1,0 +1,35 @@
+"""Reads the private key of a ledger or an account from a file or an environment variable."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+__all__ = ["KeyReader", "key_reader"]
+
+
+from functools import cache, partial
+
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import read_secret
+
+KeyReader = Callable[[], tuple[str, ...]]
+"""Returns the lines of a key. Only the first successful call reads them."""
+
+
+_PRIVATE_KEY = re.compile(r"PRIVATE\+KEY\+|(0x)?[0-9a-fA-F]{64}\b")
+
+
+def key_reader(owner: str, key_file: object, key_env: object) -> KeyReader:
+    """Check the arguments `key_file` and `key_env` of `owner`, and return a function that reads the key."""
+    if not (isinstance(key_file, str | Path) and isinstance(key_env, str)) or bool(key_file) == bool(key_env):
+        raise InvalidConfiguration(
+            f"{owner} needs exactly one of key_file and key_env",
+            hint="give the path of a file, or the name of an environment variable",
+        )
+    if _PRIVATE_KEY.match(str(key_file or key_env)):  # The errors of `read_secret` would show it.
+        raise InvalidConfiguration(
+            f"{'key_file' if key_file else 'key_env'} of {owner} must say where the key is, and not hold it"
+        )
+    return cache(partial(read_secret, f"the key of {owner}", file=key_file, env=key_env))

@@ -1,0 +1,799 @@
+"""The building blocks of the core, for extensions. docs/extending.md shows how to use them.
+
+A program does not need these names, and any release before 1.0 may change them. Each is here because one of
+Coterie's own extensions uses it, and goes when none does any more.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+# isort: off
+
+# Blocks, settings and the cluster
+from ._core.errors import most_similar
+from ._core.gateway.extension import Extension, OpenEngines, Opened
+from ._core.kernel.authorization import Authorize, OBSERVER, OPERATOR, VIEWER
+from ._core.kernel.channels import Channels
+from ._core.kernel.clock import ClusterClock
+from ._core.kernel.declarations import Declarations, Inventory, Startable, checked_function, checked_name
+from ._core.kernel.error_registry import ErrorRegistry, mark_confidential
+from ._core.kernel.members import Announcement, Event, EventKind, Member, MemberState, members_of
+from ._core.kernel.membership.block import MembershipBlock
+from ._core.kernel.membership.membership import Membership
+from ._core.kernel.operations import Operation, Operations
+from ._core.kernel.outcomes import COME_BACK, correct_outcome, withheld
+from ._core.kernel.questions import Question, TIMEOUT_S
+from ._core.kernel.remote_methods import describe_with, remote_method
+from ._core.kernel.requirement import Requirement
+from ._core.kernel.runtime import Block, Runtime
+from ._core.kernel.secrets import read_secret
+from ._core.kernel.settings.config import Settings, check_address, setting
+from ._core.kernel.wire import WireBlock
+from ._core.node.connection import connect
+from ._core.node.engines import open_engine
+from ._core.node.target import load_app
+from ._core.security.api_keys import ApiKeys
+from ._core.security.pki.credentials import NodeCredentials
+
+# Journals, leases, timers and other building blocks on the Store
+from ._core.kernel.chores import Chore
+from ._core.kernel.claims import Claim, LeasedClaim, Lost
+from ._core.kernel.commits import EXECUTION_KEYS, erase, fitting, in_parts, joined, piece_bytes
+from ._core.kernel.contention import Attempts
+from ._core.kernel.executions.execution import Execution
+from ._core.kernel.executions.journal import Journal, Owner, PendingCommits, RAW, StepRecord, read_record
+from ._core.kernel.executions.outages import (
+    OUTAGES,
+    is_cancelled,
+    is_outage,
+    is_panic,
+    outage_pause_s,
+    patiently,
+)
+from ._core.kernel.executions.pages import EFFECT, Tries
+from ._core.kernel.executions.records import Ask, RecordKind, digest_of
+from ._core.kernel.executions.replay import diverged
+from ._core.kernel.executions.steps import (
+    FinalStep,
+    Intent,
+    NoEffects,
+    PLAIN,
+    RecordedStep,
+    Step,
+    begin_step,
+    called_without_effects,
+    current_scope,
+    keep_reads,
+    recorded,
+    recorded_scan,
+    recording,
+    within_scope,
+)
+from ._core.kernel.executions.supervisor import Again, Done, Failed, RetryPolicy, SUSPECT
+from ._core.kernel.leases import StoreLease
+from ._core.kernel.names import quoted, unquoted
+from ._core.kernel.node_lease import NodeLeases
+from ._core.kernel.partitions.groups import Groups, Ownership, Unit, Worker
+from ._core.kernel.partitions.keys import GroupKeys, MOSTLY_IDLE
+from ._core.kernel.rate import Rate, grant_units
+from ._core.kernel.reading import follow, pages, read_all
+from ._core.kernel.retention import Retention
+from ._core.kernel.table import Table
+from ._core.kernel.timers import Timers, timer_key
+
+# Code that is not async
+from ._core.kernel.synchronous.blocking import Blocking, Synchronous, blocking, blocking_type
+from ._core.kernel.synchronous.mistakes import on_a_loop
+from ._core.kernel.synchronous.plain import as_async, in_thread, is_plain
+from ._core.kernel.synchronous.portal import Portal, has_loop
+from ._core.kernel.synchronous.presence import Presence
+
+# Metrics, logs and traces
+from ._core.kernel.telemetry.failures import Failures, RECENT_S
+from ._core.kernel.telemetry.logs import (
+    ErrorGroups,
+    conceal,
+    describe_error,
+    logged_as,
+    mark_logged,
+    redact,
+    request_id,
+    unexpected,
+)
+from ._core.kernel.telemetry.metrics import Counter, Family, counter, counters, gauge, gauges
+from ._core.kernel.telemetry.red import Key, Meter, Reading, WorkKind
+from ._core.kernel.telemetry.tracing import (
+    Attributes,
+    Span,
+    carrier_in,
+    child_span,
+    current_carrier,
+    is_tracing,
+    resumed_span,
+    trace_ids,
+)
+
+# Maps, transactions, runs and own tables
+from ._core.state.coordination.block import coordination_of
+from ._core.state.coordination.coordination import Coordination
+from ._core.state.maps import Map, declare_map, maps_of
+from ._core.state.strong.batches import in_batches, read_many
+from ._core.state.strong.binding import MapBinding, binding_of
+from ._core.state.strong.catalog import Catalog
+from ._core.state.strong.deadlines import deadline_of, without_deadline
+from ._core.state.strong.draft import Draft
+from ._core.state.strong.fencing import commit_fenced, unapplied
+from ._core.state.strong.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
+from ._core.state.strong.prefixes import declarations_prefix, entries_prefix, other_consistency
+from ._core.state.strong.staged import Destination, Serialized, Staged
+from ._core.state.strong.transactions import TransactionBinding, Transactional, no_effects
+from ._core.work.schedules.runner import ScheduleRunner
+from ._core.work.schedules.schedule import Schedule
+from ._core.work.tables.connector import (
+    Connector,
+    Dialect,
+    Isolation,
+    OwnSql,
+    Result,
+    Sql,
+    Trouble,
+    trouble_of,
+)
+from ._core.work.tables.letters import arguments_in, lane_of
+from ._core.work.tables.steps import SqlStep
+from ._core.work.tables.tables import AnyHandle, AnyWorkflow, BaseTables
+from ._core.work.workflows.records import Status
+from ._core.work.workflows.runs import Runs
+from ._core.work.workflows.steps import Coro, running_step_key, step_here
+from ._core.work.workflows.updates import Update
+from ._core.work.workflows.workload import THREADS
+
+# Queries, actions and the doctor
+from ._core.gateway.admin.checks import DoctorCheck, DoctorChecks, ENGINE_DOWN, Finding
+from ._core.gateway.admin.diagnosis import Facts, LAG_S, MAX_COUNTED, at_least
+from ._core.gateway.admin.maps import MapSummary, maps
+from ._core.gateway.admin.metrics import activities_by_node
+from ._core.gateway.admin.registry import Cli, Columns, action, find_declared, query
+from ._core.gateway.admin.text import counted, listed, moment, span
+from ._core.gateway.admin.values import Json, Limit, Listed, json_of, shown
+
+# HTTP
+from ._core.gateway.accepted import Accepted, Connections, too_many_connections
+from ._core.gateway.access import Access, unauthorized
+from ._core.gateway.app import Gateway, Route
+from ._core.gateway.config import GatewayConfig
+from ._core.gateway.exchange import Exchange, JSON, NDJSON, PEER, StreamFormat
+from ._core.gateway.html.markup import Markup, element
+from ._core.gateway.html.page import Template
+from ._core.gateway.problems import (
+    ArgumentFault,
+    BadArguments,
+    HttpError,
+    Problem,
+    ResponseHeaders,
+    STATUSES,
+    coterie_problem,
+    http_problem,
+    internal_problem,
+)
+from ._core.gateway.request import AsgiMessage, Disconnected, Headers, read_body
+from ._core.gateway.server import Listener
+from ._core.gateway.tracing import start_span
+
+# The codec
+from ._core.ports.codec.defaults import written_out
+from ._core.ports.codec.descriptions import (
+    Choice,
+    LISTS,
+    Portable,
+    TYPE_KEY,
+    decodable,
+    fields_of,
+    fingerprint,
+    is_model,
+    parts,
+    portable_type,
+)
+from ._core.ports.codec.immutable import is_immutable
+from ._core.ports.codec.losses import loss_check
+from ._core.ports.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
+from ._core.ports.codec.records import record_decoder
+from ._core.ports.codec.unknown import Find, field_finder
+from ._core.ports.codec.values import (
+    Buffer,
+    Codec,
+    ENCODER,
+    UNENCODABLE,
+    UNREADABLE,
+    codec_for,
+    encode_hook,
+    encoder_for,
+    received_hook,
+    refuse_loss,
+    type_name,
+)
+from ._core.ports.codec.versions import canonical, canonical_digest, fields_with_defaults
+
+# The ports, and what both sides of them use
+from ._core.ports.annotations import signature_of, unaliased, with_types
+from ._core.ports.background import (
+    Background,
+    Work,
+    backoff_s,
+    cancel_and_wait,
+    collect,
+    ignore_error,
+    wait_at_most,
+)
+from ._core.ports.bindings import Bindings
+from ._core.ports.clock import Clock
+from ._core.ports.context import (
+    CURRENT,
+    Call,
+    Caller,
+    Metadata,
+    bound,
+    context_of,
+    current,
+    enter,
+    leave,
+    trace_in,
+)
+from ._core.ports.engine import Engine, EngineDescriptor, Guarantees, mask_url
+from ._core.ports.entropy import Entropy
+from ._core.ports.external import (
+    ESCAPE,
+    ExternalTopic,
+    GroupMember,
+    HasGroups,
+    Rebalance,
+    TOMBSTONE,
+    as_bytes,
+    as_text,
+)
+from ._core.ports.forks import keep_from_children, keep_transport_from_children, return_to_children
+from ._core.ports.guarantees import Consistency, Scope
+from ._core.ports.log import (
+    Bounds,
+    Log,
+    LogGuarantees,
+    Record,
+    Segment,
+    Stored,
+    clamp_offset,
+    no_partition,
+    validate_limit,
+    validate_partition,
+    validate_records,
+)
+from ._core.ports.participant import Branch, Participant, SqlConnection, is_host
+from ._core.ports.queue import ExternalQueue, QueueMessage
+from ._core.ports.ranges import (
+    Count,
+    DAY_S,
+    Form,
+    Range,
+    Timeout,
+    check_choice,
+    check_fields,
+    check_known,
+    field_rules,
+)
+from ._core.ports.repeats import Repeats
+from ._core.ports.rows import Row, Rows
+from ._core.ports.stepping import within
+from ._core.ports.store import (
+    ABSENT,
+    Change,
+    ChangeBatch,
+    Check,
+    Commit,
+    Entry,
+    Fence,
+    KeyRange,
+    Page,
+    Put,
+    Store,
+    StoreGuarantees,
+    Watch,
+    validate_commit,
+    validate_key,
+    version_of,
+)
+from ._core.ports.system.clock import SystemClock
+from ._core.ports.system.entropy import SystemEntropy
+from ._core.ports.threads import STARTED, Started, Threads, aside, outlasting
+from ._core.ports.tls import strict_tls
+from ._core.ports.usage import Usage, queues_of
+from ._core.ports.wire import Channel, Failure, Handlers, Link, Request
+
+# Parts of engines
+from ._core.engines import find_engine, keeps_events, load_reference
+from ._core.engines.common.batching import Batcher
+from ._core.engines.common.commits import GRACE_S, RECONNECT_S, lease_lost
+from ._core.engines.common.feed import Feed, FeedWatch
+from ._core.engines.common.log import BaseLog
+from ._core.engines.common.shared import engine_closed, fail
+from ._core.engines.common.store import BaseStore
+from ._core.engines.common.urls import as_fields, options_of, split_url
+from ._core.engines.common.waiters import Waiters
+from ._core.engines.tcp.links import TcpLinks
+
+if TYPE_CHECKING:
+    # Commands
+    from ._core.cli.api_keys import Roles, checked_roles
+    from ._core.cli.generator import File, Generated, Program, Terminal, command, confirm, view
+    from ._core.cli.main import main
+    from ._core.cli.options import as_json, connected, no_node, read_json, run_async
+    from ._core.cli.output import (
+        Cell,
+        OutputRow,
+        as_declared,
+        echo,
+        json_line,
+        note,
+        on_terminal,
+        pick,
+        print_json,
+        print_line,
+        print_rows,
+        print_table,
+        visible,
+    )
+
+# isort: on
+
+__all__ = [
+    "ABSENT",
+    "COME_BACK",
+    "CURRENT",
+    "DAY_S",
+    "EFFECT",
+    "ENCODER",
+    "ENGINE_DOWN",
+    "ESCAPE",
+    "EXECUTION_KEYS",
+    "GRACE_S",
+    "JSON",
+    "LAG_S",
+    "LISTS",
+    "MAX_COUNTED",
+    "MOSTLY_IDLE",
+    "NDJSON",
+    "OBSERVER",
+    "OPERATOR",
+    "OUTAGES",
+    "PEER",
+    "PLAIN",
+    "PLAIN_PAYLOADS",
+    "RAW",
+    "RECENT_S",
+    "RECONNECT_S",
+    "STARTED",
+    "STATUSES",
+    "SUSPECT",
+    "THREADS",
+    "TIMEOUT_S",
+    "TOMBSTONE",
+    "TYPE_KEY",
+    "UNENCODABLE",
+    "UNREADABLE",
+    "VIEWER",
+    "Accepted",
+    "Access",
+    "Again",
+    "Announcement",
+    "AnyHandle",
+    "AnyWorkflow",
+    "ApiKeys",
+    "ArgumentFault",
+    "AsgiMessage",
+    "Ask",
+    "Attempts",
+    "Attributes",
+    "Authorize",
+    "Background",
+    "BadArguments",
+    "BaseLog",
+    "BaseStore",
+    "BaseTables",
+    "Batcher",
+    "Bindings",
+    "Block",
+    "Blocking",
+    "Bounds",
+    "Branch",
+    "Buffer",
+    "Call",
+    "Caller",
+    "Catalog",
+    "Cell",
+    "Change",
+    "ChangeBatch",
+    "Channel",
+    "Channels",
+    "Check",
+    "Choice",
+    "Chore",
+    "Claim",
+    "Cli",
+    "Clock",
+    "ClusterClock",
+    "Codec",
+    "Columns",
+    "Commit",
+    "Connections",
+    "Connector",
+    "Consistency",
+    "Coordination",
+    "Coro",
+    "Count",
+    "Counter",
+    "Declarations",
+    "Destination",
+    "Dialect",
+    "Disconnected",
+    "DoctorCheck",
+    "DoctorChecks",
+    "Done",
+    "Draft",
+    "Engine",
+    "EngineDescriptor",
+    "Entropy",
+    "Entry",
+    "ErrorGroups",
+    "ErrorRegistry",
+    "Event",
+    "EventKind",
+    "Exchange",
+    "Execution",
+    "Extension",
+    "ExternalQueue",
+    "ExternalTopic",
+    "Facts",
+    "Failed",
+    "Failure",
+    "Failures",
+    "Family",
+    "Feed",
+    "FeedWatch",
+    "Fence",
+    "File",
+    "FinalStep",
+    "Find",
+    "Finding",
+    "Form",
+    "Gateway",
+    "GatewayConfig",
+    "Generated",
+    "GroupKeys",
+    "GroupMember",
+    "Groups",
+    "Guarantees",
+    "Handlers",
+    "HasGroups",
+    "Headers",
+    "HttpError",
+    "Intent",
+    "Inventory",
+    "Isolation",
+    "Journal",
+    "Json",
+    "Key",
+    "KeyRange",
+    "LeasedClaim",
+    "Limit",
+    "Link",
+    "Listed",
+    "Listener",
+    "Log",
+    "LogGuarantees",
+    "Lost",
+    "Map",
+    "MapBinding",
+    "MapSummary",
+    "Markup",
+    "Member",
+    "MemberDraft",
+    "MemberState",
+    "Membership",
+    "MembershipBlock",
+    "Metadata",
+    "Meter",
+    "NeedsOwnCommit",
+    "NoEffects",
+    "NodeCredentials",
+    "NodeLeases",
+    "OpenEngines",
+    "Opened",
+    "Operation",
+    "Operations",
+    "OutputRow",
+    "OwnSql",
+    "Owner",
+    "Ownership",
+    "Page",
+    "Participant",
+    "PayloadHook",
+    "PendingCommits",
+    "Portable",
+    "Portal",
+    "Presence",
+    "Problem",
+    "Program",
+    "Put",
+    "Question",
+    "QueueMessage",
+    "Range",
+    "Rate",
+    "Reading",
+    "Rebalance",
+    "Record",
+    "RecordKind",
+    "RecordedStep",
+    "Repeats",
+    "Request",
+    "Requirement",
+    "ResponseHeaders",
+    "Result",
+    "Retention",
+    "RetryPolicy",
+    "Roles",
+    "Route",
+    "Row",
+    "Rows",
+    "Runs",
+    "Runtime",
+    "Schedule",
+    "ScheduleRunner",
+    "Scope",
+    "Segment",
+    "Serialized",
+    "Settings",
+    "Span",
+    "Sql",
+    "SqlConnection",
+    "SqlStep",
+    "Staged",
+    "Startable",
+    "Started",
+    "Status",
+    "Step",
+    "StepRecord",
+    "Store",
+    "StoreGuarantees",
+    "StoreLease",
+    "Stored",
+    "StreamFormat",
+    "Synchronous",
+    "SystemClock",
+    "SystemEntropy",
+    "Table",
+    "TcpLinks",
+    "Template",
+    "Terminal",
+    "Threads",
+    "Timeout",
+    "Timers",
+    "TransactionBinding",
+    "TransactionGroup",
+    "Transactional",
+    "Tries",
+    "Trouble",
+    "UndecodablePayload",
+    "Unit",
+    "Update",
+    "Usage",
+    "Waiters",
+    "Watch",
+    "WireBlock",
+    "Work",
+    "WorkKind",
+    "Worker",
+    "action",
+    "activities_by_node",
+    "arguments_in",
+    "as_async",
+    "as_bytes",
+    "as_declared",
+    "as_fields",
+    "as_json",
+    "as_text",
+    "aside",
+    "at_least",
+    "backoff_s",
+    "begin_step",
+    "binding_of",
+    "blocking",
+    "blocking_type",
+    "bound",
+    "called_without_effects",
+    "cancel_and_wait",
+    "canonical",
+    "canonical_digest",
+    "carrier_in",
+    "check_address",
+    "check_choice",
+    "check_fields",
+    "check_known",
+    "checked_function",
+    "checked_name",
+    "checked_roles",
+    "child_span",
+    "clamp_offset",
+    "codec_for",
+    "collect",
+    "command",
+    "commit_fenced",
+    "conceal",
+    "confirm",
+    "connect",
+    "connected",
+    "context_of",
+    "coordination_of",
+    "correct_outcome",
+    "coterie_problem",
+    "counted",
+    "counter",
+    "counters",
+    "current",
+    "current_carrier",
+    "current_scope",
+    "deadline_of",
+    "declarations_prefix",
+    "declare_map",
+    "decodable",
+    "describe_error",
+    "describe_with",
+    "digest_of",
+    "diverged",
+    "echo",
+    "element",
+    "encode_hook",
+    "encoder_for",
+    "engine_closed",
+    "enter",
+    "entries_prefix",
+    "erase",
+    "fail",
+    "field_finder",
+    "field_rules",
+    "fields_of",
+    "fields_with_defaults",
+    "find_declared",
+    "find_engine",
+    "fingerprint",
+    "fitting",
+    "follow",
+    "gauge",
+    "gauges",
+    "grant_units",
+    "has_loop",
+    "http_problem",
+    "ignore_error",
+    "in_batches",
+    "in_parts",
+    "in_thread",
+    "internal_problem",
+    "is_cancelled",
+    "is_host",
+    "is_immutable",
+    "is_model",
+    "is_outage",
+    "is_panic",
+    "is_plain",
+    "is_tracing",
+    "joined",
+    "json_line",
+    "json_of",
+    "keep_from_children",
+    "keep_reads",
+    "keep_transport_from_children",
+    "keeps_events",
+    "lane_of",
+    "lease_lost",
+    "leave",
+    "listed",
+    "load_app",
+    "load_reference",
+    "logged_as",
+    "loss_check",
+    "main",
+    "maps",
+    "maps_of",
+    "mark_confidential",
+    "mark_logged",
+    "mask_url",
+    "members_of",
+    "moment",
+    "most_similar",
+    "no_effects",
+    "no_node",
+    "no_partition",
+    "note",
+    "on_a_loop",
+    "on_terminal",
+    "open_engine",
+    "options_of",
+    "other_consistency",
+    "outage_pause_s",
+    "outlasting",
+    "pages",
+    "parts",
+    "patiently",
+    "pick",
+    "piece_bytes",
+    "portable_type",
+    "print_json",
+    "print_line",
+    "print_rows",
+    "print_table",
+    "query",
+    "queues_of",
+    "quoted",
+    "read_all",
+    "read_body",
+    "read_json",
+    "read_many",
+    "read_record",
+    "read_secret",
+    "received_hook",
+    "record_decoder",
+    "recorded",
+    "recorded_scan",
+    "recording",
+    "redact",
+    "refuse_loss",
+    "remote_method",
+    "request_id",
+    "resumed_span",
+    "return_to_children",
+    "run_async",
+    "running_step_key",
+    "setting",
+    "shown",
+    "signature_of",
+    "span",
+    "split_url",
+    "start_span",
+    "step_here",
+    "strict_tls",
+    "timer_key",
+    "too_many_connections",
+    "trace_ids",
+    "trace_in",
+    "trouble_of",
+    "type_name",
+    "unaliased",
+    "unapplied",
+    "unauthorized",
+    "unexpected",
+    "unquoted",
+    "validate_commit",
+    "validate_key",
+    "validate_limit",
+    "validate_partition",
+    "validate_records",
+    "version_of",
+    "view",
+    "visible",
+    "wait_at_most",
+    "with_types",
+    "withheld",
+    "within",
+    "within_scope",
+    "without_deadline",
+    "written_out",
+]
+
+_COMMAND_MODULES = ("api_keys", "generator", "main", "options", "output")
+
+
+def __getattr__(name: str) -> object:
+    """Import the helpers of commands when they are first used, so that a node need not load click."""
+    if name in __all__:
+        for each in _COMMAND_MODULES:
+            module = import_module(f"._core.cli.{each}", __package__)
+            if name in module.__all__:
+                return getattr(module, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,0 +1,121 @@
+// Maps: does the engine have all changes, and if not, who holds them?
+
+import { capitalize, duration, list, moment, number } from "./format.js";
+import { live } from "./live.js";
+import { address, param } from "./route.js";
+import { about, cli } from "./session.js";
+import { badge, code, faint, footer, headline, link, loaded, panel, pick, prose, table } from "./widgets.js";
+
+/** @import { MapHealth, ReplicaNode } from "coterie-api" */
+
+const MAX_EDGES = 100;
+
+/** @param {MapHealth} map */
+const isCopied = ({ consistency }) => consistency === "eventual" || consistency === "causal";
+
+/** @type {import("./pages.js").Page} */
+export const page = {
+  name: "maps",
+  title: "Maps",
+  draw: maps,
+  areas: { maps: { label: "See the copies", parameter: "map" } },
+};
+
+function maps() {
+  return loaded(live("replication", {}, { everyS: 1 }), ({ summary, detail, maps: all, nodes }) => {
+    const merged = all.filter(isCopied);
+    const chosen = merged.find(({ name }) => name === param("map")) ?? merged.at(0);
+    return [
+      headline(
+        summary,
+        chosen ? detail : prose("This page shows the copies of each `EventualMap` and `CausalMap`."),
+      ),
+      panel(
+        "Maps",
+        { note: `as ${about().node} sees them` },
+        mapTable(all, chosen, nodes),
+        footer(cli("maps copies")),
+      ),
+      chosen && [copyPanel(chosen, nodes), edgePanel(chosen)],
+    ];
+  });
+}
+
+/** @param {number | null | undefined} value */
+const figure = (value) => (value == null ? faint("unknown") : value ? number(value) : faint("0"));
+/** @param {number | undefined} seconds */
+const lag = (seconds) => (seconds ? duration(seconds) : faint("–"));
+
+/** @param {MapHealth[]} all @param {MapHealth | undefined} chosen @param {ReplicaNode[]} nodes */
+function mapTable(all, chosen, nodes) {
+  /** @param {(map: MapHealth) => import("./dom.js").Content} cell @returns {typeof cell} */
+  const merged = (cell) => (map) => isCopied(map) && cell(map);
+  const name = merged(({ name }) => pick({ map: name }, name));
+  const copied = merged(({ copies = [] }) => `on ${copies.length} of ${nodes.length} nodes`);
+  const alone = nodes.filter(({ state }) => state === "cut off").map(({ name }) => name);
+  const engine = alone.length ? badge("fail", `Unavailable on ${list(alone)}`) : faint("in the engine");
+  return table(all, { key: ({ name }) => name, current: chosen?.name, empty: "This app has no maps." }, [
+    ["Map", (map) => name(map) || link(address("state", { map: map.name }), map.name), "wrap"],
+    ["Consistency", ({ consistency }) => capitalize(consistency)],
+    ["Values", ({ type }) => code(type), "wrap wide"],
+    ["Copies", (map) => copied(map) || engine, "wrap"],
+    ["Keys", merged(({ keys }) => figure(keys)), "numeric wide"],
+    ["Undelivered", merged(({ undelivered }) => figure(undelivered)), "numeric wide"],
+    ["Waiting", merged(({ waiting_s }) => lag(waiting_s)), "numeric wide"],
+    ["Conflicts", merged(({ conflicts }) => figure(conflicts)), "numeric wide"],
+  ]);
+}
+
+/** @param {MapHealth} map */
+function edgePanel(map) {
+  const all = live("edges", {}, { everyS: 5 }).data ?? [];
+  const edges = all.filter(({ sync }) => sync.some((part) => part.split("=")[0] === map.name));
+  const note = `${edges.filter(({ connected }) => connected).length} of ${edges.length} connected`;
+  const rows = table(
+    edges.slice(0, MAX_EDGES),
+    { key: (edge) => `${edge.name} ${edge.principal}`, empty: "" },
+    [
+      ["Edge", ({ name }) => name, "wrap"],
+      [
+        "State",
+        ({ connected, node, problem, seen_at }) => [
+          connected
+            ? badge(problem ? "fail" : "ok", `On ${node}`)
+            : badge("pause", `Last seen ${moment(seen_at)}`),
+          faint(` ${problem}`),
+        ],
+        "wrap",
+      ],
+      ["Syncs", ({ sync }) => code(sync.join(", ")), "wrap wide"],
+      ["Bytes up", ({ bytes_sent }) => number(bytes_sent), "numeric wide"],
+      ["Bytes down", ({ bytes_received }) => number(bytes_received), "numeric wide"],
+    ],
+  );
+  return edges.length > 0 && panel("Edge nodes", { note }, rows, footer(cli("maps edges")));
+}
+
+/** @param {ReplicaNode} node */
+function nodeState({ state, problem, refusal }) {
+  if (state === "unreachable") return badge("fail", "Unreachable");
+  if (refusal) return [badge("need", "Failing"), ` ${refusal}`];
+  if (state === "up") return badge("ok", "Up");
+  return [badge("fail", "Cut off"), " from the engine", problem && faint(`: ${problem}`)];
+}
+
+/** @param {MapHealth} map @param {ReplicaNode[]} nodes */
+function copyPanel({ name, copies = [] }, nodes) {
+  const rows = nodes.map((node) => ({ ...copies.find((copy) => copy.node === node.name), ...node }));
+  return panel(
+    `Copies of ${name}`,
+    { detail: true, note: "every node has all keys, and the engine has the record" },
+    table(rows, { key: ({ name }) => name }, [
+      ["Node", ({ name }) => name],
+      ["State", nodeState, "wrap"],
+      ["Keys", ({ keys }) => figure(keys), "numeric wide"],
+      ["Records behind", ({ behind }) => figure(behind), "numeric wide"],
+      ["Undelivered", ({ undelivered }) => figure(undelivered), "numeric"],
+      ["Waiting", ({ waiting_s }) => lag(waiting_s), "numeric wide"],
+    ]),
+    footer(cli("maps scan", name)),
+  );
+}

@@ -1,0 +1,293 @@
+"""The maps that a program declares: `EventualMap`, `CausalMap` and `LargeMap`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import aclosing
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn, TypeVar
+
+from coterie.lowlevel import declare_map
+
+from . import forms
+from .merged.maps import MergedMap
+from .merged.spec import LARGE
+from .merged.tokens import Dependencies, Seen, SeenChange, SeenItem
+
+__all__ = ["CausalMap", "EventualMap", "LargeMap"]
+
+
+from coterie import App, Item, MapChange
+from coterie.errors import Unsupported
+from coterie.lowlevel import DAY_S, Range, recorded, recorded_scan, recording
+
+from .crdt import EMPTY, Entries, Mergeable
+from .edge.extension import EdgesBlock
+from .large.block import LargeMapBlock
+from .merged.block import ReplicationBlock
+
+M = TypeVar("M", bound=Mergeable)
+
+
+class _KeyOperations(MergedMap[M]):
+    """The operations on single keys, which eventual and large maps share."""
+
+    async def get(self, key: str, *, fresh: bool = False) -> M:
+        """Return a snapshot of the value of `key`."""
+        access, stored = self._locate(key, "read", fresh=fresh)
+
+        async def encoded() -> bytes:
+            return (await self._read(access, stored, fresh=fresh)).encode()
+
+        if recording() is None:
+            return self.kind.view(await self._read(access, stored, fresh=fresh))
+        return self.kind.view(Entries.decode(await recorded(f"get {self.name}", encoded, bytes, stored)))
+
+    async def get_item(self, key: str) -> Item[M]:
+        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+        return Item(key, await self.get(key), 0)
+
+    async def update(
+        self, key: str, fn: Callable[[M], object], *, durable: bool = False, once: bool = True
+    ) -> M:
+        """Call `fn` with a draft of the value, store what it does as one change, and return the new value.
+
+        `fn` must have no other effect. If it raises, nothing changes. If the engine does not take a `durable`
+        change, `Unavailable` has the outcome `unknown`, and the change still spreads. A change of more than
+        512 KiB raises `TooLarge`. Where code may run again, `once=False` makes a change that does no harm
+        twice without a commit in the Store.
+        """
+        access, stored = self._locate_update(key, durable=durable, once=once)
+        return self.kind.view(await self._write(access, stored, fn, durable=durable, once=once))
+
+    async def put(self, key: str, value: object, *, durable: bool = False) -> None:
+        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record.
+
+        It replaces what its node has seen. Concurrent changes still merge in. Errors are as for `update`.
+        """
+        access, stored = self._locate(key, "write", durable=durable)
+        await self._write(access, stored, lambda draft: self.kind.assign(draft, value), durable=durable)
+
+    async def delete(self, key: str, *, durable: bool = False) -> None:
+        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+        access, stored = self._locate(key, "write", durable=durable)
+        await self._write(access, stored, None, durable=durable)
+
+
+class EventualMap(_KeyOperations[M]):
+    """A map from strings to mergeable values. Every node takes writes, even alone, and all of them converge.
+
+    Keys are non-empty strings of up to 1,000 bytes. An absent key reads as an empty value. With `ttl_s`, a
+    key expires that many seconds after its last update.
+
+    A write returns once it is on its node's disk, and reaches the engine a moment later. With `durable=True`
+    it first reads all that the engine has, and returns once the engine has it. With `fresh=True` a read does
+    the first of these. Both raise `Unavailable` without the engine.
+
+    In a handler, a workflow step, a schedule, an actor or an `@idempotent` method, a write goes through the
+    engine, and is not repeated when the code runs again. In a transaction, it raises `InvalidArgument`.
+
+    Not promised: a plain read may be stale, and a plain write is lost with its disk until the engine has it.
+    """
+
+    def __init__(self, app: App, name: str, tp: type[M], *, ttl_s: float | None = None) -> None:
+        app.use(ReplicationBlock)
+        app.use(EdgesBlock)
+        super().__init__(name, tp, ttl_s=ttl_s)
+        declare_map(app, self, MergedMap)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingEventualMap[M]: ...
+
+    async def scan(
+        self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
+    ) -> AsyncGenerator[Item[M], None]:
+        """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
+        access, base = self._locate_prefix(prefix, fresh=fresh)
+
+        async def present(last: str) -> AsyncGenerator[tuple[str, str, bytes], None]:
+            async with aclosing(self._scan(access, base + prefix, last, fresh=fresh)) as rows:
+                async for stored, entries in rows:
+                    yield stored, stored, entries.encode()
+
+        found = recorded_scan(f"scan {self.name}", present, bytes, base + prefix, limit=limit)
+        async with aclosing(found):
+            async for stored, encoded in found:
+                yield Item(stored[len(base) :], self.kind.view(Entries.decode(encoded)), 0)
+
+    async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[M], None]:
+        """Yield each change of the keys that start with `prefix`, beginning with the values that exist.
+
+        `initial=False` leaves those out. A slow watcher skips states, but never a key's newest one. `version`
+        is always 0. Raises `Unavailable` if no node answers for several seconds.
+        """
+        access, base = self._locate_prefix(prefix)
+        async with aclosing(self._watch(access, base, prefix, initial=initial)) as changes:
+            async for key, value in changes:
+                yield MapChange(key, value, 0, deleted=value is None)
+
+
+class CausalMap(MergedMap[M]):
+    """A map like `EventualMap`, whose operations can be ordered after earlier ones, on any node.
+
+    Each operation returns a token, which is a short string that is safe in URLs. An operation that gets the
+    token as `after` sees all that the earlier one has read or written, in all causal maps of the app. `after`
+    may also be several tokens, and `""` requires nothing. A malformed token raises `InvalidArgument`.
+
+    A replica that is behind waits up to `wait_s` seconds, and then raises `NotHereYet` without any effect. A
+    read with `stale=True` returns older data instead. All other options are as for `EventualMap`.
+    """
+
+    def __init__(
+        self, app: App, name: str, tp: type[M], *, ttl_s: float | None = None, wait_s: float = 1.0
+    ) -> None:
+        app.use(ReplicationBlock)
+        app.use(EdgesBlock)
+        super().__init__(name, tp, consistency="causal", ttl_s=ttl_s)
+        Range(0, DAY_S, unit="seconds").number(f"wait_s of the map {name!r}", wait_s)
+        self.wait_s: float = wait_s
+        declare_map(app, self, MergedMap)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingCausalMap[M]: ...
+
+    async def get(
+        self, key: str, *, after: str | Iterable[str] = "", stale: bool = False, fresh: bool = False
+    ) -> Seen[M]:
+        """Return a snapshot of the value of `key`, and a token."""
+        access, stored = self._locate(key, "read", fresh=fresh, stale=stale)
+        needs = Dependencies(after, wait_s=self.wait_s, stale=stale)
+        read = partial(self._read, access.after(needs), stored, fresh=fresh)
+        return await self._seen(f"get {self.name}", read, needs, stored, needs.token)
+
+    async def get_item(self, key: str) -> SeenItem[M]:
+        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+        value, token = await self.get(key)
+        return SeenItem(key, value, 0, token=token)
+
+    async def update(
+        self,
+        key: str,
+        fn: Callable[[M], object],
+        *,
+        after: str | Iterable[str] = "",
+        durable: bool = False,
+        once: bool = True,
+    ) -> Seen[M]:
+        """Do as `EventualMap.update`, and return the new value and a token."""
+        access, stored = self._locate_update(key, durable=durable, once=once)
+        needs = Dependencies(after, wait_s=self.wait_s)
+        entries = await self._write(access.after(needs), stored, fn, durable=durable, once=once)
+        return await self._written(entries, needs)
+
+    async def put(
+        self, key: str, value: object, *, after: str | Iterable[str] = "", durable: bool = False
+    ) -> str:
+        """Do as `EventualMap.put`, and return a token."""
+        return await self._replace(key, lambda draft: self.kind.assign(draft, value), after, durable=durable)
+
+    async def delete(self, key: str, *, after: str | Iterable[str] = "", durable: bool = False) -> str:
+        """Do as `EventualMap.delete`, and return a token."""
+        return await self._replace(key, None, after, durable=durable)
+
+    async def scan(
+        self,
+        prefix: str = "",
+        *,
+        after: str | Iterable[str] = "",
+        limit: int | None = None,
+        stale: bool = False,
+        fresh: bool = False,
+    ) -> AsyncGenerator[SeenItem[M], None]:
+        """Do as `EventualMap.scan`. Each item has a `token`."""
+        access, base = self._locate_prefix(prefix, fresh=fresh, stale=stale)
+        needs = Dependencies(after, wait_s=self.wait_s, stale=stale)
+
+        async def present(last: str) -> AsyncGenerator[tuple[str, str, tuple[bytes, str]], None]:
+            async with aclosing(self._scan(access.after(needs), base + prefix, last, fresh=fresh)) as rows:
+                async for stored, entries in rows:
+                    yield stored, stored, (entries.encode(), needs.token)
+
+        found = recorded_scan(
+            f"scan {self.name}", present, tuple[bytes, str], base + prefix, needs.token, limit=limit
+        )
+        async with aclosing(found):
+            async for stored, (encoded, token) in found:
+                needs.include(token)  # The rest of a replayed scan must not be older than its beginning.
+                yield SeenItem(stored[len(base) :], self.kind.view(Entries.decode(encoded)), 0, token=token)
+
+    async def watch(
+        self, prefix: str = "", *, after: str | Iterable[str] = "", initial: bool = True
+    ) -> AsyncGenerator[SeenChange[M], None]:
+        """Do as `EventualMap.watch`. Each change has a `token`."""
+        access, base = self._locate_prefix(prefix)
+        needs = Dependencies(after, wait_s=self.wait_s)
+        async with aclosing(self._watch(access.after(needs), base, prefix, initial=initial)) as changes:
+            async for key, value in changes:
+                yield SeenChange(key, value, 0, deleted=value is None, token=needs.token)
+
+    async def _replace(
+        self, key: str, edit: Callable[[M], object] | None, after: str | Iterable[str], *, durable: bool
+    ) -> str:
+        access, stored = self._locate(key, "write", durable=durable)
+        needs = Dependencies(after, wait_s=self.wait_s)
+        await self._write(access.after(needs), stored, edit, durable=durable)
+        return (await self._written(EMPTY, needs)).token
+
+    async def _written(self, entries: Entries, needs: Dependencies) -> Seen[M]:
+        """Return the result of a write. A replay gets the same token, since it may have been passed on."""
+
+        async def result() -> Entries:
+            return entries
+
+        return await self._seen(f"the token of {self.name}", result, needs)
+
+    async def _seen(
+        self, step: str, read: Callable[[], Awaitable[Entries]], needs: Dependencies, *arguments: object
+    ) -> Seen[M]:
+        async def encoded() -> tuple[bytes, str]:
+            return (await read()).encode(), needs.token
+
+        if recording() is None:
+            return Seen(self.kind.view(await read()), needs.token)
+        entries, token = await recorded(step, encoded, tuple[bytes, str], *arguments)
+        return Seen(self.kind.view(Entries.decode(entries)), token)
+
+
+class LargeMap(_KeyOperations[M]):
+    """An eventual map that may be larger than a node, because no node has a copy of it.
+
+    Each operation goes to the engine of the setting `rows`, or else to the Store. It cannot be scanned or
+    watched, and its keys cannot expire. Raises `Unsupported` in an app with a payload codec.
+    """
+
+    def __init__(self, app: App, name: str, tp: type[M]) -> None:
+        app.use(LargeMapBlock)
+        super().__init__(name, tp, consistency=LARGE)
+        if app.payload_hook.is_active:
+            raise self._refusal(
+                "be used in an app with a payload codec: the engine has to compare the elements of its values"
+            )
+        declare_map(app, self, LargeMap)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingLargeMap[M]: ...
+
+    def scan(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
+        raise self._refusal("be scanned")
+
+    def watch(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
+        raise self._refusal("be watched")
+
+    def _refusal(self, what: str) -> Unsupported:
+        return Unsupported(
+            f"the large map {self.name!r} cannot {what}", hint="use an EventualMap or a strong map for that"
+        )

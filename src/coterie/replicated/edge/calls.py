@@ -1,0 +1,159 @@
+"""How an edge calls the services and actors of the centre: as any HTTP client does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Self
+
+import msgspec
+
+from coterie._core.kernel.runtime import Runtime
+
+from .bindings import CentreOnly
+from .settings import EdgeSettings
+
+__all__ = ["CentreRoute"]
+
+
+import hashlib
+from http import HTTPStatus
+
+from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie._core.ports.context import Metadata, trace_in
+from coterie._core.ports.wire import Failure
+from coterie.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    Outcome,
+    PermissionDenied,
+    Unavailable,
+    Unsupported,
+)
+from coterie.services.lowlevel import Endpoint, MethodSpec, ServiceSpec
+
+from .client import Edge
+
+if TYPE_CHECKING:
+    from .http import Gateways, Response
+
+
+class _Problem(msgspec.Struct):
+    """The members of a gateway's problem details that make up an error."""
+
+    code: str
+    detail: str
+    outcome: Outcome
+    hint: str | None = None
+    fields: msgspec.Raw = msgspec.Raw(b"null")
+
+
+class CentreRoute(CentreOnly):
+    """The directory and the only channel of the clients that call the centre.
+
+    A call goes to the gateway that the edge's link leads to, and is refused at once while there is no link.
+    """
+
+    def __init__(self, runtime: Runtime, edge: Edge, services: Mapping[str, ServiceSpec]) -> None:
+        super().__init__("the centre's streaming methods")
+        self.serving: Mapping[str, Sequence[Endpoint]] = dict.fromkeys(
+            services, (Endpoint("centre", "centre"),)
+        )
+        self._runtime, self._edge = runtime, edge
+        self._methods = {each.target: each for spec in services.values() for each in spec.methods.values()}
+        self._gateways: Gateways | None = None
+
+    def endpoints(self, service: str) -> Sequence[Endpoint]:
+        return self.serving.get(service, ())
+
+    async def wait_changed(self) -> None:
+        await asyncio.Event().wait()
+
+    def __getitem__(self, address: str) -> Self:
+        return self
+
+    async def request(
+        self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
+    ) -> bytes:
+        """Do as `Channel.request`, but send the call as JSON."""
+        metadata = metadata or Metadata()
+        if (who := metadata.principal) is not None:
+            raise Unsupported(
+                f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
+                hint="if that is what you want, call within `with acting_as(None):`",
+            )
+        method = self._methods[target.partition("(")[0]]
+        try:
+            async with asyncio.timeout(timeout_s):
+                response = await self._post(method, _as_json(method, target, body), metadata, timeout_s)
+        except TimeoutError:
+            message = f"the centre did not answer in {timeout_s:.3g} s"
+            raise DeadlineExceeded(message, outcome=Outcome.UNKNOWN) from None
+        except Unavailable as error:
+            if error.outcome is Outcome.UNKNOWN:
+                raise
+            # A refusal opens no circuit breaker, which would stay open after the edge has reconnected.
+            hint = "try again later; or run the service on the edge, with --local-services"
+            raise Failure(error.code, error.message, hint=hint, outcome=error.outcome, refused=True) from None
+        if response.status != HTTPStatus.OK:
+            raise _error_of(response, self._runtime.app.errors)
+        try:
+            return method.result.encode(method.result.decode_json(response.body))
+        except InvalidArgument as error:
+            raise method.bad_result(error) from error
+
+    async def _post(self, method: MethodSpec, body: bytes, metadata: Metadata, timeout_s: float) -> Response:
+        from .http import Gateways  # aiohttp takes long to load.
+
+        link = self._edge.connection()
+        self._gateways = self._gateways or Gateways(self._runtime.config.of(EdgeSettings))
+        headers = (trace_in(metadata.context) or {}) | {
+            "content-type": "application/json",
+            "coterie-timeout": f"{max(1, int(1000 * min(timeout_s, link.max_timeout_s))) / 1000:.3f}",
+        }
+        if key := metadata.idempotency_key:  # The header takes only ASCII.
+            headers["idempotency-key"] = (
+                f'"{key if key.isascii() else hashlib.sha256(key.encode()).hexdigest()}"'
+            )
+        return await self._gateways.post(link, f"/{method.service}/{method.name}", body, headers, timeout_s)
+
+    async def close(self) -> None:
+        """Close the connections to the centre."""
+        if self._gateways is not None:
+            await self._gateways.close()
+
+
+def _as_json(method: MethodSpec, target: str, body: bytes) -> bytes:
+    """Return the arguments of an encoded call by name. Those with their default are left to the centre."""
+    values = method.decoder(target)(body)
+    codec, given = method.arguments_json, method.given(values)
+    everything = codec.encode_json(
+        codec.type(**{p.name: v for p, v in zip(method.parameters, values, strict=True)})
+    )
+    encoded = msgspec.json.decode(everything, type=dict[str, msgspec.Raw])
+    return msgspec.json.encode({name: value for name, value in encoded.items() if name in given})
+
+
+def _error_of(response: Response, errors: ErrorRegistry) -> Exception:
+    """Return what a channel raises for a response that is not a result."""
+    try:
+        problem = msgspec.json.decode(response.body, type=_Problem)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        message = f"the centre answered {response.status}, but that answer is not from a gateway"
+        return Unavailable(message, hint="check any proxy in between", outcome=Outcome.UNKNOWN)
+    code, message = problem.code, problem.detail
+    if (with_fields := errors.from_json(code, bytes(problem.fields))) is not None:
+        return errors.to_failure(with_fields)
+    declared = errors.declares(code)
+    if response.status == HTTPStatus.UNAUTHORIZED and not declared:
+        code = PermissionDenied.code
+    arguments = msgspec.msgpack.encode(((message,), {})) if declared else b""
+    failure = Failure(code, message, hint=problem.hint or "", outcome=problem.outcome, detail=arguments)
+    error = errors.from_failure(failure)
+    if not declared and isinstance(error, CoterieError):
+        error.retry_after_s = (
+            min(float(response.retry_after), 86400) if response.retry_after.isdecimal() else None
+        )
+        return errors.to_failure(error)
+    return failure

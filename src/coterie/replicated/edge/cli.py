@@ -1,0 +1,33 @@
+"""`coterie maps edges` on a terminal."""
+
+from __future__ import annotations
+
+from .registry import EdgeRecord
+
+__all__ = ["list_edges", "print_edges"]
+
+
+import time
+
+from coterie._core.cli.generator import Generated, view
+from coterie._core.cli.output import echo, print_rows
+from coterie._core.gateway.admin.text import span
+
+from .admin import edges
+
+
+def print_edges(found: list[EdgeRecord], _: object = None) -> None:
+    """Print a table of edges, and what the centre has refused them."""
+    rows = []
+    for each in found:
+        state = f"on {each.node}" if each.connected else f"away {span(time.time() - each.seen_at)}"
+        access = {"principal": each.principal, "expires": each.expires or None, "syncs": list(each.sync)}
+        traffic = {"bytes_up": each.bytes_sent, "bytes_down": each.bytes_received}
+        rows.append({"edge": each.name, "state": state, **access, **traffic})
+    print_rows(rows, "No edge node has connected.")
+    for each in found:
+        if each.problem:
+            echo(f"warning: {each.name}: {each.problem}")
+
+
+list_edges: Generated = view(edges)(print_edges)

@@ -1,0 +1,94 @@
+"""The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
+
+from collections.abc import Callable, Generator, Iterable
+from typing import Generic, NoReturn, Self, TypeVar
+
+from coterie import Item, MapChange
+from coterie.replicated.crdt.kinds import Mergeable
+from coterie.replicated.merged.tokens import Seen, SeenChange, SeenItem
+
+_Mergeable = TypeVar("_Mergeable", bound=Mergeable)
+
+class _Form:
+    @property
+    def sync(self) -> Self: ...
+
+class BlockingLargeMap(_Form, Generic[_Mergeable]):
+    @property
+    def name(self) -> str: ...
+    def scan(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
+    def watch(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
+    def get(self, key: str, *, fresh: bool = False) -> _Mergeable:
+        """Return a snapshot of the value of `key`."""
+    def get_item(self, key: str) -> Item[_Mergeable]:
+        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+    def update(
+        self, key: str, fn: Callable[[_Mergeable], object], *, durable: bool = False, once: bool = True
+    ) -> _Mergeable:
+        """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
+    def put(self, key: str, value: object, *, durable: bool = False) -> None:
+        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
+    def delete(self, key: str, *, durable: bool = False) -> None:
+        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+
+class BlockingEventualMap(_Form, Generic[_Mergeable]):
+    @property
+    def name(self) -> str: ...
+    def scan(
+        self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
+    ) -> Generator[Item[_Mergeable]]:
+        """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
+    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_Mergeable]]:
+        """Yield each change of the keys that start with `prefix`, beginning with the values that exist."""
+    def get(self, key: str, *, fresh: bool = False) -> _Mergeable:
+        """Return a snapshot of the value of `key`."""
+    def get_item(self, key: str) -> Item[_Mergeable]:
+        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+    def update(
+        self, key: str, fn: Callable[[_Mergeable], object], *, durable: bool = False, once: bool = True
+    ) -> _Mergeable:
+        """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
+    def put(self, key: str, value: object, *, durable: bool = False) -> None:
+        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
+    def delete(self, key: str, *, durable: bool = False) -> None:
+        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+
+class BlockingCausalMap(_Form, Generic[_Mergeable]):
+    @property
+    def name(self) -> str: ...
+    def get(
+        self, key: str, *, after: str | Iterable[str] = "", stale: bool = False, fresh: bool = False
+    ) -> Seen[_Mergeable]:
+        """Return a snapshot of the value of `key`, and a token."""
+    def get_item(self, key: str) -> SeenItem[_Mergeable]:
+        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+    def update(
+        self,
+        key: str,
+        fn: Callable[[_Mergeable], object],
+        *,
+        after: str | Iterable[str] = "",
+        durable: bool = False,
+        once: bool = True,
+    ) -> Seen[_Mergeable]:
+        """Do as `EventualMap.update`, and return the new value and a token."""
+    def put(self, key: str, value: object, *, after: str | Iterable[str] = "", durable: bool = False) -> str:
+        """Do as `EventualMap.put`, and return a token."""
+    def delete(self, key: str, *, after: str | Iterable[str] = "", durable: bool = False) -> str:
+        """Do as `EventualMap.delete`, and return a token."""
+    def scan(
+        self,
+        prefix: str = "",
+        *,
+        after: str | Iterable[str] = "",
+        limit: int | None = None,
+        stale: bool = False,
+        fresh: bool = False,
+    ) -> Generator[SeenItem[_Mergeable]]:
+        """Do as `EventualMap.scan`. Each item has a `token`."""
+    def watch(
+        self, prefix: str = "", *, after: str | Iterable[str] = "", initial: bool = True
+    ) -> Generator[SeenChange[_Mergeable]]:
+        """Do as `EventualMap.watch`. Each change has a `token`."""

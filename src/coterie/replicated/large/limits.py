@@ -1,0 +1,29 @@
+"""The limits of large maps. All backends share them, so a program that works on one works on all."""
+
+from __future__ import annotations
+
+from coterie.errors import TooLarge
+
+from ..crdt import Delta, Entries
+
+__all__ = ["check_size"]
+
+
+MAX_VALUE_BYTES = 1024 * 1024
+MAX_ELEMENT_BYTES = 60_000
+_ENTRY_BYTES = 40
+
+
+def check_size(key: str, before: Entries, delta: Delta, after: Entries) -> None:
+    """Raise `TooLarge` for a change that no backend need take. A value that is too large can still shrink."""
+    if any(len(path) > MAX_ELEMENT_BYTES for path, _, _ in delta.changes):
+        raise TooLarge(f"an element of {key!r} has more than {MAX_ELEMENT_BYTES:,} bytes")
+    if (size := _size(after)) > MAX_VALUE_BYTES and size > _size(before):
+        raise TooLarge(
+            f"the value of {key!r} would have {size:,} bytes; the limit is {MAX_VALUE_BYTES:,}",
+            hint="spread it over several keys",
+        )
+
+
+def _size(entries: Entries) -> int:
+    return sum(len(path) + len(content) + _ENTRY_BYTES for path, _, _, content in entries)

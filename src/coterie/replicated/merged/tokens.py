@@ -1,0 +1,91 @@
+"""The tokens of causal maps, and the results that carry them. No I/O.
+
+A token is a few dots. A replica applies changes in causal order, so one that has these dots also has
+everything that the operation behind the token has read or written (Terry and others, Session guarantees for
+weakly consistent replicated data, 1994).
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable
+from typing import Annotated, Generic, NamedTuple, TypeVar
+
+import msgspec
+
+from coterie import Item, MapChange
+from coterie.errors import InvalidArgument
+
+from ..crdt import Dot
+
+__all__ = ["Dependencies", "Seen", "SeenChange", "SeenItem"]
+
+V = TypeVar("V")
+
+_MAX_TOKEN_CHARACTERS = 4096
+_decode = msgspec.msgpack.Decoder(dict[int, Annotated[int, msgspec.Meta(ge=1)]]).decode
+
+
+class Seen(NamedTuple, Generic[V]):
+    """A value of a causal map, and the token for operations that must come after it."""
+
+    value: V
+    token: str
+
+
+class SeenItem(Item[V], Generic[V], frozen=True):
+    """An entry from a scan of a causal map. Its token also covers the entries before it."""
+
+    token: str = ""
+
+
+class SeenChange(MapChange[V], Generic[V], frozen=True):
+    """A change from a watch of a causal map. Its token also covers the changes before it."""
+
+    token: str = ""
+
+
+class Dependencies:
+    """The changes that one operation has to see, and afterwards those that it has seen.
+
+    Raises `InvalidArgument` if a token in `after` is malformed.
+    """
+
+    def __init__(self, after: str | Iterable[str], *, wait_s: float, stale: bool = False) -> None:
+        self.given: tuple[object, ...] = _several(after)
+        """The tokens that the program has passed."""
+        self.wait_s: float = wait_s
+        self.stale: bool = stale
+        self.dots: list[Dot] = []
+        self.advance(dot for token in self.given for dot in _parse(token))
+
+    @property
+    def token(self) -> str:
+        """The dots as a string that is safe in URLs."""
+        encoded = msgspec.msgpack.encode(dict(self.dots)) if self.dots else b""
+        return base64.urlsafe_b64encode(encoded).rstrip(b"=").decode()
+
+    def include(self, token: str) -> None:
+        """Add the dots of a token."""
+        self.advance(_parse(token))
+
+    def advance(self, new: Iterable[Dot], implied: Iterable[Dot] = ()) -> None:
+        """Add `new` dots, and drop those that they are known to imply. Each writer keeps its highest."""
+        self.dots = list(dict(sorted({*self.dots}.difference(implied).union(new))).items())
+
+
+def _several(after: object) -> tuple[object, ...]:
+    return tuple(after) if isinstance(after, Iterable) and not isinstance(after, str | bytes) else (after,)
+
+
+def _parse(token: object) -> Iterable[Dot]:
+    try:
+        if not isinstance(token, str) or len(token) > _MAX_TOKEN_CHARACTERS:
+            raise ValueError
+        data = base64.b64decode(token + "=" * (-len(token) % 4), b"-_", validate=True)
+        return _decode(data).items() if data else ()
+    except (ValueError, msgspec.DecodeError):
+        raise InvalidArgument(
+            f"{token!r:.40} is not a token of a causal map",
+            hint='pass it on exactly as an operation has returned it, or use "" if there is none yet',
+        ) from None

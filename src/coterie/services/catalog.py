@@ -1,0 +1,45 @@
+"""What an app declares about its services."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from coterie.lowlevel import Declarations
+
+from .clients import ClientSpec
+from .resilience import Listener, Policy
+from .spec import Admission, ServiceSpec
+
+__all__ = ["Catalog", "services_of"]
+
+
+class Catalog:
+    """The services and clients of one app."""
+
+    def __init__(self) -> None:
+        self.services: dict[str, ServiceSpec] = {}
+        """The services that each node hosts, by name."""
+        self.clients: dict[str, ServiceSpec] = {}
+        """The services that have a client, whether or not this app hosts them."""
+        self.tuned: list[ClientSpec] = []
+        """Clients with a policy or a balancer of their own."""
+        self.proxies: dict[type, Callable[..., Any]] = {}
+        """What makes the clients of classes that another extension declares, such as actors."""
+        self.policy: Policy | None = None
+        """The policy of all clients, unless a service, a method or a client has its own."""
+        self.admission: Admission | None = None
+        """The limit of each service that has none of its own."""
+        self.listeners: list[Listener] = []
+        """What `on_policy` has added."""
+
+    def find(self, cls: type) -> ServiceSpec | None:
+        """Return the service or the client that was declared for `cls`."""
+        return next(
+            (each for each in (*self.services.values(), *self.clients.values()) if each.cls is cls), None
+        )
+
+
+def services_of(app: Declarations) -> Catalog:
+    """Return the services and clients that `app` declares."""
+    return app.state(Catalog)

@@ -1,0 +1,1 @@
+"""The commands `coterie services` that only a terminal can run."""

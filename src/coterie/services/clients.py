@@ -1,0 +1,260 @@
+"""Typed clients: objects with the methods of a service, which call it on any node."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.lowlevel import (
+    Blocking,
+    Call,
+    Codec,
+    Presence,
+    Synchronous,
+    blocking,
+    current,
+    describe_with,
+    has_loop,
+    is_plain,
+    is_tracing,
+    on_a_loop,
+    remote_method,
+    signature_of,
+)
+
+from .binding import ServiceBinding
+from .contracts import Provider
+from .methods import method_of
+from .quorums import Quorum
+from .recording import call_in_scope, stream_in_scope
+from .resilience import Balancer, Policy
+from .spec import MethodSpec, ServiceSpec
+from .tracing import traced_call, traced_stream
+
+__all__ = [
+    "ClientMethod",
+    "ClientSpec",
+    "called_by",
+    "client_method",
+    "make_client",
+    "quorum",
+    "send_call",
+    "with_key",
+]
+
+S = TypeVar("S")
+_HOOK = "__coterie_quorum__"
+
+
+class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A client with a policy or a balancer of its own."""
+
+    service: ServiceSpec
+    policy: Policy | None = None
+    balancer: Balancer | None = None
+    """Each node uses a copy of it."""
+    key: str | None = None
+    """The name of the parameter whose value is the key of a call, for the balancer."""
+    provider: Provider | None = None
+    """The other app that exports the service, if it is not this app's."""
+
+    def __repr__(self) -> str:
+        return f"<client of {self.service.name!r}>"
+
+    def __post_init__(self) -> None:
+        methods = self.service.methods.values()
+        names = {parameter.name for method in methods for parameter in method.parameters}
+        if self.key is not None and self.key not in names:
+            raise InvalidConfiguration(
+                f"no method of {self.service.name} has a parameter {self.key!r} to balance by",
+                hint=f"there are: {', '.join(sorted(names)) or 'none'}",
+            )
+
+
+class ClientMethod(NamedTuple):
+    """What a method of a client calls."""
+
+    spec: MethodSpec
+    client: object
+    """The key under which a node keeps its binding."""
+    leading: tuple[object, ...] = ()
+    """The arguments before those of the caller: the key of an actor."""
+
+    @property
+    def name(self) -> str:
+        """What a workflow calls it as a step."""
+        return self.spec.target
+
+    @property
+    def result(self) -> Codec[Any]:
+        """How a workflow records its result."""
+        return self.spec.result
+
+    def bind(self) -> tuple[ServiceBinding, Call]:
+        """Return the binding on the running node, and the running call, now marked as `acted`."""
+        return _binding(self.client)
+
+
+def client_method(method: object) -> ClientMethod:
+    """Return what `method` calls. Raises `InvalidConfiguration` where `called_by` returns None."""
+    if (found := called_by(method)) is None:
+        raise InvalidConfiguration(
+            f"a fallback needs a method of a client that neither streams nor asks a quorum, not {method!r}",
+            hint="for instance fallback(client(app, Prices).quote)",
+        )
+    return found
+
+
+def called_by(method: object) -> ClientMethod | None:
+    """Return what `method` calls, or None unless it is a non-streaming method of a client."""
+    return found if isinstance(found := remote_method(method), ClientMethod) else None
+
+
+def with_key(client: object, name: str) -> Callable[..., Any]:
+    """Return a method that calls `name` of `client`, with the `key` of its own object as first argument."""
+    call = getattr(client, name)
+
+    def send(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return call(self.key, *args, **kwargs)
+
+    if (called := called_by(call)) is not None:
+        describe_with(send, lambda self: called._replace(leading=(self.key,)))
+    return send
+
+
+def make_client(
+    spec: ServiceSpec, client: ClientSpec | None = None, presence: Presence = Synchronous.presence
+) -> Any:
+    """Return an object with the public methods of the service, to be typed as the service's class.
+
+    Its calls use the binding of `client` if that is given, else that of the service. The object has `quorum`
+    and `sync` as well, unless the service has a method of that name.
+    """
+    methods = {
+        name: (_streaming if method.streaming else _unary)(spec, method, client or spec)
+        for name, method in spec.methods.items()
+    }
+
+    plain = (name for name in spec.methods if is_plain(method_of(spec.cls, name)))
+    declared = {name: _as_declared(methods[name], presence) for name in plain}
+    methods = {name: on_a_loop(method) for name, method in methods.items()} | declared
+
+    @functools.lru_cache(maxsize=32)
+    def of_quorum(wanted: Quorum) -> Any:
+        voting = {
+            name: _voting(spec, method, client or spec, wanted) for name, method in spec.methods.items()
+        }
+        return _object(spec, presence, voting)
+
+    def quorum_of(self: object, agreeing: int, *, of: int) -> Any:
+        """Return a client that asks `of` nodes, and returns the first answer that `agreeing` give."""
+        return of_quorum(Quorum(agreeing, of))
+
+    return _object(spec, presence, {"quorum": quorum_of, **methods, _HOOK: quorum_of})
+
+
+def _object(spec: ServiceSpec, presence: Presence, methods: dict[str, Any]) -> Any:
+    sync = property(functools.partial(Blocking, presence=presence))
+    return type(f"{spec.name}Client", (), {"__slots__": (), "__doc__": spec.doc, "sync": sync, **methods})()
+
+
+def _as_declared(call: Callable[..., Any], presence: Presence) -> Callable[..., Any]:
+    """Return the client's method for a plain `def`. In synchronous code it blocks, as its type says."""
+
+    @functools.wraps(call)
+    def plain(*args: Any, **kwargs: Any) -> Any:
+        return call(*args, **kwargs) if has_loop() else blocking(presence, call, *args, **kwargs)
+
+    return plain
+
+
+def quorum(client: S, agreeing: int, *, of: int) -> S:
+    """Return a client, typed as `client`, whose calls go to `of` nodes at once.
+
+    As soon as `agreeing` nodes give the same answer, by value, a call returns it, or raises it if it is a
+    declared error, and the other nodes are cancelled. Otherwise it raises `Conflict`, `Unavailable` or
+    `DeadlineExceeded`, with the answer of each node. There are no retries, and a method with an effect has it
+    on several nodes.
+    """
+    hook = getattr(client, _HOOK, None)
+    if hook is None:
+        raise InvalidArgument(
+            f"quorum() takes a client of a service, not {client!r}", hint="get one with client(app, Service)"
+        )
+    voting: S = hook(agreeing, of=of)
+    return voting
+
+
+def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum) -> Any:
+    def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        wanted.check(method)
+        binding, here = _binding(bound)
+        ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
+
+        def send(here: Call) -> Coroutine[Any, Any, Any]:
+            return traced_call(ask, method, here, local=False) if is_tracing() else ask(here)
+
+        return call_in_scope(binding, method, (args, kwargs, wanted), here, send, by_quorum=True)
+
+    return _with_signature(call, spec, method)
+
+
+def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
+    def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        binding, here = _binding(bound)
+        if here.execution is None:
+            return send_call(binding, method, args, kwargs, here)
+        send = functools.partial(send_call, binding, method, args, kwargs)
+        return call_in_scope(binding, method, (args, kwargs), here, send)
+
+    describe_with(call, lambda _: ClientMethod(method, bound))
+    return _with_signature(call, spec, method)
+
+
+def send_call(
+    binding: ServiceBinding, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+) -> Coroutine[Any, Any, Any]:
+    """Make a call, within a span if it is traced. It is not recorded."""
+    if is_tracing():
+        call = functools.partial(binding.call, method, args, kwargs)
+        return traced_call(call, method, here, local=binding.local)
+    return binding.call(method, args, kwargs, here)
+
+
+def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
+    async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        binding, here = _binding(bound)
+
+        def open_for(here: Call) -> AsyncGenerator[Any, None]:
+            opened = functools.partial(binding.stream, method, args, kwargs)
+            return traced_stream(opened, method, here, local=binding.local) if is_tracing() else opened(here)
+
+        if here.execution is None:
+            items = open_for(here)
+        else:
+            items = stream_in_scope(binding, method, (args, kwargs), here, open_for)
+        async with aclosing(items):
+            async for item in items:
+                yield item
+
+    return _with_signature(stream, spec, method)
+
+
+def _binding(bound: object) -> tuple[ServiceBinding, Call]:
+    """Return the binding of a client on the running node, and the running call, now marked as `acted`."""
+    here = current()
+    binding = here.bindings[ServiceBinding, bound]
+    here.acted = True
+    return binding, here
+
+
+def _with_signature(function: Any, spec: ServiceSpec, method: MethodSpec) -> Any:
+    original = method_of(spec.cls, method.name)
+    functools.update_wrapper(function, original)
+    function.__signature__ = signature_of(original)
+    return function

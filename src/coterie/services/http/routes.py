@@ -1,0 +1,196 @@
+"""The routes of services: `/Service/method`, the index at `/`, and `/openapi.json`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import msgspec
+
+from coterie.errors import NotFound, Outcome, Unavailable
+from coterie.lowlevel import (
+    JSON,
+    BadArguments,
+    Caller,
+    Exchange,
+    Gateway,
+    HttpError,
+    Metadata,
+    Runtime,
+    mark_confidential,
+    most_similar,
+    read_body,
+    start_span,
+)
+
+from ..catalog import services_of
+from ..dispatch import Dispatcher
+from ..settings import ServiceSettings
+from ..spec import MethodSpec
+from ..versions import refer_to_other_versions
+from .arguments import arguments, idempotency_key, timeout
+from .caching import READS, Caching, query_as_json
+from .index import TEMPLATE, html_index, json_index
+from .openapi import openapi
+from .streams import send_stream
+from .workflows import WorkflowServices
+
+__all__ = ["ServiceRoutes"]
+
+
+_log = logging.getLogger("coterie.gateway")
+
+_MAX_ROOTS = 8
+
+
+class ServiceRoutes:
+    """Turns the requests of one gateway into calls. docs/http.md has the mapping."""
+
+    def __init__(self, runtime: Runtime, gateway: Gateway) -> None:
+        self._runtime = runtime
+        self._gateway = gateway
+        self._config = config = gateway.config
+        self._access = gateway.access
+        self._caching = Caching(config, mounted=gateway.mounted)
+        self._workflows = WorkflowServices(
+            runtime, runtime.config.of(ServiceSettings).workflows, gateway.access
+        )
+        self._services = {**services_of(runtime.app).services, **self._workflows.specs}
+        self._documents: dict[str, bytes] = {}
+        gateway.on_shutdown.append(self._workflows.dispatcher.cutoff.end)
+        if (
+            runtime.operations.is_restricted
+            and not config.has_principals
+            and (config.token or not gateway.mounted)
+        ):
+            _log.warning(
+                "the app's rules do not apply over HTTP: %s may call every method. "
+                "To enforce them, set api_keys, oidc, login or client_ca in [gateway]",
+                "whoever has the http_token" if config.token else "every local program, including a proxy,",
+            )
+
+    def handlers(self) -> dict[str, Callable[[Exchange], Awaitable[None]]]:
+        """Return what answers each path."""
+        methods = {
+            f"/{service.name}/{method.name}": partial(self._answer, method)
+            for service in self._services.values()
+            for method in service.methods.values()
+        }
+        return {**methods, "/": self._index, "/openapi.json": self._openapi, "/*": self._unknown}
+
+    async def _answer(self, method: MethodSpec, exchange: Exchange) -> None:
+        runtime = self._runtime
+        if method.service in self._workflows.specs:
+            self._workflows.authorize(exchange, method)
+            dispatcher = self._workflows.dispatcher
+        else:
+            await self._authorize(exchange, "call", method.target)
+            dispatcher = runtime.bindings[Dispatcher]
+        if exchange.method != "POST" and not (method.max_age_s and exchange.method in READS):
+            await exchange.answer_other_method(
+                b"GET, HEAD, POST, OPTIONS" if method.max_age_s else b"POST, OPTIONS"
+            )
+            return
+        if runtime.failure is not None:
+            raise mark_confidential(
+                Unavailable(runtime.failure.message, outcome=Outcome.NOT_APPLIED), is_secret=True
+            )
+        exchange.span = start_span(exchange, runtime.ports.entropy, mounted=self._gateway.mounted)
+        with exchange.span.current():
+            await self._call(exchange, dispatcher, method)
+
+    async def _authorize(self, exchange: Exchange, action: str, target: str) -> None:
+        try:
+            self._access.authorize(exchange, action, target)
+        except HttpError:  # The caller is anonymous, and another version may let anyone call this path.
+            if exchange.method == "POST":
+                await refer_to_other_versions(self._runtime, exchange.path, is_anonymous=True)
+            raise
+
+    async def _call(self, exchange: Exchange, dispatcher: Dispatcher, method: MethodSpec) -> None:
+        headers, guard = exchange.headers, exchange.guard
+        timeout_s, metadata = timeout(headers, method, self._config), exchange.metadata or Metadata()
+        if exchange.method in READS:  # Any web page can link here, so the call may have no effects.
+            metadata = msgspec.structs.replace(metadata, caller=Caller())
+        elif key := idempotency_key(headers):
+            metadata = msgspec.structs.replace(metadata, idempotency_key=key)
+        if exchange.principal is not None and method.streaming:
+            timeout_s = min(timeout_s, exchange.expires - self._runtime.ports.clock.time())
+        body = await read_body(exchange.receive, headers, self._config.max_body_bytes)
+        given = await self._arguments(exchange, method, body)
+        guard.called(timeout_s, watch_now=method.streaming)
+        if method.streaming:
+            self._access.watch_revocation(exchange, guard)
+            await send_stream(
+                exchange, method, dispatcher.stream(method, given, timeout_s=timeout_s, metadata=metadata)
+            )
+            return
+        result = await dispatcher.invoke(method, given, timeout_s=timeout_s, metadata=metadata)
+        guard.answered()
+        if exchange.method in READS:
+            await self._caching.respond(exchange, method, given, method.result.encode_json(result))
+        else:
+            await exchange.respond(200, JSON, method.result.encode_json(result))
+
+    async def _arguments(self, exchange: Exchange, method: MethodSpec, body: bytes) -> object:
+        headers = exchange.headers
+        if exchange.method in READS:
+            headers, body = dict(JSON), query_as_json(exchange, method, body)
+        try:
+            return arguments(method, headers, body)
+        except BadArguments:
+            await refer_to_other_versions(
+                self._runtime, exchange.path, body or b"{}", is_anonymous=exchange.is_anonymous
+            )
+            raise
+
+    async def _index(self, exchange: Exchange) -> None:
+        await self._authorize(exchange, "view", "pages")
+        if not await exchange.is_read():
+            return
+        exchange.extra.append((b"vary", b"accept"))
+        if b"text/html" in exchange.headers.get(b"accept", b""):
+            exchange.extra.append((b"content-security-policy", TEMPLATE.content_policy.encode()))
+            page = html_index(self._runtime, self._services, self._config, exchange.root)
+            await exchange.respond(200, [(b"content-type", b"text/html; charset=utf-8")], page)
+        else:
+            await exchange.respond(
+                200, JSON, msgspec.json.encode(json_index(self._runtime, self._services, exchange.root))
+            )
+
+    async def _openapi(self, exchange: Exchange) -> None:
+        await self._authorize(exchange, "view", "pages")
+        if not await exchange.is_read():
+            return
+        if (root := exchange.root) not in self._documents:
+            if len(self._documents) >= _MAX_ROOTS:  # An app is mounted under few paths, so this is enough.
+                self._documents.clear()
+            self._documents[root] = msgspec.json.encode(
+                openapi(self._runtime, self._services, self._config, root)
+            )
+        await exchange.respond(200, JSON, self._documents[root])
+
+    async def _unknown(self, exchange: Exchange) -> None:
+        if exchange.is_anonymous:  # They get a 401 for every path, so that they cannot probe for names.
+            await self._authorize(exchange, "view", "pages")
+        if exchange.method == "POST":
+            await refer_to_other_versions(self._runtime, exchange.path)
+        if not self._access.admits(exchange, "view", "pages"):  # The hint would name methods.
+            raise NotFound("there is nothing at this path")
+        raise self._no_such_path(exchange.path)
+
+    def _no_such_path(self, path: str) -> NotFound:
+        path = path[:200]  # Looking for similar names is slow on long texts.
+        service, _, method = path.strip("/").partition("/")
+        spec = self._services.get(service)
+        if service == "workflows" and f"workflows/{method.partition('/')[0]}" not in self._services:
+            hint = "name the workflow or task in coterie.toml: [services.workflows] NAME = []"
+        elif spec is not None:
+            known = [f"/{service}/{name}" for name in spec.methods]
+            near = most_similar(method.strip("/"), spec.methods)
+            hint = f"did you mean /{service}/{near}?" if near else f"there are: {', '.join(known[:20])}"
+        else:
+            near = most_similar(path, self._gateway.paths)
+            hint = f"did you mean {near}?" if near else "POST to /Service/method; GET / lists all services"
+        return NotFound(f"there is nothing at {path!r}", hint=hint)

@@ -1,0 +1,96 @@
+"""JSON schemas of types. Named types are defined once, and referred to elsewhere."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from coterie.lowlevel import TYPE_KEY, Choice, decodable, portable_type
+
+__all__ = ["REF", "Schema", "Schemas"]
+
+Schema = dict[str, Any]
+
+REF = "#/components/schemas/{name}"
+
+
+class Schemas:
+    """The JSON schemas of `types`. Those of named types are in `components`."""
+
+    def __init__(self, types: Iterable[Any]) -> None:
+        each = {id(tp): tp for tp in types}
+        models: dict[str, Any] = {}
+        inner: dict[str, Schema] = {}
+
+        def hook(cls: Any) -> Schema:
+            if isinstance(cls, Choice):
+                members = [*cls.objects.values(), *([] if cls.others is None else [cls.others])]
+                schemas, named = msgspec.json.schema_components(members, schema_hook=hook, ref_template=REF)
+                inner.update(named)
+                return {"anyOf": list(schemas), "description": f"`{TYPE_KEY}` may name the object's class."}
+            if plain := portable_type(cls):
+                (schema,), named = msgspec.json.schema_components([plain], schema_hook=hook, ref_template=REF)
+                inner.update(named)
+                return schema
+            models[f"{cls.__module__}.{cls.__qualname__}"] = cls
+            return {"$ref": f"#/pydantic/{cls.__module__}.{cls.__qualname__}"}
+
+        self.components: dict[str, Schema]
+        found, self.components = msgspec.json.schema_components(
+            map(decodable, each.values()), schema_hook=hook, ref_template=REF
+        )
+        self.components = inner | self.components
+        references = _lift_models(models, self.components)
+        self.components.update(_renamed(self.components, references))
+        self._types = each  # Keeps the types alive, so that their ids stay theirs.
+        self._found: dict[int, Schema] = {
+            key: _renamed(schema, references) for key, schema in zip(each, found, strict=True)
+        }
+
+    def of(self, tp: Any) -> Schema:
+        """Return the schema of one of the types."""
+        return self._found[id(tp)]
+
+
+def _lift_models(models: Mapping[str, Any], components: dict[str, Schema]) -> dict[str, str]:
+    """Add pydantic models and what they refer to to `components`; return where each one is found.
+
+    A model whose name is taken by another type gets a name with the prefix `pydantic.`.
+    """
+    if not models:
+        return {}
+    modes: list[Any] = [(cls, "validation") for cls in models.values()]
+    from pydantic.json_schema import GenerateJsonSchema, models_json_schema
+
+    class Exact(GenerateJsonSchema):
+        def decimal_schema(self, schema: object) -> Schema:
+            return {"type": "string", "format": "decimal"}  # pydantic also offers a number, which is rounded.
+
+    mapping, definitions = models_json_schema(modes, ref_template="#/$defs/{model}", schema_generator=Exact)
+    names = {}
+    for name in definitions.get("$defs", {}):
+        valid = re.sub(r"[^A-Za-z0-9._-]", "_", name)
+        names[f"#/$defs/{name}"] = f"pydantic.{valid}" if valid in components else valid
+    references = {old: REF.format(name=new) for old, new in names.items()}
+    for name, schema in definitions.get("$defs", {}).items():
+        components[names[f"#/$defs/{name}"]] = _renamed(schema, references)
+    for key, cls in models.items():
+        references[f"#/pydantic/{key}"] = references[mapping[cls, "validation"]["$ref"]]
+    return references
+
+
+def _renamed(schema: Any, references: Mapping[str, str]) -> Any:
+    """Return a copy of `schema` in which each `$ref` that `references` names is replaced."""
+    if isinstance(schema, dict):
+        return {
+            key: references.get(value, value)
+            if key == "$ref" and isinstance(value, str)
+            else _renamed(value, references)
+            for key, value in schema.items()
+        }
+    if isinstance(schema, list):
+        return [_renamed(item, references) for item in schema]
+    return schema

@@ -1,0 +1,98 @@
+"""How a method that has failed is logged and reported, and how streams end when a node shuts down."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable
+from typing import Any
+
+from coterie import CoterieError
+from coterie.errors import DeadlineExceeded, Outcome, Unavailable
+from coterie.lowlevel import (
+    CURRENT,
+    Call,
+    ErrorGroups,
+    ErrorRegistry,
+    Failure,
+    describe_error,
+    mark_confidential,
+    mark_logged,
+    request_id,
+    trace_ids,
+    within,
+)
+
+from .spec import MethodSpec
+
+__all__ = ["OUTAGE_LOGGER", "Redirect", "StreamCutoff", "count_outage", "log_undeclared", "too_late"]
+
+
+_log = logging.getLogger("coterie.services")
+
+OUTAGE_LOGGER = "coterie.outages"
+"""The `logger` of the error groups that `count_outage` makes."""
+
+
+class Redirect(Unavailable):
+    """The call belongs elsewhere, and the client resends it. Traces and metrics show no error for that."""
+
+    default_outcome = Outcome.NOT_APPLIED
+
+
+class StreamCutoff:
+    """Ends the streams of a node that shuts down, with an error that tells their readers to reconnect."""
+
+    def __init__(self) -> None:
+        self._ended = False
+        self._waiting: dict[asyncio.Timeout, None] = {}
+
+    def next(
+        self, items: AsyncGenerator[Any, None], method: MethodSpec, until: float | None
+    ) -> Awaitable[Any]:
+        """Wait for the next item. Raises `DeadlineExceeded` at `until`, and `Unavailable` after `end`."""
+        if self._ended:
+            raise self._error(method)
+        return within(items.asend(None), until, lambda: self._error(method), self._waiting)
+
+    def end(self) -> None:
+        """End all streams, including those that are waiting for an item."""
+        self._ended = True
+        for timeout in self._waiting:
+            if not timeout.expired():
+                timeout.reschedule(0)
+
+    def _error(self, method: MethodSpec) -> Exception:
+        if self._ended:
+            message = f"the node that streams {method.target} is shutting down"
+            return mark_confidential(Unavailable(message, hint="call it again"), is_secret=False)
+        return too_late(method, Outcome.UNKNOWN)
+
+
+def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:
+    """Return the error for a call whose deadline passed before it started (not applied) or while it ran."""
+    when = "before it started" if outcome is Outcome.NOT_APPLIED else "while it ran"
+    return DeadlineExceeded(f"the deadline of {method.target} was over {when}", outcome=outcome)
+
+
+def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, call: Call) -> None:
+    """Log an exception of the method `target` in the context of its `call`, unless the app declares it."""
+    if isinstance(error, CoterieError | Failure) or errors.find(error) is not None:
+        return
+    token = CURRENT.set(call)  # A stream fails in the context of its reader.
+    try:
+        _log.error("%s failed: %s: %s", target, type(error).__name__, error, exc_info=error)
+        mark_logged(error)
+    finally:
+        CURRENT.reset(token)
+
+
+def count_outage(error: BaseException, target: str, call: Call) -> None:
+    """Have `coterie logs errors` list a missed deadline or an outage, at the line where the method waited.
+
+    Nothing is written to the log: they come in floods, and any caller can set a short deadline.
+    """
+    if (groups := call.bindings.get(ErrorGroups)) is not None:
+        message, raised = f"{target} failed: {describe_error(error)}", (type(error), error, None)
+        record = logging.LogRecord(OUTAGE_LOGGER, logging.WARNING, "", 0, message, None, raised, target)
+        groups.add(record, trace_ids().trace_id, request_id())

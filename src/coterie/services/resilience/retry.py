@@ -1,0 +1,122 @@
+"""Retries of calls: which failures, after what backoff, and how many in all. No I/O.
+
+Sources: Brooker, "Exponential Backoff and Jitter" (AWS, 2015) for full jitter; "Handling Overload" in
+Beyer et al., "Site Reliability Engineering" (2016), for budgets as a ratio of the traffic; Bronson et
+al., "Metastable Failures in Distributed Systems" (HotOS 2021), for what happens without a budget.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+
+from coterie import CoterieError, Retry
+from coterie.errors import DeadlineExceeded, Outcome, Overloaded, Unavailable
+from coterie.lowlevel import Range, RetryPolicy, check_fields
+
+from .events import PolicyEventKind
+
+__all__ = ["RetryBudget", "RetryBudgetConfig", "allows", "backoff_s", "next_attempt"]
+
+
+_OF_CALLS = RetryPolicy(base_s=0.02, longest_s=1.0)
+
+
+class RetryBudgetConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """How much of the traffic may be retries."""
+
+    ratio: Annotated[float, Range(0, 10)] = 0.1
+    """Retries per first attempt, in the long run: 0.1 adds at most a tenth to a failing service's load."""
+    floor_per_s: Annotated[float, Range(0)] = 1.0
+    """Retries per second that are always allowed, for callers with little traffic."""
+    burst: Annotated[float, Range(1, math.inf)] = 20.0
+    """How many retries can be saved up."""
+
+    def __post_init__(self) -> None:
+        check_fields(self, "a retry budget")
+
+
+class RetryBudget:
+    """Counts the retries that are left: each first attempt adds a fraction of one."""
+
+    __slots__ = ("_burst", "_floor", "_ratio", "_saved", "_since", "fresh")
+
+    def __init__(self, config: RetryBudgetConfig | None = None) -> None:
+        config = config or RetryBudgetConfig()
+        self._ratio = config.ratio
+        self._floor = config.floor_per_s
+        self._burst = config.burst
+        self._since = 0.0
+        self._saved = config.burst
+        self.fresh: int = 0
+        """First attempts since the last retry. Callers add 1 for each; `spend` turns them into retries."""
+
+    @property
+    def saved(self) -> float:
+        """How many retries are left, without the floor for the time since the last one."""
+        return min(self._saved + self.fresh * self._ratio, self._burst)
+
+    def attempt(self) -> None:
+        """Count a first attempt."""
+        self.fresh += 1
+
+    def spend(self, now: float) -> bool:
+        """Take one retry from the budget; return False if none is left."""
+        elapsed = max(now - self._since, 0.0)
+        self._since = now
+        self._saved = min(self.saved + elapsed * self._floor, self._burst)
+        self.fresh = 0
+        if self._saved < 1.0:
+            return False
+        self._saved -= 1.0
+        return True
+
+
+def allows(retry: Retry, error: BaseException, *, idempotent: bool) -> bool:
+    """Return whether another attempt could succeed and would do no harm."""
+    if isinstance(error, Unavailable | Overloaded):
+        return idempotent or error.outcome is Outcome.NOT_APPLIED
+    return idempotent and isinstance(error, (DeadlineExceeded, *retry.also))
+
+
+def next_attempt(
+    retry: Retry,
+    error: BaseException,
+    attempt: int,
+    *,
+    idempotent: bool,
+    budget: RetryBudget,
+    now: float,
+    until: float | None,
+    chance: float,
+    tell: Callable[..., None],
+) -> float | None:
+    """Decide whether to repeat a call whose attempt number `attempt` failed with `error`.
+
+    Returns the pause before the next attempt, which is taken from `budget`; or None if there is none. If
+    the pause would last until the deadline `until`, there is none either: `error` says more than
+    `DeadlineExceeded`. `tell` gets the event.
+    """
+    if attempt >= retry.attempts or not allows(retry, error, idempotent=idempotent):
+        return None
+    pause_s = backoff_s(retry, attempt, chance, error)
+    if until is not None and now + pause_s >= until:
+        return None
+    if not budget.spend(now):
+        tell(PolicyEventKind.BUDGET_SPENT, attempt=attempt, detail=error)
+        return None
+    tell(PolicyEventKind.RETRY, attempt=attempt + 1, detail=error)
+    return pause_s
+
+
+def backoff_s(retry: Retry, repeat: int, chance: float, error: BaseException | None = None) -> float:
+    """Return how long to wait before repeat number `repeat` (1 for the first), by `chance` in [0, 1).
+
+    If the server has said when to come back (`retry_after_s`), the random pause is added to that.
+    """
+    ceiling = retry.applied_to(_OF_CALLS).pause_s(repeat)
+    after = error.retry_after_s if isinstance(error, CoterieError) else None
+    return chance * ceiling + (after or 0.0)

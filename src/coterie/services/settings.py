@@ -1,0 +1,45 @@
+"""The settings of services on a node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, ClassVar
+
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import DAY_S, Range, Settings, check_address, setting
+
+__all__ = ["ServiceSettings"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServiceSettings(Settings):
+    """The table `[services]` of coterie.toml."""
+
+    table: ClassVar[str] = "services"
+
+    grpc: str = setting(
+        "off", "Where the gateway also listens for gRPC, or `off`.", "HOST:PORT|off", per_node=True
+    )
+    replies_s: Annotated[float, Range(1, 366 * DAY_S)] = setting(
+        86400.0, "How long the replies of idempotent calls are kept at least."
+    )
+    release: str = setting(
+        "", "The version of your program, for `coterie services endpoints --share`.", "NAME"
+    )
+    weight: Annotated[float, Range(above=0, most=1_000_000)] = setting(
+        1.0, "The node's share of the calls, relative to the weights of the other nodes."
+    )
+    tls_peers: str = setting(
+        "", "The identities of other apps, which reach only exported services.", "PATTERNS", for_clients=True
+    )
+    workflows: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The workflows and tasks at `/workflows/NAME`, each with the signals, updates and queries to serve."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if len(self.release) > 64 or not self.release.isprintable() or "=" in self.release:
+            raise InvalidConfiguration(
+                f"release must have at most 64 printable characters and no =, not {self.release!r}"
+            )
+        if self.grpc != "off":
+            check_address("grpc", self.grpc, "off")

@@ -1,0 +1,45 @@
+"""The one place where this package learns about extensions, any of which may be absent.
+
+What the simulator or the review knows about the extension `coterie.NAME` is in a module called NAME, in their
+own package `extensions`. That module is imported only for an app that uses the extension.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+
+from coterie._core.kernel.settings.config import Settings
+from coterie._core.node import App
+from coterie.errors import InvalidConfiguration
+
+__all__ = ["modules_for", "settings_for"]
+
+
+def modules_for(package: str, *apps: App) -> list[ModuleType]:
+    """Import and return the modules in `package` for the extensions that any of `apps` uses."""
+    paths = (extension.__module__.split(".") for app in apps for extension in app.extensions)
+    names = sorted({f"{package}.{path[1]}" for path in paths if path[0] == "coterie"})
+    return [import_module(name) for name in names if find_spec(name)]
+
+
+def settings_for(app: App, **values: object) -> tuple[Settings, ...]:
+    """Return `NodeConfig.extensions` with these settings, by name. Empty values are left out.
+
+    Raises `InvalidConfiguration` for a setting that no extension of `app` has.
+    """
+    owners, given = _owners(app), dict[type[Settings], dict[str, object]]()
+    for name, value in values.items():
+        if value is None or value == "":
+            continue
+        if name not in owners:
+            raise InvalidConfiguration(f"the app {app.name!r} uses no extension with the setting {name!r}")
+        given.setdefault(owners[name], {})[name] = value
+    return tuple(kind(**own) for kind, own in given.items())
+
+
+def _owners(app: App) -> dict[str, type[Settings]]:
+    kinds = (extension.settings for extension in app.extensions if extension.settings)
+    return {field.name: kind for kind in kinds for field in fields(kind)}

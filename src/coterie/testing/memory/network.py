@@ -1,0 +1,49 @@
+"""The network that memory wires share, which tests can break."""
+
+from __future__ import annotations
+
+from coterie._core.errors import InvalidConfiguration
+
+from .wire import MemoryWire, Switchboard
+
+__all__ = ["MemoryNetwork"]
+
+
+class MemoryNetwork(Switchboard):
+    """Carries the calls between the nodes of one process, each with a wire of its own.
+
+    Addresses are `memory:name`. `cut` and `heal` break and restore the link between two nodes, `kill`
+    ends a node's wire as a crash would.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._wires: dict[str, MemoryWire] = {}
+
+    def wire(self, node: str) -> MemoryWire:
+        """Return a new wire for the node. Raises `InvalidConfiguration` if it has an open one."""
+        if node in self._wires and not self._wires[node].closed:
+            raise InvalidConfiguration(f"the network has an open wire called {node!r} already")
+        wire = self._wires[node] = MemoryWire(self, node)
+        return wire
+
+    def cut(self, a: str, b: str) -> None:
+        """Break the link between two nodes. Calls under way are lost, and new ones are refused."""
+        self._cuts.add(frozenset((a, b)))
+        for caller, callee in ((a, b), (b, a)):
+            if caller in self._wires:
+                self._wires[caller].lose_calls(callee, f"the link between {caller} and {callee} was cut")
+
+    def heal(self, a: str, b: str) -> None:
+        """Restore the link between two nodes."""
+        self._cuts.discard(frozenset((a, b)))
+
+    def is_cut(self, a: str, b: str) -> bool:
+        """Return whether the link between two nodes is broken."""
+        return frozenset((a, b)) in self._cuts
+
+    def kill(self, node: str) -> None:
+        """Close the wire of the node at once, with all its listeners, channels and handlers."""
+        wire = self._wires.get(node)
+        if wire is not None:
+            wire.abort(f"the node {node} was killed")

@@ -1,0 +1,59 @@
+"""What has changed between two versions of an app, and how bad that is."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from coterie._core.ports.codec import parts
+
+from .type_changes import unreadable
+
+__all__ = ["Change", "Verdict", "changes_of_type", "outline"]
+
+
+class Verdict(enum.StrEnum):
+    """What a change means while both versions run."""
+
+    COMPATIBLE = "compatible"
+    TWO_STEPS = "two steps"
+    """It takes two releases, each of which is compatible."""
+    BREAKS = "breaks"
+    """The new version cannot read what the old one has written."""
+
+
+class Change(msgspec.Struct, frozen=True):
+    """A difference between the declarations of two versions."""
+
+    verdict: Verdict
+    what: str
+    """What has changed: `Shop.buy(count)` or `the map 'stock'`."""
+    reason: str
+
+
+def changes_of_type(what: str, old: Any, new: Any, further: str = "") -> Iterator[Change]:
+    for problem in unreadable(new, old):
+        hint = "declare something new beside it, and copy what is there"
+        yield Change(
+            Verdict.BREAKS, what, f"the new version cannot read what the old one writes: {problem}; {hint}"
+        )
+        return
+    for problem in unreadable(old, new):
+        hint = "first release a version that can read it and does not write it yet"
+        yield Change(
+            Verdict.TWO_STEPS,
+            what,
+            f"the old version cannot read what the new one may write: {problem}; {hint}",
+        )
+        return
+    if outline(old) != outline(new):
+        reason = f"its type has changed, and each version reads what the other writes{further}"
+        yield Change(Verdict.COMPATIBLE, what, reason)
+
+
+def outline(info: Any) -> list[tuple[str, str]]:
+    """Return the kinds and names of all that a type consists of."""
+    return [(type(part).__name__, getattr(part, "encode_name", "")) for part in parts(info, in_models=True)]

@@ -1,0 +1,1 @@
+"""What the review knows about each extension. `coterie.testing.extensions` explains how these are loaded."""

@@ -1,0 +1,20 @@
+"""Actors in a review. The module for services does the rest, since each type of actor is a service."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from coterie._core.node import App
+from coterie.actors.spec import ActorSpec
+
+from ..program import ActorType, Support
+
+__all__ = ["SUPPORT"]
+
+
+class _Actors(Support):
+    def actors(self, app: App) -> Mapping[str, ActorType]:
+        return {name: ActorType(each.cls, each.repeatable) for name, each in app.declared(ActorSpec).items()}
+
+
+SUPPORT = _Actors()

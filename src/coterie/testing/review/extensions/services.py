@@ -1,0 +1,139 @@
+"""Services and their clients in a review."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Iterator
+from types import MethodType
+
+from coterie._core.node import App
+from coterie._core.ports.codec import fields_of
+from coterie.services import Policy
+from coterie.services.clients import ClientSpec, called_by
+from coterie.services.contracts import Export
+from coterie.services.fallbacks import falls_back
+from coterie.services.lowlevel import services_of
+from coterie.services.methods import method_of
+from coterie.services.policies import policy_of
+from coterie.services.spec import MethodSpec, ParameterSpec
+
+from ..changes import Change, Verdict, changes_of_type
+from ..findings import Finding
+from ..program import Callee, DeclaredPart, Part, Program, Support
+from ..source import Instance, library_of
+from .retries import attempts_of, multiplied_retries
+
+__all__ = ["SUPPORT"]
+
+
+class _Services(Support):
+    def parts(self, program: Program) -> Iterator[DeclaredPart]:
+        catalog = services_of(program.app)
+        for service in catalog.services.values():
+            actor = program.actors.get(service.name)
+            instance = Instance((actor or service).cls)
+            for name, method in service.methods.items():
+                policy = policy_of(service, method, client=None, app=catalog.policy)
+                timeout_s = None if method.streaming else policy.timeout_s
+                is_repeatable = method.repeatable or method.is_by_nature or bool(actor and actor.repeatable)
+                kind = "message" if actor else "method"
+                part = Part(kind, method.target, timeout_s, is_repeatable, method, attempts_of(policy))
+                yield part, method_of(instance.cls, name), (instance,)
+
+    def callee(self, program: Program, target: object) -> Callee | None:
+        if not isinstance(target, MethodType) or library_of(target) != "coterie":
+            return None
+        catalog, tuned = services_of(program.app), None
+        if (called := called_by(target)) is not None:
+            method, tuned = called.spec, called.client if isinstance(called.client, ClientSpec) else None
+            own = tuned.policy if tuned else None
+            policy = policy_of(catalog.clients[method.service], method, client=own, app=catalog.policy)
+        else:  # A stream, or a call by a quorum, is known by the method that its function wraps.
+            wrapped = inspect.unwrap(target.__func__)
+            services = (each for each in catalog.clients.values() if target.__name__ in each.methods)
+            service = next((s for s in services if method_of(s.cls, target.__name__) is wrapped), None)
+            if service is None:
+                return None
+            method, policy = service.methods[target.__name__], Policy.none()
+        is_ours = method.service in catalog.services and not (tuned and tuned.provider)
+        runs = "actor" if method.service in program.actors else "here"
+        return Callee(
+            method,
+            runs=runs if is_ours else "elsewhere",
+            attempts=attempts_of(policy),
+            timeout_s=policy.timeout_s,
+            has_default_timeout=policy.timeout_s == Policy().timeout_s,
+            has_fallback=falls_back(target),
+        )
+
+    def findings(self, program: Program) -> Iterable[Finding]:
+        return multiplied_retries(program)
+
+    def changes(self, old: App, new: App) -> Iterable[Change]:
+        return [*_services(old, new), *_exports(old, new)]
+
+
+def _services(old: App, new: App) -> Iterator[Change]:
+    before, after = _methods(old), _methods(new)
+    for name in before.keys() - after.keys():
+        reason = "old callers still need it: first release a version that does not call it, then remove it"
+        yield Change(Verdict.TWO_STEPS, name, reason)
+    for name in after.keys() - before.keys():
+        yield Change(Verdict.COMPATIBLE, name, "it is new: calls go to the nodes that have it")
+    for name in before.keys() & after.keys():
+        yield from _method(before[name], after[name])
+
+
+def _exports(old: App, new: App) -> Iterator[Change]:
+    for name, export in old.declared(Export).items():
+        for version in export.versions:
+            if not new.declared(Export).get(name, Export(name, ())).satisfies(version):
+                reason = "other apps may still ask for it: export it until all of them have moved on"
+                yield Change(Verdict.TWO_STEPS, f"the export {name} {version}", reason)
+
+
+def _methods(app: App) -> dict[str, MethodSpec]:
+    return {
+        method.target: method
+        for spec in services_of(app).services.values()
+        for method in spec.methods.values()
+    }
+
+
+def _method(old: MethodSpec, new: MethodSpec) -> Iterator[Change]:
+    if old.streaming != new.streaming:
+        reason = "it returns a stream in one version only: give the new method another name"
+        yield Change(Verdict.TWO_STEPS, new.target, reason)
+        return
+    before, after = ({each.name: each for each in method.parameters} for method in (old, new))
+    for name in before.keys() | after.keys():
+        yield from _parameter(new, name, before.get(name), after.get(name))
+    written = {field.name: field.type for field in fields_of(old.arguments_json.info)}
+    for field in fields_of(new.arguments_json.info):
+        if field.name in written:
+            yield from changes_of_type(f"{new.target}({field.name})", written[field.name], field.type)
+    yield from changes_of_type(f"the result of {new.target}", old.result.info, new.result.info)
+
+
+def _parameter(
+    method: MethodSpec, name: str, old: ParameterSpec | None, new: ParameterSpec | None
+) -> Iterator[Change]:
+    what = f"{method.target}({name})"
+    if new is None:
+        reason = "old callers may still give it: first release a version that does not, then remove it"
+        yield Change(Verdict.TWO_STEPS, what, reason)
+    elif old is None and new.required:
+        reason = "old callers do not give it: first release it with a default, then remove the default"
+        yield Change(Verdict.TWO_STEPS, what, reason)
+    elif old is None:
+        reason = "it is new: calls that give it go to the nodes that know it"
+        yield Change(Verdict.COMPATIBLE, what, reason)
+    elif new.required and not old.required:
+        reason = "old callers may leave it out: first release a version that always gives it"
+        yield Change(Verdict.TWO_STEPS, what, reason)
+    elif old.required != new.required or old.default != new.default:
+        reason = "the default has changed: until the end of the upgrade it depends on the node that answers"
+        yield Change(Verdict.COMPATIBLE, what, reason)
+
+
+SUPPORT = _Services()

@@ -1,0 +1,110 @@
+"""Drawings in SVG, and timelines: drawings whose horizontal axis is time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Literal
+
+from coterie._core.gateway.html.markup import Markup, element
+
+__all__ = ["Drawing", "Timeline"]
+
+
+class Drawing:
+    """Collects shapes. `style` is the classes of a shape, so that its colours come from the page.
+
+    Lengths are in pixels. A `tip` is shown when a person points at the shape.
+    """
+
+    def __init__(self, width: float, height: float) -> None:
+        self.width = width
+        self.height = height
+        self._shapes: list[Markup] = []
+
+    def add(self, name: str, /, *children: str, tip: str = "", **attributes: str | float | None) -> None:
+        """Add any other element of SVG."""
+        title = element("title", tip) if tip else ""
+        self._shapes.append(element(name, *children, title, **attributes))
+
+    def line(
+        self, x1: float, y1: float, x2: float, y2: float, style: str, *, marker: str | None = None
+    ) -> None:
+        """Add a line. `marker` is the id of what its end is drawn with."""
+        end = marker and f"url(#{marker})"
+        self.add("line", class_=style, x1=x1, y1=y1, x2=x2, y2=y2, marker_end=end)
+
+    def box(
+        self, x: float, y: float, width: float, height: float, style: str, *, radius: int = 0, tip: str = ""
+    ) -> None:
+        """Add a rectangle, which is never too small to be seen."""
+        width, height = max(width, 0.5), max(height, 0.5)
+        self.add("rect", class_=style, x=x, y=y, width=width, height=height, rx=radius or None, tip=tip)
+
+    def text(
+        self,
+        x: float,
+        y: float,
+        text: str,
+        style: str = "",
+        *,
+        anchor: Literal["middle", "end"] | None = None,
+        tip: str = "",
+    ) -> None:
+        """Add a line of text that begins at `x`, or has its middle or end there; `y` is its baseline."""
+        self.add("text", text, class_=style or None, x=x, y=y, text_anchor=anchor, tip=tip)
+
+    def path(self, x: float, y: float, steps: str, style: str, *, tip: str = "") -> None:
+        """Add a path that begins at a point and continues by `steps`, in the language of SVG."""
+        self.add("path", class_=style, d=f"M{x:.1f} {y:.1f}{steps}", tip=tip)
+
+    def render(self, label: str, **attributes: str) -> Markup:
+        """Return the drawing; `label` describes it to people who do not see it."""
+        width, height = math.ceil(self.width), math.ceil(self.height)
+        return element(
+            "svg",
+            self._shapes,
+            role="img",
+            aria_label=label,
+            width=width,
+            height=height,
+            viewBox=f"0 0 {width} {height}",
+            **attributes,
+        )
+
+
+class Timeline(Drawing):
+    """A drawing of what happened from `start_s` to `end_s`, in lanes with their names at the left."""
+
+    def __init__(self, start_s: float, end_s: float, *, height: float, width: float = 1240) -> None:
+        super().__init__(width, height)
+        self.left: float = 110.0
+        self.right: float = self.width - 24.0
+        self._start_s = start_s
+        self._seconds = end_s - start_s or 1.0
+
+    def x(self, time_s: float) -> float:
+        """Return where a moment is."""
+        return self.left + (self.right - self.left) * (time_s - self._start_s) / self._seconds
+
+    def lane(self, y: float, name: str) -> None:
+        """Add a line over the whole time, with its name beside it."""
+        self.text(self.left - 10, y + 4, name, "name", anchor="end")
+        self.line(self.left, y, self.right, y, "lane")
+
+    def axis(self, y: float) -> None:
+        """Add the axis with its labels; it needs 20 pixels below `y`."""
+        self.line(self.left, y, self.right, y, "axis")
+        for time_s, label in _ticks(self._start_s, self._seconds):
+            x = self.x(time_s)
+            self.line(x, y, x, y + 4, "axis")
+            self.text(x, y + 16, label, "scale", anchor="middle")
+
+
+def _ticks(start_s: float, seconds: float) -> Iterator[tuple[float, str]]:
+    """Yield round moments, 4 to 13 of them, with their labels."""
+    step_s = 10.0 ** math.floor(math.log10(seconds / 4))
+    step_s *= next(factor for factor in (1, 2, 5) if seconds / (step_s * factor) <= 12)
+    digits = max(0, -math.floor(math.log10(step_s)))
+    for number in range(math.ceil(start_s / step_s), math.floor((start_s + seconds) / step_s) + 1):
+        yield number * step_s, f"{number * step_s:.{digits}f} s"

@@ -1,0 +1,1 @@
+"""What each extension needs in a universe. `coterie.testing.extensions` explains how these are loaded."""

@@ -1,0 +1,41 @@
+"""Counts the messages of actors, and lets their reminders fire on time when time jumps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from coterie._core.kernel import Observer, Operation
+from coterie.actors.records import read_reminder
+
+from ..stage import Plugin, Stage
+
+__all__ = ["PLUGIN"]
+
+
+class _Answers(Observer):
+    kinds: frozenset[str] = frozenset({"message"})
+    count = 0
+
+    def ended(self, operation: Operation) -> None:
+        if operation.subject.read is not None:  # Otherwise it was refused, or answered from its record.
+            self.count += 1
+
+
+class _Actors(Plugin):
+    def __init__(self, stage: Stage) -> None:
+        super().__init__(stage)
+        self._answers = _Answers()
+
+    def observers(self, host: str) -> Iterable[Observer]:
+        return [self._answers]
+
+    def timers(self) -> Iterable[tuple[float, float | None]]:
+        stored = self.stage.engine.memory.store.snapshot(f"{self.stage.app.name}/actor/reminder/")
+        reminders = (read_reminder(change.value or b"") for change in stored.changes)
+        return [(each.next_attempt, each.every_s) for each in reminders if not each.parked]
+
+    def statistics(self) -> Mapping[str, object]:
+        return {"messages": self._answers.count}
+
+
+PLUGIN = _Actors

@@ -1,0 +1,22 @@
+"""The methods of services are parts of a program."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from coterie._core.node import App
+from coterie.services.lowlevel import services_of
+
+from ..stage import Plugin
+
+__all__ = ["PLUGIN"]
+
+
+class _Services(Plugin):
+    @classmethod
+    def parts(cls, app: App) -> Iterable[str]:
+        services = services_of(app).services.values()
+        return [f"method {each.target}" for service in services for each in service.methods.values()]
+
+
+PLUGIN = _Services

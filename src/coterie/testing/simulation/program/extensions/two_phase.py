@@ -1,0 +1,25 @@
+"""Two-phase commit cannot be simulated."""
+
+from __future__ import annotations
+
+from coterie._core.node import App
+from coterie.errors import InvalidConfiguration
+from coterie.two_phase import Database
+
+from ..stage import Plugin
+from ..trial import Trial
+
+__all__ = ["PLUGIN"]
+
+
+class _TwoPhase(Plugin):
+    @classmethod
+    def prepare(cls, trial: Trial, app: App) -> None:
+        if databases := app.declared(Database):
+            raise InvalidConfiguration(
+                f"the database {min(databases)!r} of coterie.two_phase cannot be simulated",
+                hint="two-phase commit is not; the tables of app.sqlalchemy and coterie.django are",
+            )
+
+
+PLUGIN = _TwoPhase

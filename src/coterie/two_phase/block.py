@@ -1,0 +1,128 @@
+"""How a node or a connection commits transactions over several databases."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from typing import ClassVar
+
+from coterie import Durability
+from coterie.errors import InvalidConfiguration, Unsupported
+from coterie.lowlevel import (
+    Declarations,
+    DoctorCheck,
+    DoctorChecks,
+    Extension,
+    Facts,
+    Family,
+    Finding,
+    Participant,
+    PendingCommits,
+    Requirement,
+    Runtime,
+    Usage,
+    find_engine,
+    gauge,
+    listed,
+    load_reference,
+    queues_of,
+    span,
+)
+
+from .coordinator import Coordinator, variable_of
+
+__all__ = ["TwoPhaseBlock", "Urls"]
+
+_IN_DOUBT_S = 60.0
+"""The doctor reports a transaction that has not ended after this long."""
+
+_CHECKS = DoctorChecks(
+    in_doubt=DoctorCheck(
+        "critical", "state", "coterie data in-doubt TARGET",
+        "The other databases keep its rows locked until it ends. Make sure that a node runs and can reach "
+        "them.",
+    ),
+)  # fmt: skip
+
+
+class Urls(dict[str, str]):
+    """The URL of each database of an app, by name. It is empty if the environment has it."""
+
+
+class TwoPhaseBlock(Extension):
+    """Connects to the app's other databases. On a node, it also ends the transactions that others left."""
+
+    name = "two-phase"
+    order = 15
+    commands: ClassVar[tuple[str, ...]] = ("coterie.two_phase.cli",)
+    checks: ClassVar[Mapping[str, DoctorCheck]] = _CHECKS
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.participants: dict[str, Participant] = {}
+        """By the names of the databases. Each connects when it is first used."""
+        self.coordinator: Coordinator = Coordinator(runtime, self.participants)
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        for name in app.state(Urls):
+            yield Requirement(
+                what=f"the database {name!r}, which commits together with the state of the app {app.name!r},",
+                durability=Durability.PROCESS_CRASH,
+                several_keys=True,
+            )
+
+    @classmethod
+    def variables(cls, app: Declarations) -> Iterable[str]:
+        return map(variable_of, app.state(Urls))
+
+    async def open(self) -> None:
+        runtime = self.runtime
+        for name, given in runtime.app.state(Urls).items():
+            if url := given or os.environ.get(variable_of(name)):
+                self.participants[name] = self._participant(name, url)
+            elif runtime.serves:  # A process that only calls may never use the database.
+                raise InvalidConfiguration(
+                    f"the database {name!r} has no URL",
+                    hint=f"set {variable_of(name)}, or give the URL to Database(app, name, url)",
+                )
+        runtime.bindings[PendingCommits] = runtime.bindings[Coordinator] = self.coordinator
+
+    def _participant(self, name: str, url: str) -> Participant:
+        engine = find_engine(url)
+        if not engine.open_participant:
+            raise Unsupported(
+                f"the database {name!r}: {engine.name} cannot prepare transactions for others",
+                hint="name one that can, or use a workflow with an undo",
+            )
+        opened: Participant = load_reference(engine, engine.open_participant)(
+            url, entropy=self.runtime.ports.entropy
+        )
+        return opened
+
+    async def run(self) -> None:
+        self.coordinator.run()
+
+    async def close(self) -> None:
+        await self.coordinator.close()
+        for participant in self.participants.values():
+            await participant.close()
+
+    def queues(self) -> Iterable[Usage]:
+        return queues_of(*self.participants.values())
+
+    def collect(self) -> Iterable[Family]:
+        yield gauge(
+            "coterie_transactions_in_doubt",
+            "Transactions that not all databases have ended yet.",
+            self.coordinator.in_doubt,
+        )
+
+    async def findings(self, facts: Facts) -> Iterable[Finding]:
+        found = []
+        for id_, each in (await self.coordinator.records()).items():
+            if each.error or facts.now - each.began >= _IN_DOUBT_S:
+                summary = f"A transaction of {each.name} has been in doubt for {span(facts.now - each.began)}"
+                why = each.error or f"it involves {listed(each.branches)}"
+                found.append(_CHECKS.finding("in_doubt", f"{summary}: {why}", id_))
+        return found

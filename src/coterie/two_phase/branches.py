@@ -1,0 +1,45 @@
+"""`Branches`: what one attempt of a transaction does in other databases."""
+
+from __future__ import annotations
+
+from coterie.errors import InvalidArgument
+from coterie.lowlevel import Branch, Draft, SqlConnection, Step, current
+
+from .coordinator import Coordinator
+
+__all__ = ["Branches"]
+
+
+class Branches:
+    """The `Resource` that a transaction enlists when it first uses another database."""
+
+    def __init__(self) -> None:
+        if (coordinator := current().bindings.get(Coordinator)) is None:
+            raise InvalidArgument("the database is not declared by the app that runs here")
+        self._coordinator: Coordinator = coordinator
+        self._begun: dict[str, Branch] = {}
+        """By the names of the databases."""
+
+    async def connection(self, database: str, draft: Draft) -> SqlConnection:
+        """Return the connection to a database. The first call begins a transaction there."""
+        if database not in self._begun:
+            branch = await self._coordinator.begin(database)
+            # Meanwhile, the function may have ended, or another of its tasks may have begun one.
+            if draft.ended or self._begun.setdefault(database, branch) is not branch:
+                await branch.close()
+                draft.check_open()
+        return self._begun[database].connection
+
+    async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
+        """Commit together with `draft`, whose commit decides what becomes of the other databases."""
+        await self._coordinator.commit(name, self._begun, draft, step, result)
+
+    def meaning(self, error: Exception) -> Exception:
+        """Return the error of Coterie that an error of a database stands for, or else `error` itself."""
+        meanings = (branch.meaning(error) for branch in self._begun.values())
+        return next((each for each in meanings if each is not error), error)
+
+    async def close(self) -> None:
+        """Roll back what has not committed."""
+        for branch in self._begun.values():
+            await branch.close()

@@ -1,0 +1,44 @@
+"""`Database`: how an app declares another database."""
+
+from __future__ import annotations
+
+from coterie import App, Transaction
+from coterie.lowlevel import SqlConnection, checked_name
+
+from .block import TwoPhaseBlock, Urls
+from .branches import Branches
+from .coordinator import variable_of
+
+__all__ = ["Database"]
+
+
+class Database:
+    """An SQL database that transactions can change together with the app's own state.
+
+    It must be PostgreSQL: either the engine's own database, or one with `max_prepared_transactions` above 0.
+    Without a `url`, nodes read it from the environment variable `COTERIE_DATABASE_<NAME>`, which keeps the
+    password out of the program.
+    """
+
+    def __init__(self, app: App, name: str, url: str = "") -> None:
+        app.use(TwoPhaseBlock)
+        self.name: str = checked_name("a database", name)
+        app.declare("database", self, Database)
+        app.state(Urls)[name] = url
+
+    def __repr__(self) -> str:
+        return f"<database {self.name}>"
+
+    @property
+    def variable(self) -> str:
+        """The environment variable with its URL, if the program does not name one."""
+        return variable_of(self.name)
+
+    async def connection(self, txn: Transaction) -> SqlConnection:
+        """Return a connection whose transaction commits together with `txn`: either both do, or neither.
+
+        Do not commit or roll back yourself. If `txn` has to run again, the SQL transaction is rolled back
+        first. Raises `InvalidArgument` if `txn` is only a part of a task, a step, a handler or an idempotent
+        method: it has to be a whole step, or run outside of any.
+        """
+        return await txn.enlist(Branches).connection(self.name, txn.draft)

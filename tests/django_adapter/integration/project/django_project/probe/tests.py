@@ -1,0 +1,167 @@
+"""What holds in the tests of a Django project. test_django.py runs them with `manage.py test`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.apps import apps
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.test import SimpleTestCase, TestCase, TransactionTestCase
+from orders.models import Order
+
+from coterie._core.work.tables.schema import TABLES
+from coterie.django import app, db
+from coterie.django.testing import running_cluster
+from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, NotRunning
+from coterie.testing import Cluster
+
+from . import tasks
+
+
+def notes() -> list[str]:
+    return sorted(Order.objects.values_list("sku", flat=True))
+
+
+class WithCluster:
+    databases = "__all__"
+
+    def setUp(self) -> None:
+        self.cluster = self.enterContext(running_cluster())
+
+    def test_started_shows_what_has_committed(self) -> None:
+        tasks.note.sync.start("direct")
+        db.start(tasks.note.options(after_s=3600), word="later")
+        with suppress(ValueError), transaction.atomic():
+            db.start(tasks.note, "rolled back")
+            raise ValueError
+        assert self.cluster.started(tasks.note) == [{"word": "direct"}, {"word": "later"}]
+        assert self.cluster.started(tasks.note_later) == []
+
+    def test_only_what_commits_is_started(self) -> None:
+        with transaction.atomic():
+            run = db.start(tasks.note, "kept")
+            db.add(tasks.news.event("event"))
+            with suppress(ValueError), transaction.atomic():
+                db.start(tasks.note, "savepoint")
+                raise ValueError
+        with suppress(ValueError), transaction.atomic():
+            db.add(tasks.news.event("rolled back"))
+            raise ValueError
+        assert notes() == []
+        self.cluster.run_until_idle()
+        assert notes() == ["event", "kept"], notes()
+        assert Order.objects.get(pk=run.sync.result()).sku == "kept"
+
+    def test_each_kind_of_task_sees_the_database_of_the_test(self) -> None:
+        for task in (tasks.note_later, tasks.note_elsewhere, tasks.note_through_another):
+            db.start(task, task.name)
+        self.cluster.run_until_idle()
+        assert notes() == ["note_elsewhere", "note_later", "note_through_another"]
+        assert tasks.note_elsewhere.sync("here") == os.getpid()
+
+    async def test_an_async_view_starts_and_publishes(self) -> None:
+        await db.astart(tasks.note_later, "started")
+        await db.aadd(tasks.news.event("published"))
+        await sync_to_async(self.cluster.run_until_idle)()
+        assert await sync_to_async(notes)() == ["published", "started"]
+
+    def test_a_step_that_cannot_commit_once_leaves_nothing(self) -> None:
+        for how in ("read elsewhere", "savepoint"):
+            tasks.misbehave.sync(how)
+        refusals = {"commit": "forbidden", "raise": "raise", "write elsewhere": "cannot change 'other'"}
+        refusals["swallow"] = "can only roll back"
+        if connection.vendor == "postgresql":
+            refusals["swallow raw"] = "can only roll back"
+        for how, message in refusals.items():
+            with pytest.raises(CoterieError, match=message):
+                tasks.misbehave.sync(how)
+        self.cluster.run_until_idle()
+        assert notes() == ["read elsewhere", "savepoint"]
+
+    def test_the_wrong_transaction_is_refused(self) -> None:
+        with transaction.atomic(), pytest.raises(InvalidArgument, match="within an open one"):
+            tasks.isolation.sync()
+        with (
+            transaction.atomic("other"),
+            pytest.raises(InvalidArgument, match="belongs to the database 'other'"),
+        ):
+            db.start(tasks.note, "elsewhere")
+        with pytest.raises(InvalidArgument):
+            db.start(tasks.note, Order())
+
+
+class NeverCommits(WithCluster, TestCase):
+    def test_waiting_within_a_transaction_is_refused(self) -> None:
+        with transaction.atomic():
+            db.start(tasks.note, "early")
+            with pytest.raises(InvalidConfiguration, match="outside of atomic"):
+                self.cluster.run_until_idle()
+        assert notes() == []
+
+    def test_the_hooks_of_the_project_are_left_alone(self) -> None:
+        with self.captureOnCommitCallbacks() as callbacks:
+            db.start(tasks.note, "quiet")
+        assert callbacks == []
+
+
+class Commits(WithCluster, TransactionTestCase):
+    def test_a_step_has_its_isolation(self) -> None:
+        assert tasks.isolation.sync() == ("serializable" if connection.vendor == "postgresql" else "")
+
+
+class WithoutCluster(SimpleTestCase):
+    def test_nothing_reaches_the_engine(self) -> None:
+        async def connect() -> None:
+            async with app.connect():
+                pass
+
+        for reach in (lambda: tasks.note.sync.start("real"), lambda: asyncio.run(connect())):
+            with pytest.raises(NotRunning, match="running_cluster"):
+                reach()
+        assert not Path(".coterie").exists()
+
+
+class Tables(TestCase):
+    databases = "__all__"
+
+    def test_a_cluster_that_would_not_see_the_test_is_refused(self) -> None:
+        with pytest.raises(InvalidConfiguration, match="running_cluster"), Cluster(app, nodes=1).sync:
+            pass
+
+    def test_the_migration_makes_the_tables_of_the_schema(self) -> None:
+        call_command("makemigrations", check=True, dry_run=True, verbosity=0)
+        kinds = {"serial": "BigAutoField", "integer": "BigIntegerField", "name": "CharField"}
+        kinds |= {"text": "TextField", "bytes": "BinaryField"}
+        assert {
+            model._meta.db_table: [
+                (
+                    each.column,
+                    type(each).__name__,
+                    each.db_index,
+                    each.primary_key,
+                    each.null,
+                    each.max_length,
+                )
+                for each in model._meta.fields
+            ]
+            for model in apps.get_app_config("coterie").get_models()
+        } == {
+            table: [
+                (
+                    name,
+                    kinds[kind],
+                    is_indexed,
+                    not at,
+                    kind in {"text", "bytes"},
+                    150 if kind == "name" else None,
+                )
+                for at, (name, kind, is_indexed) in enumerate(columns)
+            ]
+            for table, columns in TABLES.items()
+        }

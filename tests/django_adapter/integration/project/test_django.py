@@ -1,0 +1,263 @@
+"""A Django project: examples/django_shop, and the app in django_project/ that tries everything else.
+
+Django's settings belong to a whole process, so each test starts processes of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import sqlalchemy as sa
+from core.integration.tables.commit_faults import FAULTS, Fault, Nodes
+from requirements import python
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[4]
+SHOP, PROBE = ROOT / "examples" / "django_shop", Path(__file__).with_name("django_project")
+MANAGE = str(SHOP / "manage.py")
+WITH_DJANGO_6 = "3.15"
+"""A version of Python for which scripts/install.sh installs Django 6."""
+
+POSTGRES = pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres"))
+on_both = pytest.mark.parametrize("urls", ["sqlite+pysqlite", POSTGRES], indirect=True)
+on_postgres = pytest.mark.parametrize("urls", [POSTGRES], indirect=True)
+
+
+class Project:
+    """Runs the commands of the project in a folder, with the database at `url`."""
+
+    def __init__(self, url: sa.URL, folder: Path) -> None:
+        self.url, self.folder, self.python = url, folder, sys.executable
+
+    def environment(self, url: sa.URL | None = None) -> dict[str, str]:
+        url = url or self.url
+        paths = os.pathsep.join(map(str, (ROOT / "src", SHOP, PROBE)))
+        chosen = {**os.environ, "PYTHONPATH": paths, "DJANGO_SETTINGS_MODULE": "probe_settings"}
+        if url.get_backend_name() == "postgresql":
+            parts = {"HOST": url.host, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
+            parts |= {"DATABASE": url.database, "SSLMODE": "disable"}
+            chosen |= {f"PG{name}": str(value) for name, value in parts.items() if value}
+        return chosen
+
+    def run(self, *words: str, status: int = 0) -> str:
+        command, environment = [self.python, *words], self.environment()
+        ran = subprocess.run(
+            command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False
+        )
+        assert ran.returncode == status, ran.stdout + ran.stderr
+        return ran.stdout if status == 0 else ran.stderr
+
+    @contextmanager
+    def started(self, *words: str, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+        with subprocess.Popen(
+            [self.python, *words], cwd=self.folder, env=self.environment(), **options
+        ) as process:
+            try:
+                yield process
+            finally:
+                process.terminate()
+
+    def node(self) -> Any:
+        return self.started(MANAGE, "coterie", "run", "--http", "off", "--workers", "1", "--lease-s", "2")
+
+    @asynccontextmanager
+    async def served(self, application: str) -> AsyncIterator[httpx.AsyncClient]:
+        with socket.create_server(("127.0.0.1", 0)) as listening:
+            options = f"--bind=fd://{listening.fileno()}", "--preload", "--workers=2", "--timeout=0"
+            options += ("--no-control-socket",)
+            with self.started("-m", "gunicorn", *options, application, pass_fds=[listening.fileno()]):
+                address = f"http://127.0.0.1:{listening.getsockname()[1]}"
+                async with httpx.AsyncClient(base_url=address, timeout=None) as http:
+                    yield http
+
+    def sql(self, statement: str) -> list[Any]:
+        with sa.create_engine(self.url, poolclass=sa.NullPool).connect() as connection:
+            return [tuple(row) for row in connection.execute(sa.text(statement))]
+
+
+@pytest.fixture
+def project(urls: tuple[sa.URL, sa.URL], tmp_path: Path) -> Project:
+    is_sqlite = urls[0].get_backend_name() == "sqlite"
+    return Project(urls[0].set(database=str(tmp_path / "shop.sqlite3")) if is_sqlite else urls[0], tmp_path)
+
+
+@pytest.mark.parametrize(
+    "urls", [pytest.param("sqlite+pysqlite", marks=pytest.mark.end_to_end), POSTGRES], indirect=True
+)
+def test_the_tests_of_a_project_run_on_its_test_database(project: Project) -> None:
+    project.run("-Werror", MANAGE, "test", "orders", "probe")
+    assert not (project.folder / ".coterie").exists()
+
+
+@on_both
+def test_django_tasks_under_pytest_django(project: Project) -> None:
+    project.python = python(WITH_DJANGO_6)
+    tests = PROBE / "probe" / "with_pytest.py", PROBE / "probe" / "tests.py"
+    project.run(
+        "-m",
+        "pytest",
+        "-q",
+        "-c",
+        os.devnull,
+        "-pno:cacheprovider",
+        f"--confcutdir={PROBE}",
+        *map(str, tests),
+    )
+
+
+@on_postgres
+def test_a_task_of_django_runs_again_after_a_crash(project: Project) -> None:
+    project.python = python(WITH_DJANGO_6)
+    project.run(MANAGE, "migrate")
+    shell = partial(project.run, MANAGE, "shell", "-v0", "-c")
+    id_ = shell("from probe.jobs import *; print(crash_once.enqueue().id)").strip()
+    with project.node() as first:
+        assert first.wait() == -9
+    with project.node():
+        shell(f"from coterie.django.backend import django_task; django_task.handle({id_!r}).sync.result()")
+    seen = shell(
+        f"from probe.jobs import *; r = crash_once.get_result({id_!r}); "
+        "print(r.status, r.return_value, r.attempts, r.errors, r.started_at < r.last_attempted_at)"
+    )
+    assert seen == "SUCCESSFUL 2 2 [] True\n"
+
+
+@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
+def test_the_commands_know_their_target(project: Project) -> None:
+    assert "manage.py migrate" in project.run(MANAGE, "coterie", "run", "--http", "off", status=2)
+    project.run(MANAGE, "migrate")
+    project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.options(id='first').start('a')")
+    for words in (["workflows"], ["workflows", "list"], ["workflows", "show", "note/first"]):
+        assert "first" in json.dumps(json.loads(project.run(MANAGE, "coterie", *words, "--json")))
+    assert "--universes" in project.run(MANAGE, "coterie", "sim", "--help")
+    pasted = (
+        "import os, coterie._core.cli; del os.environ['DJANGO_SETTINGS_MODULE']; coterie._core.cli.main()"
+    )
+    assert "manage.py coterie" in project.run("-c", pasted, "status", "coterie.django.setup", status=2)
+
+
+FAILOVER = """
+from django.db import DatabaseError, connection, transaction
+from orders.models import Order
+from coterie import Retry
+from coterie.django import app, db
+from coterie.testing import Cluster
+
+connection.settings_dict["CONN_MAX_AGE"] = None
+demoted = {}
+
+def write(how: str) -> bool:
+    with transaction.atomic(), connection.cursor() as cursor:
+        if demoted.setdefault(how, connection.connection) is connection.connection:
+            cursor.execute("SET TRANSACTION READ ONLY")
+        Order.objects.create(sku=how, quantity=1)
+    return demoted[how].closed
+
+plain = app.task(name="plain", retry=Retry(attempts=2, base_s=0.01))(write)
+atomic = app.task(name="atomic")(db.transaction(write))
+with Cluster(app, nodes=1, lease_s=20).sync:
+    assert plain.sync("plain")
+    assert atomic.sync("atomic")
+"""
+
+
+@on_postgres
+def test_a_connection_that_a_failover_has_made_read_only_is_discarded(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    project.run("-c", f"import django; django.setup(){FAILOVER}")
+    assert sorted(project.sql("SELECT sku FROM orders_order")) == [("atomic",), ("plain",)]
+
+
+@on_postgres
+async def test_a_node_keeps_its_connections_and_replaces_lost_ones(project: Project) -> None:
+    """The views run under `gunicorn --preload`, and wait for runs through `.sync`."""
+    project.run(MANAGE, "migrate")
+    others = "FROM pg_stat_activity WHERE usename = current_user AND pid <> pg_backend_pid()"
+    names = ["note", "note_elsewhere", "note_later"]
+    with project.node() as node:
+        async with project.served("probe.web") as http:
+            for _ in range(2):
+                answers = [(await http.get(f"/run/{name}")).raise_for_status().json() for name in names]
+                assert answers[1]["result"] not in {node.pid, answers[1]["pid"]}
+                polls = set()
+                while len(polls) < 8:  # The relay has four threads.
+                    polls |= {
+                        *project.sql(f"SELECT pid, query_start {others} AND query LIKE 'SELECT id, token%'")
+                    }
+                    await asyncio.sleep(0.05)
+                assert len({pid for pid, _ in polls}) <= 4
+                project.sql(f"SELECT pg_terminate_backend(pid, 10000) {others}")
+    assert sorted(project.sql("SELECT sku FROM orders_order")) == [
+        (each,) for each in sorted([*names * 2, "preloaded"])
+    ]
+
+
+@on_postgres
+@pytest.mark.parametrize("fault", FAULTS, ids=str)
+async def test_the_books_balance_after_a_fault_at_each_commit(
+    project: Project, fault: Fault, postgres_url: str
+) -> None:
+    project.run(MANAGE, "migrate")
+    statuses: dict[int, str] = {}
+
+    async def order(ending: str) -> None:
+        id_ = (await http.post("/orders", data={"sku": "tea", "quantity": 2})).json()["order"]
+        for status in ("reserved", ending):
+            while (await http.get(f"/orders/{id_}")).json()["status"] != status:
+                await asyncio.sleep(0.1)
+            if status == "reserved":
+                await http.post(
+                    f"/orders/{id_}/payment", data={"paid": "yes" if ending == "shipped" else "no"}
+                )
+        while project.sql("SELECT id FROM coterie_outbox"):
+            await asyncio.sleep(0.1)
+        statuses[id_] = ending
+
+    nodes = Nodes("coterie.django.setup", project.url, postgres_url, project.folder, project.environment)
+    async with nodes.running(), project.served("django.core.wsgi:get_wsgi_application()") as http:
+        struck = await nodes.strike_each_commit(
+            [partial(order, each) for each in ("shipped", "cancelled")], fault
+        )
+        await order("shipped")  # The last frozen node has had its say by now.
+    shipped = [(id_,) for id_, status in statuses.items() if status == "shipped"]
+    assert dict(project.sql("SELECT id, status FROM orders_order")) == statuses
+    assert project.sql("SELECT order_id FROM orders_parcel ORDER BY order_id") == shipped
+    assert project.sql("SELECT stock FROM orders_product") == [(100 - 2 * len(shipped),)]
+    assert len(struck) >= 5, struck  # The relay's for a start and for a signal; reserve, ship and release.
+
+
+@pytest.mark.parametrize("django", [5, pytest.param(6, marks=pytest.mark.slow)])
+def test_the_guide_runs(django: int, tmp_path: Path) -> None:
+    """Each block is added to the file that its first line names. Django 6 runs those that need it too."""
+    interpreter = python(WITH_DJANGO_6) if django == 6 else sys.executable
+    run = partial(
+        subprocess.run, cwd=tmp_path, check=True, env={**os.environ, "PYTHONPATH": str(ROOT / "src")}
+    )
+    run([interpreter, "-m", "django", "startproject", "mysite", "."])
+    run([interpreter, "manage.py", "startapp", "polls"])
+    blocks = re.findall(
+        r"^```python\n(.*?)^```$", (ROOT / "docs" / "django.md").read_text(), re.DOTALL | re.MULTILINE
+    )
+    for block in blocks:
+        name, _, needs = block.partition("\n")[0].removeprefix("# ").partition(", ")
+        if django == 6 or not needs:
+            with (tmp_path / name).open("a") as file:
+                file.write(block)
+    run([interpreter, "manage.py", "makemigrations", "polls"])
+    run([interpreter, "manage.py", "test", "polls.tests"])
+    if django == 6:
+        run([interpreter, "-m", "pytest", "-q", "--ds=mysite.settings", "polls/test_votes.py"])

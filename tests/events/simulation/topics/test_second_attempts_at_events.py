@@ -1,0 +1,115 @@
+"""What the second attempt at handling or publishing an event finds."""
+
+from __future__ import annotations
+
+import asyncio
+from types import MappingProxyType
+from typing import Any
+
+import pytest
+from core.simulation.kernel.test_second_attempts import as_step, failing_once
+from virtual import FaultyCluster, deploy, entries, virtual
+
+from coterie import App, Transaction
+from coterie._core.kernel.commits import erase
+from coterie.errors import Parked, Unavailable
+from coterie.events import Event, Topic, Tumbling, View
+from coterie.events.dead_letters import DeadLetters
+from coterie.testing import Cluster
+
+
+async def replay_letters(cluster: Cluster, topic: Topic[Any]) -> list[str]:
+    """Replay all dead letters; return the errors of those that are open ten seconds later."""
+    letters = DeadLetters(cluster.nodes[0].runtime, topic)
+    for letter in [each async for each in letters.open()]:
+        await letters.replay(letter)
+    await asyncio.sleep(10)
+    return [dict(each.stored.record.headers)["error"] async for each in letters.open()]
+
+
+@virtual
+async def test_a_handler_that_becomes_a_transaction_does_not_repeat_its_effect() -> None:
+    old, new = App("bank"), App("bank")
+    paid, paid_now = old.map("paid", int), new.map("paid", int)
+    topic, topic_now = Topic(old, "orders", int), Topic(new, "orders", int)
+
+    @topic.subscribe(group="billing")
+    async def bill(cents: int) -> None:
+        await paid.update("ann", lambda before: before + cents, default=0)
+        raise Unavailable("not now")
+
+    @topic_now.subscribe(group="billing")
+    async def bill_at_once(cents: int, txn: Transaction) -> None:
+        txn.put(paid_now, "ann", await txn.get(paid_now, "ann", 0) + cents)
+
+    async with Cluster(old, nodes=1) as cluster:
+        await topic.publish(10)
+        await asyncio.sleep(3)
+        await deploy(cluster, new)
+        await asyncio.sleep(30)
+        (error,) = await replay_letters(cluster, topic_now)
+        assert "takes a transaction now" in error
+        assert await paid_now.get("ann") == 10
+
+
+@virtual
+async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of_a_run() -> None:
+    app, bugs = App("bank"), [KeyError("a bug")]
+    notes, topic = app.map("notes", str), Topic(app, "orders", int)
+
+    @app.workflow
+    async def charge() -> str:
+        return "receipt"
+
+    @topic.subscribe_events(group="billing")
+    async def bill(event: Event[int]) -> None:
+        await notes.put("event", f"{event.time} {event.offset} {event.headers}")
+        receipt = await charge()
+        if bugs:
+            raise bugs[0]
+        await notes.put("receipt", receipt)
+
+    async with FaultyCluster(app) as cluster:
+        await topic.publish(10)
+        await asyncio.sleep(100)
+        runs = [each.key for each in await entries(cluster.store, app) if "/workflow/" in each.key]
+        await erase(cluster.store, runs)  # As a week later.
+        bugs.clear()
+        assert await replay_letters(cluster, topic) == []
+        assert await notes.get("receipt") == "receipt"
+
+
+@virtual
+async def test_a_callback_of_a_view_that_exits_does_not_end_its_node() -> None:
+    app, exits = App("windows"), [SystemExit()]
+    topic, closed = Topic(app, "clicks", str, key=lambda page: page), app.map("closed", int)
+
+    def close(txn: Transaction, key: str, count: int) -> None:
+        if exits:
+            raise exits.pop()
+        txn.put(closed, key, count)
+
+    into = app.map("counts", int)
+    View(app, topic, into=into, fold=lambda count, _: count + 1, initial=0, window=Tumbling(10), then=close)
+    async with Cluster(app, nodes=1):
+        for _ in range(5):
+            await topic.publish("home")
+            await asyncio.sleep(30)
+        assert not exits
+        assert [each async for each in closed.scan()]
+
+
+@virtual
+async def test_events_that_differ_in_a_header_are_not_taken_for_each_other() -> None:
+    app, fail, orders = App("details"), failing_once(), ["ab", "ba"]
+    topic = Topic(app, "events", int)
+
+    async def code() -> None:
+        for name in orders.pop(0):
+            await topic.publish(1, headers=MappingProxyType({"to": name}))
+            fail()
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Parked, match="Diverged"):
+            await work()

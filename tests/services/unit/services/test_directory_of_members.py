@@ -1,0 +1,34 @@
+"""Which members take calls to a service."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from core.unit.membership.test_machine import change, member
+
+from coterie._core.kernel.members import View
+from coterie._core.kernel.membership import Member, MemberState
+from coterie._core.ports.store import ChangeBatch
+from coterie.services.directory import ServiceDirectory
+
+
+def host(id_: str, service: str = "S", **facts: object) -> Member:
+    return member(id_, announced={"services": {"services": [service]}}, **facts)
+
+
+def test_only_those_that_serve_are_called() -> None:
+    view = View("app/member/")
+    members = [
+        host("b"),
+        host("a"),
+        host("c", state=MemberState.DRAINING),
+        host("d", state=MemberState.STARTING),
+        host("e", address=""),
+        host("f", service="T"),
+    ]
+    view.apply(ChangeBatch(1, tuple(change(m) for m in members), snapshot=True))
+    serving = {
+        service: [each.node for each in found]
+        for service, found in ServiceDirectory(SimpleNamespace(view=view)).serving.items()
+    }
+    assert serving == {"S": ["a", "b"], "T": ["f"]}
