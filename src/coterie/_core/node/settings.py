@@ -15,7 +15,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from ..errors import InvalidConfiguration, most_similar
+from ..errors import InvalidConfiguration
 from ..gateway.extension import Extension
 from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
@@ -208,11 +208,6 @@ def read_file(
         if key in tables:
             continue
         if key in places or not isinstance(value, dict):
-            if isinstance(value, dict) and not most_similar(key, tables):
-                raise InvalidConfiguration(
-                    f"{path} has an unknown table [{key}]",
-                    hint="the table of an extension exists only if the program uses it: see app.use",
-                )
             _check_place(key, "", places, tables, path)
         elif strict:
             problem = (

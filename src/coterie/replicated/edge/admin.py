@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from coterie._core.gateway.admin.registry import query
-from coterie._core.kernel.runtime import Runtime
 from coterie.errors import Unsupported
+from coterie.lowlevel import Runtime, query
 
 from .registry import EdgeRecord, known_edges
 from .settings import EdgeSettings

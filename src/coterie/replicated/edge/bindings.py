@@ -7,9 +7,6 @@ from collections.abc import AsyncGenerator
 from contextlib import closing
 from typing import Any, NoReturn, Self, TypeVar
 
-from coterie._core.kernel.operations import Operations
-from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.store import Commit, Page, StoreGuarantees, validate_commit, validate_key
 from coterie.errors import (
     CoterieError,
     InvalidArgument,
@@ -18,7 +15,16 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
-from coterie.lowlevel import Entry
+from coterie.lowlevel import (
+    Commit,
+    Entry,
+    Operations,
+    Page,
+    Runtime,
+    StoreGuarantees,
+    validate_commit,
+    validate_key,
+)
 
 from ..crdt import Delta, Dot, Entries
 from ..merged.changes import Mutator

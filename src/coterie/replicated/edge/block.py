@@ -10,22 +10,28 @@ from typing import Any, NoReturn
 import msgspec
 
 from coterie import StrongMap, Tick
-from coterie._core.kernel.clock import ClusterClock
-from coterie._core.kernel.declarations import Inventory, Startable
-from coterie._core.kernel.executions.outages import OUTAGES
-from coterie._core.kernel.runtime import Block, Runtime
-from coterie._core.kernel.telemetry.metrics import Family, gauge
-from coterie._core.ports.background import Background
-from coterie._core.ports.context import current
-from coterie._core.state.coordination.block import coordination_of
-from coterie._core.state.coordination.coordination import Coordination
-from coterie._core.state.strong.binding import MapBinding
-from coterie._core.state.strong.transactions import Transactional, TransactionBinding
-from coterie._core.work.schedules.runner import ScheduleRunner
-from coterie._core.work.schedules.schedule import Schedule
-from coterie._core.work.workflows.runs import Runs
 from coterie.actors import ActorSpec
 from coterie.errors import InvalidConfiguration, Unsupported
+from coterie.lowlevel import (
+    OUTAGES,
+    Background,
+    Block,
+    ClusterClock,
+    Coordination,
+    Family,
+    Inventory,
+    MapBinding,
+    Runs,
+    Runtime,
+    Schedule,
+    ScheduleRunner,
+    Startable,
+    Transactional,
+    TransactionBinding,
+    coordination_of,
+    current,
+    gauge,
+)
 from coterie.services import ServiceBlock
 from coterie.services.lowlevel import Receiver, Route, services_of
 

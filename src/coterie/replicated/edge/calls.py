@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
-from coterie._core.kernel.runtime import Runtime
+from coterie.lowlevel import Runtime
 
 from .bindings import CentreOnly
 from .settings import EdgeSettings
@@ -19,9 +19,6 @@ __all__ = ["CentreRoute"]
 import hashlib
 from http import HTTPStatus
 
-from coterie._core.kernel.error_registry import ErrorRegistry
-from coterie._core.ports.context import Metadata, trace_in
-from coterie._core.ports.wire import Failure
 from coterie.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -31,6 +28,7 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
+from coterie.lowlevel import ErrorRegistry, Failure, Metadata, trace_in
 from coterie.services.lowlevel import Endpoint, MethodSpec, ServiceSpec
 
 from .client import Edge

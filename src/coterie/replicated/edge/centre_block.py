@@ -7,10 +7,8 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from coterie._core.kernel.runtime import Block, Runtime
-from coterie._core.kernel.telemetry.metrics import Family
-from coterie._core.ports.background import Background
 from coterie.errors import Overloaded
+from coterie.lowlevel import Background, Block, Family, Runtime
 
 from .centre import Centre
 from .registry import EDGES

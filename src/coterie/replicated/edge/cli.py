@@ -9,9 +9,7 @@ __all__ = ["list_edges", "print_edges"]
 
 import time
 
-from coterie._core.cli.generator import Generated, view
-from coterie._core.cli.output import echo, print_rows
-from coterie._core.gateway.admin.text import span
+from coterie.lowlevel import Generated, echo, print_rows, span, view
 
 from .admin import edges
 

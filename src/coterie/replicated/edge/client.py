@@ -14,12 +14,8 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie import Node
-from coterie._core.engines.tcp.links import TcpLinks
-from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.background import Background, backoff_s, wait_at_most
-from coterie._core.ports.context import current
 from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from coterie.lowlevel import Repeats
+from coterie.lowlevel import Background, Repeats, Runtime, TcpLinks, backoff_s, current, wait_at_most
 
 from ..crdt import VersionVector
 from ..merged.maps import MergedMap

@@ -9,11 +9,8 @@ from typing import TypeVar
 
 import msgspec
 
-from coterie._core.engines.tcp.links import TcpLinks
-from coterie._core.kernel.error_registry import ErrorRegistry
-from coterie._core.ports.background import cancel_and_wait
-from coterie._core.ports.wire import Channel, Failure
 from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
+from coterie.lowlevel import Channel, ErrorRegistry, Failure, TcpLinks, cancel_and_wait
 
 from ..crdt import EMPTY, Entries, paths
 from ..merged.patches import Patch

@@ -18,7 +18,7 @@ from itertools import groupby
 
 import msgspec
 
-from coterie._core.ports.codec.records import record_decoder
+from coterie.lowlevel import record_decoder
 
 from ..crdt import Entries, VersionVector, unpack
 from ..crdt.counters import missed_resets

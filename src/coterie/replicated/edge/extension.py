@@ -8,13 +8,8 @@ from functools import partial
 from typing import ClassVar, cast
 
 from coterie import NodeConfig
-from coterie._core.gateway.admin.diagnosis import Facts
-from coterie._core.gateway.extension import Extension
-from coterie._core.kernel.declarations import Declarations
-from coterie._core.kernel.membership.block import MembershipBlock
-from coterie._core.kernel.runtime import Block
-from coterie._core.kernel.wire import WireBlock
 from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import Block, Declarations, Extension, Facts, MembershipBlock, WireBlock
 
 from .centre_block import CentreBlock
 from .registry import known_edges
@@ -27,10 +22,8 @@ __all__ = ["EdgesBlock"]
 from urllib.parse import quote
 
 from coterie import App, Authorizer
-from coterie._core.gateway.admin.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._core.gateway.admin.text import span
-from coterie._core.gateway.app import Gateway, Route
 from coterie.access import Permissions, Role, permissions_of
+from coterie.lowlevel import DoctorCheck, DoctorChecks, Finding, Gateway, Route, span
 from coterie.services import ServiceBlock
 from coterie.services.lowlevel import ExportBlock
 

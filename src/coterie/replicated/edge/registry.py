@@ -12,14 +12,8 @@ from typing import TypeVar
 import msgspec
 
 from coterie import Principal
-from coterie._core.kernel.commits import joined
-from coterie._core.kernel.contention import Attempts
-from coterie._core.kernel.executions.outages import OUTAGES
-from coterie._core.kernel.questions import TIMEOUT_S, Question
-from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.store import ABSENT
 from coterie.errors import Conflict, PermissionDenied, Unavailable
-from coterie.lowlevel import Table
+from coterie.lowlevel import ABSENT, OUTAGES, TIMEOUT_S, Attempts, Question, Runtime, Table, joined
 
 from ..merged.messenger import digest_of
 

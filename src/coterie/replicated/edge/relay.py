@@ -5,12 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from coterie import StrongMap
-from coterie._core.ports.codec.values import UNREADABLE, Codec
-from coterie._core.ports.store import Page
-from coterie._core.state.strong.binding import binding_of
-from coterie._core.state.strong.deadlines import deadline_of, without_deadline
 from coterie.errors import InvalidArgument, Unsupported
-from coterie.lowlevel import Entry
+from coterie.lowlevel import UNREADABLE, Codec, Entry, Page, binding_of, deadline_of, without_deadline
 
 from .protocol import BATCH_BYTES, Read, Scan, Write
 

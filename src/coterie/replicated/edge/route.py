@@ -6,13 +6,8 @@ import asyncio
 from contextlib import suppress
 
 from coterie import Principal
-from coterie._core.gateway.access import unauthorized
-from coterie._core.gateway.app import Gateway
-from coterie._core.gateway.exchange import NDJSON, Exchange
-from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.ranges import DAY_S
-from coterie._core.security.api_keys import ApiKeys
 from coterie.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
+from coterie.lowlevel import DAY_S, NDJSON, ApiKeys, Exchange, Gateway, Runtime, unauthorized
 
 from .centre_block import CentreBlock
 from .session import EdgeSession

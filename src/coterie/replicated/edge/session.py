@@ -12,10 +12,6 @@ from typing import Any, TypeVar
 import msgspec
 
 from coterie import Principal, StrongMap
-from coterie._core.engines.tcp.links import TcpLinks
-from coterie._core.kernel.outcomes import withheld
-from coterie._core.ports.context import CURRENT, Call, Metadata
-from coterie._core.ports.wire import Failure, Handlers, Link
 from coterie.errors import (
     Conflict,
     CorruptData,
@@ -29,7 +25,7 @@ from coterie.errors import (
     TooLarge,
     Unsupported,
 )
-from coterie.lowlevel import Request
+from coterie.lowlevel import CURRENT, Call, Failure, Handlers, Link, Metadata, Request, TcpLinks, withheld
 
 from ..crdt import tree
 from ..merged.block import ReplicationBlock

@@ -9,6 +9,7 @@ import pytest
 from coterie import App, services
 from coterie.errors import InvalidConfiguration
 from coterie.services import service
+from coterie.services.lowlevel import services_of
 
 
 class Greeter:
@@ -26,14 +27,14 @@ def test_no_service_is_declared_twice() -> None:
 def test_a_service_may_have_another_name() -> None:
     app = App("a")
     assert service(app, name="Hello")(Greeter) is Greeter
-    assert list(services.services_of(app).services) == ["Hello"]
+    assert list(services_of(app).services) == ["Hello"]
 
 
 def test_a_client_of_a_service_shares_its_declaration() -> None:
     app = App("a")
     service(app)(Greeter)
     client = services.client(app, Greeter)
-    assert services.services_of(app).clients["Greeter"] is services.services_of(app).services["Greeter"]
+    assert services_of(app).clients["Greeter"] is services_of(app).services["Greeter"]
     assert client.greet.__name__ == "greet"
 
 
