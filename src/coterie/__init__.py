@@ -15,7 +15,7 @@ Run it with `coterie run shop:app`. The errors are in `coterie.errors`, and what
 
 from ._core.kernel.authorization import Authorizer, acting_as, principal
 from ._core.kernel.deadlines import deadline, remaining_s
-from ._core.kernel.executions import once
+from ._core.kernel.executions import remember
 from ._core.kernel.retry import Retry
 from ._core.kernel.settings.config import NodeConfig
 from ._core.kernel.telemetry.log_output import LogFormatter, LogHandler
@@ -82,10 +82,10 @@ __all__ = [
     "first",
     "gather",
     "now",
-    "once",
     "patched",
     "principal",
     "remaining_s",
+    "remember",
     "sleep",
     "step",
     "step_key",

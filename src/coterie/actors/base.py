@@ -35,9 +35,6 @@ class Actor(Generic[S]):
     state: S
     """Change it in place or assign to it. A new actor starts with `S()`. No other attribute is saved."""
 
-    def __coterie_identity__(self) -> str:
-        return getattr(self, "key", "")
-
     def for_key(self, key: str) -> Self:
         """On a client: return a reference to the actor with this key, 1 to 200 bytes of printable text."""
         raise InvalidArgument(

@@ -73,9 +73,6 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     raw_headers: tuple[tuple[str, bytes], ...] = ()
     """All headers in their order, as the bytes that were published."""
 
-    def __coterie_identity__(self) -> str:
-        return self.id
-
     @property
     def raw_key(self) -> bytes:
         """The key as the bytes that were published."""

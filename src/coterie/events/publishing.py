@@ -36,7 +36,7 @@ from coterie.lowlevel import (
     Store,
     Usage,
     WorkKind,
-    begin_step,
+    begin_messages,
     commit_fenced,
     describe_error,
     fitting,
@@ -165,24 +165,26 @@ class Publisher:
         """Store one event. An execution knows it by `known_as`, since a record may have times and ids."""
         call = CURRENT.get()
         if id_ or after_s or self._observed or call.execution is not None:
-            return self._publish((record,), id_, after_s, known_as)
+            return self._publish((record,), id_, after_s, (known_as,))
         call.acted = True
         return self._queue(record).stored()
 
-    async def publish_many(self, records: Iterable[Record], events: Iterator[object]) -> None:
-        """Store records, a part at a time. An execution knows them by their `events`."""
+    async def publish_many(self, records: Iterable[Record], known_as: Iterator[object]) -> None:
+        """Store records, a part at a time. `known_as` has an item for each, as in `publish`."""
         if CURRENT.get().execution is None:
             parts = chunks(records, size_of, _MAX_CHUNK_BYTES)
         else:
             parts = chunks(
                 records, size_of, MAX_APPEND_BYTES // 2, fitting(self._store, reserve=EXECUTION_KEYS)
             )
-        await _in_turn(self._publish(part, "", 0.0, list(islice(events, len(part)))) for part in parts)
+        await _in_turn(self._publish(part, "", 0.0, list(islice(known_as, len(part)))) for part in parts)
 
-    async def _publish(self, records: Sequence[Record], id_: str, after_s: float, known_as: object) -> None:
-        topic = self._topic
-        async with begin_step(f"publish {topic.name}", known_as, id_, after_s) as step:
-            if step.record is not None:
+    async def _publish(
+        self, records: Sequence[Record], id_: str, after_s: float, known_as: Iterable[object]
+    ) -> None:
+        topic, identities = self._topic, (id_ or (each, after_s) for each in known_as)
+        async with begin_messages(f"publish {topic.name}", identities) as step:
+            if not (records := step.unsent(records)):
                 return
             with self.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
                 if id_:

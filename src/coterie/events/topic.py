@@ -204,7 +204,8 @@ class BaseTopic(TopicDefinition[E], Destination):
             records = map(self._authorized, records)
         with producing("send", self.name) as span:
             await publisher.sender.publish_many(
-                map(partial(with_context, span), records) if span.carrier else records, iter(known)
+                map(partial(with_context, span), records) if span.carrier else records,
+                ((event, None, ()) for event in known),
             )
 
     def _authorized(self, record: Record) -> Record:

@@ -61,7 +61,6 @@ def service(
         check_class(cls, "service")
         app.use(ServiceBlock)
         services_of(app).services[spec.name] = app.declare("service", spec)
-        cls.__coterie_identity__ = lambda _: spec.name  # type: ignore[attr-defined] # see `Captures`
         for method in spec.methods.values():
             permissions_of(app).restrict("call", method.target, rule_of(cls, method.name) or allow)
         if export:

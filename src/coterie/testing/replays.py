@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 
 from coterie._core.kernel import StepRecord
-from coterie._core.kernel.executions import Variables
 from coterie._core.node import App
 from coterie._core.work.workflows import Head, Runs, Status, Workflow
 from coterie._core.work.workflows.history import read_run
@@ -46,10 +45,6 @@ class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     at: float
     arguments: str = ""
     """Their digest, in hexadecimal digits."""
-    fingerprint: str = ""
-    """That of the objects that it is bound to, likewise."""
-    variables: Variables | None = None
-    """The names of those objects that outlive the run."""
     result: Any = msgspec.UNSET
     error: RecordedError | None = None
     number: int = 0
@@ -108,8 +103,6 @@ def _step(position: str, record: StepRecord) -> RecordedStep:
         name=record.name,
         at=detail.at,
         arguments=detail.arguments.hex(),
-        fingerprint=detail.fingerprint.hex(),
-        variables=detail.variables,
         result=_readable(record.result) if record.result else msgspec.UNSET,
         error=_error(detail.cause),
         number=detail.number,
@@ -182,8 +175,6 @@ async def replay_run(app: App, run: RecordedRun) -> str:
                     number=step.number,
                     interrupted=step.interrupted,
                     until=step.until,
-                    fingerprint=bytes.fromhex(step.fingerprint),
-                    variables=step.variables,
                 )
             ),
         )

@@ -11,8 +11,8 @@ from .executions import (
     SelfRecording,
     Step,
     StepRecord,
-    once,
     read_record,
+    remember,
 )
 from .leases import StoreLease
 from .operations import Observer, Operation, Operations
@@ -47,7 +47,7 @@ __all__ = [
     "checked_function",
     "checked_name",
     "follow",
-    "once",
     "read_all",
     "read_record",
+    "remember",
 ]

@@ -12,7 +12,6 @@ from weakref import WeakValueDictionary
 from coterie.errors import InvalidConfiguration, Unavailable, Unsupported
 from coterie.lowlevel import (
     PLAIN,
-    Ask,
     Background,
     ClusterClock,
     Execution,
@@ -33,7 +32,7 @@ from ..crdt import Delta, Dot, Entries
 from ..merged.access import Access
 from ..merged.changes import Mutator
 from ..merged.local import Written
-from ..merged.outbox import change_once
+from ..merged.outbox import Update, change_once
 from ..merged.schema import check_declaration
 from ..merged.skew import CheckedClock
 from ..merged.spec import LARGE, MapSpec
@@ -136,7 +135,7 @@ class LargeMapBlock(Extension):
         key: str,
         mutate: Mutator,
         execution: Execution,
-        ask: Ask,
+        update: Update,
         *,
         fresh: bool,
     ) -> Entries:
@@ -146,7 +145,7 @@ class LargeMapBlock(Extension):
             return await self._write(mapping, key, mutate, step, durable=True)
 
         finish = partial(self._backend.finish, self._prefix + key)
-        return await change_once(execution, ask, mutate, write, finish)
+        return await change_once(execution, update, mutate, write, finish)
 
     async def _write(
         self, mapping: MapSpec[Any], key: str, mutate: Mutator, step: Step, *, durable: bool

@@ -8,14 +8,14 @@ from contextlib import aclosing
 from typing import Any, TypeAlias, TypeVar
 
 from coterie.errors import DeadlineExceeded, NotHereYet, Outcome, Unavailable
-from coterie.lowlevel import Ask, Execution, MemberState, Operations, Runtime, current, members_of
+from coterie.lowlevel import Execution, MemberState, Operations, Runtime, current, members_of
 
 from ..crdt import Entries
 from ..crdt.shapes import Shape, mismatch, shape_of
 from .changes import Mutator
 from .local import LocalReplica, Row, Written
 from .messenger import COPIES, Contact, Messenger, digest_of
-from .outbox import Outbox
+from .outbox import Outbox, Update
 from .remote import RemoteReplica
 from .schema import incompatible
 from .skew import CheckedClock
@@ -66,14 +66,21 @@ class Access:
         )
 
     async def write_once(
-        self, mapping: MapSpec[Any], key: str, mutate: Mutator, execution: Execution, ask: Ask, *, fresh: bool
+        self,
+        mapping: MapSpec[Any],
+        key: str,
+        mutate: Mutator,
+        execution: Execution,
+        update: Update,
+        *,
+        fresh: bool,
     ) -> Entries:
         """Change a key as a step of `execution`. That is always durable."""
 
         async def write(source: Source) -> Entries:
             if fresh and not execution.is_replaying:
                 await source.read(mapping.log, key, fresh=True)
-            return await self._outboxes[mapping.log].write(execution, ask, key, mutate)
+            return await self._outboxes[mapping.log].write(execution, update, key, mutate)
 
         return await self._run(mapping, write, reads=False)
 

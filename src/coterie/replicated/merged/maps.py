@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Literal, TypeVar
 
 from coterie.errors import InvalidArgument, NotHereYet, Outcome, TooLarge, Unavailable, outcome_of
 from coterie.lowlevel import (
-    Ask,
     Execution,
     NoEffects,
     Synchronous,
@@ -28,6 +28,7 @@ from ..crdt.entries import Draft
 from ..crdt.untyped import erase
 from .access import Access
 from .changes import NO_DOT
+from .outbox import Update
 from .skew import CheckedClock
 from .spec import MapSpec
 
@@ -57,13 +58,13 @@ class MergedMap(MapSpec[M], Synchronous):
         with access.operations.begin("get", self.name, stored):
             return self.visible(await access.read(self, stored, fresh=fresh), access.clock.now())
 
-    def _digest(self, edit: Callable[[M], object] | None, captured: bytes) -> bytes:
-        """Return what an execution knows a change by: what it does to an empty value, and has captured."""
+    def _writes(self, edit: Callable[[M], object] | None, before: Entries) -> bytes:
+        """Return a digest of what `edit` does to a value, which depends on neither the node nor the time."""
         try:
-            delta = None if edit is None else self.kind.update(Entries(), edit, NO_DOT, 0.0)[0]
+            delta = None if edit is None else self.kind.update(before, edit, NO_DOT, 0.0)[0]
         except Exception:  # noqa: BLE001 - the program's own function, which may need a value
             delta = None
-        return digest_of((edit is None, delta and delta.changes, captured))
+        return digest_of((edit is None, delta and delta.changes))
 
     def _edited(
         self, entries: Entries, edit: Callable[[M], object] | None, dot: Dot, clock: CheckedClock
@@ -106,9 +107,8 @@ class MergedMap(MapSpec[M], Synchronous):
         try:
             with access.operations.begin("update", self.name, stored):
                 if execution is not None and once and access.has_outbox:
-                    with execution.running(edit) as captured:
-                        ask = Ask(f"update {stored}", self._digest(edit, captured.digest), captured.held)
-                        entries = await access.write_once(self, stored, noted, execution, ask, fresh=durable)
+                    update = Update(f"update {stored}", partial(self._writes, edit))
+                    entries = await access.write_once(self, stored, noted, execution, update, fresh=durable)
                 else:  # Work that has ended is not done again, so its changes must not end with a disk.
                     durable |= isinstance(current_scope(), Execution) and access.has_outbox
                     entries, _ = await access.write(self, stored, noted, durable=durable)

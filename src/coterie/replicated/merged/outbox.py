@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -31,11 +32,31 @@ from .changes import NO_DOT, Change, Mutator
 from .keeper import Keeper
 from .local import engine_in_time
 
-__all__ = ["Outbox", "change_once"]
+__all__ = ["Outbox", "Update", "change_once"]
 
 _PATIENCE_S = 1.0
 """How long a step waits for the keeper, before its own node takes a turn."""
+_read_rehearsal = msgspec.msgpack.Decoder(tuple[bytes, bytes, bytes]).decode
 _read_answer = msgspec.msgpack.Decoder(tuple[bytes, str]).decode
+
+
+class Update(NamedTuple):
+    """How an execution identifies a change: by its writes, as it does for a strong map."""
+
+    name: str
+    writes: Callable[[Entries], bytes]
+    """Returns a digest of what the change does to a value."""
+
+
+class _RehearsedStep(RecordedStep):
+    """Adds to its answer the value before the change, and a digest of the writes."""
+
+    rehearsal: tuple[bytes, bytes]
+
+    def commit(
+        self, commit: Commit, send: Callable[[Commit], Awaitable[int]], answer: bytes = b"", pending: str = ""
+    ) -> Awaitable[int]:
+        return super().commit(commit, send, ENCODER.encode((*self.rehearsal, answer)), pending)
 
 
 class Outbox:
@@ -45,8 +66,8 @@ class Outbox:
         self._store, self._entropy, self._keeper = store, entropy, keeper
         self._follower, self._replica = keeper.follower, keeper.follower.replica
 
-    async def write(self, execution: Execution, ask: Ask, key: str, mutate: Mutator) -> Entries:
-        """Change a key for an execution, which knows the change by `ask`."""
+    async def write(self, execution: Execution, update: Update, key: str, mutate: Mutator) -> Entries:
+        """Change a key for an execution, which knows the change as `update`."""
 
         async def write(step: RecordedStep, mutate: Mutator) -> Entries:
             entries, name = await self._commit(step, key, mutate)
@@ -58,7 +79,7 @@ class Outbox:
             await self._come_back(name, is_new=False)
             return Entries.decode(encoded)
 
-        return await change_once(execution, ask, mutate, write, finish)
+        return await change_once(execution, update, mutate, write, finish)
 
     async def _commit(self, step: RecordedStep, key: str, mutate: Mutator) -> tuple[Entries, str]:
         before, causes = self._replica.view.get(key), self._replica.view.ahead.copy()
@@ -91,7 +112,7 @@ class Outbox:
 
 async def change_once(
     execution: Execution,
-    ask: Ask,
+    update: Update,
     mutate: Mutator,
     write: Callable[[RecordedStep, Mutator], Awaitable[Entries]],
     finish: Callable[[bytes], Awaitable[Entries]],
@@ -101,15 +122,17 @@ async def change_once(
     If the program's function raises, the step records the value, so that a replay raises in the same way.
     """
     failed_on: list[Entries] = []
+    step = _RehearsedStep(execution, Ask(update.name, update.writes(Entries())))
 
     def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+        step.rehearsal = before.encode(), update.writes(before)
         try:
             return mutate(before, dot)
         except Exception as error:
             failed_on.extend(() if isinstance(error, CoterieError) else [before])
             raise
 
-    async with RecordedStep(execution, ask) as step:
+    async with step:
         if step.record is None:
             try:
                 return await write(step, noted)
@@ -117,6 +140,11 @@ async def change_once(
                 for before in failed_on:
                     await step.saw(before.encode())
         if step.record.kind is RecordKind.EFFECT:
-            return await finish(step.answer)
+            encoded, writes, answer = _read_rehearsal(step.answer)
+            if update.writes(Entries.decode(encoded)) != writes:  # An empty value does not show a removal.
+                raise diverged(
+                    f"the code repeats {update.name!r} of an earlier attempt, but with other values"
+                )
+            return await finish(answer)
         mutate(Entries.decode(step.answer), NO_DOT)
-        raise diverged(f"the function of {ask.name!r} has failed in an earlier attempt, and does not now")
+        raise diverged(f"the function of {update.name!r} has failed in an earlier attempt, and does not now")

@@ -12,7 +12,7 @@ from types import MethodType
 from typing import NamedTuple, Protocol, TypeAlias
 
 from coterie._core.kernel import NodeConfig
-from coterie._core.kernel.executions import OUTAGES, once
+from coterie._core.kernel.executions import OUTAGES, remember
 from coterie._core.node import App
 from coterie._core.ports import StoreGuarantees
 from coterie._core.state.coordination.leaders import LeaderFunction
@@ -38,9 +38,6 @@ __all__ = [
     "place_of",
     "supports_for",
 ]
-
-_PASS_ON = (once, asyncio.to_thread)
-"""They call their first argument, as `Guard.run` does."""
 
 
 def place_of(code: Code, node: ast.AST) -> Place:
@@ -96,7 +93,7 @@ class Use:
     code: Code
     call: ast.Call
     function: ast.expr
-    """How the source names what is called. In `step(f)` or `once(f)`, that is also `f`."""
+    """How the source names what is called. In `step(f)` or `remember(key, f)`, that is also `f`."""
     target: object
     """What is called, or None if that is not certain."""
     callee: Callee | None
@@ -268,8 +265,8 @@ class Program:
                 self._read_step(use, "step", call.args[0])
                 for undo in (each.value for each in call.keywords if each.arg == "undo"):
                     self._read_step(use, "undo", undo)
-            elif call.args and _passes_on(use.target):
-                if helper := _helper(passed := self._note(part, code, call, call.args[0], use)):
+            elif function := _passed_on(use):
+                if helper := _helper(passed := self._note(part, code, call, function, use)):
                     self._read(part, helper, passed, followed)
             elif helper := _helper(use):
                 self._read(part, helper.called(call, code), use, followed)
@@ -293,8 +290,13 @@ class Program:
         return part.uses[-1]
 
 
-def _passes_on(target: object) -> bool:
-    return any(function_of(target) is each for each in _PASS_ON) or is_ours(target, "Guard.run")
+def _passed_on(use: Use) -> ast.expr | None:
+    """Return the argument that a call such as `asyncio.to_thread(f)` calls in turn."""
+    function, arguments = function_of(use.target), use.call.args
+    if function is remember:
+        return next(iter(arguments[1:]), None)
+    passes_on = function is asyncio.to_thread or is_ours(use.target, "Guard.run")
+    return arguments[0] if arguments and passes_on else None
 
 
 def _helper(use: Use) -> Code | None:

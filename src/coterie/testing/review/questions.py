@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from coterie._core.kernel.deadlines import deadline
-from coterie._core.kernel.executions import once
+from coterie._core.kernel.executions import remember
 from coterie._core.kernel.telemetry import otlp
 from coterie._core.kernel.telemetry.tracing import is_tracing
 from coterie._core.ports.guarantees import Durability, Scope
@@ -136,7 +136,7 @@ def _doubts(program: Program, part: Part) -> Iterator[str]:
         if _may_leave(use):
             yield f"{part} may repeat {what}; if that changes another system, it needs a key that stays"
             for new in (each for each in uses if is_unique(each.target)):
-                if not any(up.target is once for up in new.chain()):
+                if not any(up.target is remember for up in new.chain()):
                     yield f"{part} makes up another {ast.unparse(new.call)} in each attempt ({new.place})"
             return
 

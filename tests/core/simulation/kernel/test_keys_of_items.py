@@ -6,22 +6,17 @@ The oracle is a bank that drops a charge whose key it has seen.
 from __future__ import annotations
 
 import asyncio
-import runpy
-import sqlite3
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
-from types import MappingProxyType
 from typing import Any, TypeAlias
 from uuid import uuid4
 
 import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
-from coterie import App, Transaction, first, gather, once, sleep, step, step_key
+from coterie import App, Transaction, first, gather, remember, sleep, step, step_key
 from coterie._core.work.workflows.history import restart
 from coterie._core.work.workflows.runs import Runs
 from coterie.errors import Cancelled, Parked
@@ -32,7 +27,7 @@ Code: TypeAlias = Callable[[], Awaitable[None]]
 
 app = App("keys")
 customers: list[str] = []
-"""What the code reads outside of `once` and of steps, as it might go through a set or a query."""
+"""What the code reads outside of `remember` and of steps, as it might go through a set or a query."""
 IN_TASKS: dict[str, Code] = {}
 IN_WORKFLOWS: dict[str, Code] = {}
 
@@ -85,193 +80,26 @@ async def succeeds(work: Any, *arguments: str, killed_after_s: float, again: str
         return True
 
 
-async def new_key(prefix: str = "") -> str:
-    return await once(lambda: f"{prefix}{uuid4()}")
-
-
 async def pay(customer: str) -> None:
-    await bank.charge(customer, await once(uuid4))
-
-
-def rows() -> list[dict[str, str]]:
-    return [{"name": name, "currency": "EUR", "key": ""} for name in customers]
+    await bank.charge(customer, await remember(customer, uuid4))
 
 
 @in_a_task
 async def in_a_loop() -> None:
     for customer in [*customers]:
-        key = await once(uuid4)
-        await bank.charge(customer, key)
-
-
-@in_a_task
-async def through_a_helper() -> None:
-    for customer in [*customers]:
         await pay(customer)
-
-
-@in_a_task
-async def from_the_clock() -> None:
-    for customer in [*customers]:
-        await bank.charge(customer, await once(time.time_ns))
-
-
-@in_a_task
-async def with_the_prefix_of_an_outer_loop() -> None:
-    for shop in ["tea"]:
-        for customer in [*customers]:
-            await bank.charge(customer, await new_key(shop))
-
-
-@in_a_task
-async def for_rows_with_a_field_that_changes() -> None:
-    for row in [each | {"etag": uuid4().hex} for each in rows()]:
-        key = await new_key()
-        await bank.charge(row["name"], key)
-
-
-@in_a_task
-async def for_the_rows_of_a_join() -> None:
-    with closing(sqlite3.connect(":memory:")) as database:
-        database.row_factory = sqlite3.Row
-        query = "SELECT 7 AS id, ? AS name, random() AS version"
-        found = [database.execute(query, [name]).fetchone() for name in customers]
-    for row in found:
-        await bank.charge(row["name"], await new_key())
-
-
-@in_a_task
-async def kept_in_the_rows() -> None:
-    for row in (found := rows()):
-        row["key"] = await new_key()
-    for row in found:
-        await bank.charge(row["name"], row["key"])
-
-
-@in_a_task
-async def for_rows_that_a_function_has_changed() -> None:
-    for row in (found := rows()):
-        await once(partial(dict.__setitem__, row, "currency", "USD"))
-    for each in found:
-        await pay(dict(each)["name"])
 
 
 @in_a_task
 async def drawn_in_advance() -> None:
-    keys = [await once(uuid4) for _ in customers]
-    for customer, key in [*zip(customers, keys, strict=True)]:
+    keys = {customer: await remember(customer, uuid4) for customer in customers}
+    for customer, key in keys.items():
         await bank.charge(customer, key)
-
-
-async def payments(customer: str) -> list[int]:
-    await pay(customer)
-    return [10]
-
-
-@in_a_task
-async def in_a_filter() -> None:
-    _ = [customer for customer in [*customers] if await payments(customer)]
-
-
-@in_a_task
-async def in_a_second_loop() -> None:
-    _ = [amount for customer in [*customers] for amount in await payments(customer)]
-
-
-@in_a_task
-async def for_a_group() -> None:
-    for group in [[name] for name in customers]:
-        key = await once(uuid4)
-        for customer in group:
-            await bank.charge(customer, key)
-
-
-@in_a_task
-async def by_index() -> None:
-    for at in range(len(names := [*customers])):
-        key = await once(uuid4)
-        await bank.charge(names[at], key)
-
-
-@in_a_task
-async def until_there_is_none() -> None:
-    unpaid = partial(next, iter([*customers]), None)
-    while True:
-        customer = unpaid()
-        if customer is None:
-            break
-        await pay(customer)
-
-
-@in_a_task
-async def passed_straight_on() -> None:
-    todo = [*customers]
-    while todo:
-        await pay(todo.pop(0))
-
-
-@in_a_task
-async def with_a_prefix_that_the_rows_share() -> None:
-    for row in rows():
-        await bank.charge(row["name"], await new_key(row["currency"]))
-
-
-@in_a_task
-async def for_wide_rows() -> None:
-    columns: dict[str, Any] = {f"column {number}": uuid4().hex for number in range(40)}
-    for row in [columns | each | {"amount": 9.5} for each in rows()]:
-        if row.get("amount"):
-            await pay(row["name"])
-
-
-class Customer:
-    def __init__(self, row: dict[str, str]) -> None:
-        self.name = row["name"]
-
-
-@in_a_task
-async def for_objects_made_of_rows() -> None:
-    for customer in map(Customer, rows()):
-        await pay(customer.name)
-
-
-@in_a_task
-async def in_slices() -> None:
-    for at in range(len(names := [*customers])):
-        key = await once(uuid4)
-        await bank.charge("".join(names[at : at + 1]), key)
-
-
-@in_a_task
-async def in_tasks_with_a_trace() -> None:
-    async def traced(customer: str, _trace: str) -> None:
-        await bank.charge(customer, await new_key(customer))
-
-    await asyncio.gather(*(traced(name, uuid4().hex) for name in customers))
-
-
-@in_a_task
-async def as_they_are_fetched() -> None:
-    for fetching in asyncio.as_completed([asyncio.sleep(at, name) for at, name in enumerate(customers)]):
-        customer = await fetching
-        await pay(customer)
-
-
-@in_a_task
-async def for_mappings() -> None:
-    for row in map(MappingProxyType, rows()):
-        await pay(row["name"])
 
 
 @app.transactional
 async def due(txn: Transaction) -> list[Any]:
     return [(name, 10) for name in "abc"]
-
-
-@in_a_task
-async def for_tuples_that_are_replayed_as_lists() -> None:
-    for row in await due():
-        await pay(row[0])
 
 
 @in_a_task
@@ -300,8 +128,12 @@ async def child(customer: str) -> None:
     await step(charge, customer)
 
 
+async def new_key(_customer: str) -> str:
+    return uuid4().hex
+
+
 async def pay_in_steps(customer: str) -> None:
-    await step(bank.charge, customer, await step(lambda: uuid4().hex))
+    await step(bank.charge, customer, await step(new_key, customer))
 
 
 @in_a_workflow
@@ -418,35 +250,6 @@ def test_each_is_charged_once_or_the_work_is_parked(name: str, after_s: int, aga
     assert not bank.dropped
     assert len(charged) == len({*charged})
     assert {*again} <= {*charged} if is_done else again != "abc"
-
-
-DEPLOYED = """
-async def in_a_task():
-    for number, customer in enumerate([*customers]):
-        await bank.charge(customer, await once(uuid4))
-
-async def in_a_workflow():
-    for customer in [*customers]:
-        await step(charge, customer)
-"""
-
-
-@pytest.mark.parametrize("again", ["abc", "bac"])
-@pytest.mark.parametrize("source", ["", f"import os\n{DEPLOYED}"], ids=["gone", "shifted"])
-@virtual
-async def test_that_holds_if_a_deployment_has_replaced_the_file(replaced: None, again: str) -> None:
-    for work in task, workflow:
-        assert await succeeds(work, "deployed", killed_after_s=5, again=again) == (again == "abc")
-        assert not bank.dropped
-
-
-@pytest.fixture
-def replaced(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (file := tmp_path / "program.py").write_text(DEPLOYED)
-    program = runpy.run_path(str(file), globals())
-    monkeypatch.setitem(IN_TASKS, "deployed", program["in_a_task"])
-    monkeypatch.setitem(IN_WORKFLOWS, "deployed", program["in_a_workflow"])
-    file.write_text(source)
 
 
 @pytest.mark.parametrize("remedy", ["resume", "restart"])
@@ -582,7 +385,7 @@ async def test_a_cancel_refunds_nobody_in_place_of_another(at_once: int, after_s
 
 @app.task
 async def as_the_guide_says() -> None:
-    batch = await once(uuid4)
+    batch = await remember("batch", uuid4)
     for customer in [*customers]:
         await bank.charge(customer, f"{batch}/{customer}")
 

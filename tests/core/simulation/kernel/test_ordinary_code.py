@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from virtual import Fault, FaultyCluster, deploy, entries, increment, virtual
 
-from coterie import App, StrongMap, Transaction, Workflow, deadline, first, once, sleep, step, wait_for
+from coterie import App, StrongMap, Transaction, Workflow, deadline, first, remember, sleep, step, wait_for
 from coterie._core.ports.store import Commit, Put
 from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
 from coterie.testing import Cluster
@@ -60,7 +60,7 @@ async def test_a_task_that_outlives_its_creator_may_only_read(host: Host) -> Non
     async def code() -> None:
         await numbers.put("first", 1)
         tasks.append(asyncio.create_task(late("forgotten")))
-        await once(on_purpose)
+        await remember("task", on_purpose)
 
     run = host(app, code)
     async with Cluster(app, nodes=1):
@@ -209,13 +209,13 @@ def failing_once(code: Code) -> Code:
 
 @pytest.mark.parametrize("item", [str, lambda name: {"name": name}], ids=["text", "a dict"])
 @virtual
-async def test_once_gives_each_task_its_own_value_in_any_order(item: Callable[[str], Any]) -> None:
+async def test_remember_gives_each_task_its_own_value_in_any_order(item: Callable[[str], Any]) -> None:
     app = App("prices")
     prices, names = app.map("prices", str), ["tea", "milk", "rum"]
 
     async def quote(name: str) -> None:
         wanted = item(name)
-        await prices.put(name, await once(lambda: f"the price of {wanted}"))
+        await prices.put(name, await remember(name, lambda: f"the price of {wanted}"))
 
     async def code() -> None:
         names.reverse()
@@ -344,7 +344,7 @@ async def test_a_replay_sees_caught_errors_tokens_and_results_as_they_were() -> 
 
     async def code() -> None:
         with pytest.raises(Refused) as caught:
-            await once(ask)
+            await remember("answer", ask)
         async with app.lock("lock") as lease:
             await numbers.put("token", lease.token, fence=lease)
         await fill(found := list[int]())

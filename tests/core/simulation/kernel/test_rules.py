@@ -19,7 +19,7 @@ import pytest
 from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, increment, virtual
 
-from coterie import App, Retry, Transaction, once, step
+from coterie import App, Retry, Transaction, remember, step
 from coterie._core.kernel.executions import execution
 from coterie._core.state.strong import Transactional
 from coterie._core.work.workflows.history import restart
@@ -148,7 +148,7 @@ async def test_code_that_reads_too_much_is_refused_its_effect_unless_it_is_repea
         assert await numbers.get("count") == (100 if repeatable else None)
 
 
-@pytest.mark.parametrize("how", ["put", "update", "transaction", "closure", "start"])
+@pytest.mark.parametrize("how", ["put", "update", "transaction", "closure"])
 @virtual
 async def test_an_effect_with_a_value_from_outside_is_not_made_twice(how: str) -> None:
     app, numbers = App("outside"), itertools.count(1)
@@ -157,9 +157,6 @@ async def test_an_effect_with_a_value_from_outside_is_not_made_twice(how: str) -
     @app.transactional
     async def add(txn: Transaction, amount: int) -> None:
         txn.put(sums, "sum", await txn.get(sums, "sum", 0) + amount)
-
-    @app.workflow
-    async def other(amount: int) -> None: ...
 
     async def act() -> None:
         amount = next(numbers)
@@ -172,21 +169,20 @@ async def test_an_effect_with_a_value_from_outside_is_not_made_twice(how: str) -
             "update": lambda: sums.update("sum", lambda total: total + amount, default=0),
             "transaction": lambda: add(amount),
             "closure": Transactional(captured),
-            "start": lambda: other.start(amount),
         }[how]()
 
     async with Cluster(app, nodes=1):
-        with pytest.raises(Parked, match=r"with other values.*once\(function\)"):
+        with pytest.raises(Parked, match=r"with other values.*remember\(key, function\)"):
             await twice(act)
         assert await sums.get("sum", 1) == 1
 
 
 @virtual
-async def test_a_declared_transaction_may_write_the_time() -> None:
+async def test_a_transaction_with_a_key_may_write_the_time() -> None:
     app = App("stamps")
     twice, stamps = Twice(app), app.map("stamps", float)
 
-    @app.transactional
+    @app.transactional(key="stamps")
     async def stamp(txn: Transaction, key: str) -> float:
         txn.put(stamps, key, now := time.time())
         return now
@@ -210,32 +206,32 @@ async def quote() -> Quote:
     [uuid4, time.time, datetime.now, lambda: Decimal(time.time_ns()), lambda: [uuid4().hex], quote],
 )
 @virtual
-async def test_once_returns_the_same_value_of_the_same_type(function: Callable[[], Any]) -> None:
+async def test_remember_returns_the_same_value_of_the_same_type(function: Callable[[], Any]) -> None:
     app = App("once")
     twice = Twice(app)
     async with Cluster(app, nodes=1):
-        first, second = await twice(lambda: once(function))
+        first, second = await twice(lambda: remember("value", function))
         assert first == second
-        assert type(second) is type(await once(function))
+        assert type(second) is type(await remember("value", function))
 
 
 @virtual
-async def test_once_refuses_a_value_that_would_come_back_as_another() -> None:
+async def test_remember_refuses_a_value_that_would_come_back_as_another() -> None:
     app = App("once")
     twice = Twice(app)
     async with Cluster(app, nodes=1):
         with pytest.raises(InvalidArgument, match="annotate"):
-            await twice(lambda: once(lambda: Quote(1, datetime.now(UTC))))
+            await twice(lambda: remember("quote", lambda: Quote(1, datetime.now(UTC))))
 
 
 @pytest.mark.slow
 @virtual
-async def test_the_body_of_a_workflow_cannot_use_once() -> None:
+async def test_the_body_of_a_workflow_cannot_use_remember() -> None:
     app = App("once")
 
     @app.workflow
     async def flow() -> float:
-        return await once(time.time)
+        return await remember("time", time.time)
 
     async with Cluster(app, nodes=1):
         with pytest.raises(Parked, match="in a step"):

@@ -9,16 +9,14 @@ import re
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from virtual import FaultyCluster, entries, increment, virtual
 
-from coterie import App, Principal, Retry, Transaction, acting_as, deadline, once, sleep, step
+from coterie import App, Principal, Retry, Transaction, acting_as, deadline, remember, sleep, step
 from coterie._core.node.moved import Move, write_move
-from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
+from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut
 from coterie.testing import Cluster
 
 
@@ -42,49 +40,9 @@ def as_step(app: App, code: Callable[[], Awaitable[None]]) -> Any:
     return work
 
 
-@pytest.mark.parametrize(
-    "item",
-    [lambda name: {"id": name}, lambda name: [name], lambda name: SimpleNamespace(id=name)],
-    ids=["dict", "list", "row"],
-)
-@pytest.mark.parametrize("how", ["lambda", "partial"])
-@virtual
-async def test_once_gives_no_item_the_value_of_another(item: Callable[[str], Any], how: str) -> None:
-    app, fail, unpaid = App("orders"), failing_once(), [item("a"), item("b")]
-
-    async def charge(order: object) -> None:
-        unpaid.remove(order)
-
-    async def collect() -> None:
-        for order in tuple(unpaid):
-            await once(partial(charge, order) if how == "partial" else lambda: charge(order))  # noqa: B023
-            fail()
-
-    work = as_step(app, collect)
-    async with Cluster(app, nodes=1):
-        with pytest.raises(Parked, match="with other values"):
-            await work()
-
-
-@virtual
-async def test_a_new_lambda_does_not_get_the_value_of_an_old_one() -> None:
-    app, attempts = App("versions"), itertools.count()
-
-    async def code() -> None:
-        if next(attempts):
-            await once(lambda: len("new"))
-        await once(lambda: "old".upper())  # noqa: PLW0108
-        raise Unavailable("not now")
-
-    work = as_step(app, code)
-    async with Cluster(app, nodes=1):
-        with pytest.raises(Parked, match="with other values"):
-            await work()
-
-
 @pytest.mark.parametrize("reasons", [["ab", "cd"], {"ab", "cd"}], ids=["kept", "not kept"])
 @virtual
-async def test_a_replayed_error_of_once_has_no_other_values(reasons: object) -> None:
+async def test_a_replayed_error_of_remember_has_no_other_values(reasons: object) -> None:
     app, fail = App("errors"), failing_once()
     counts = app.map("counts", int)
 
@@ -93,7 +51,7 @@ async def test_a_replayed_error_of_once_has_no_other_values(reasons: object) -> 
 
     async def code() -> None:
         try:
-            await once(submit)
+            await remember("submit", submit)
         except ValueError as error:
             await counts.put("errors", 1)
             fail()
@@ -200,16 +158,13 @@ class Withdrawal:
     cents: int
 
 
-@pytest.mark.parametrize("what", ["principal", "attribute", "class"])
+@pytest.mark.parametrize("what", ["principal", "class"])
 @virtual
 async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what: str) -> None:
     app, fail, orders = App("details"), failing_once(), ["ab", "ba"]
     counts = app.map("counts", int)
 
-    @app.workflow
-    async def child() -> None: ...
-
-    @app.transactional
+    @app.transactional(key="book")
     async def book(txn: Transaction, entry: object) -> None:
         txn.put(counts, type(entry).__name__, 1)
 
@@ -219,7 +174,6 @@ async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what
 
     effects: dict[str, Callable[[str], Awaitable[object]]] = {
         "principal": as_user,
-        "attribute": lambda name: child.options(attributes={"for": name}).start(),
         "class": lambda name: book(Deposit(5) if name == "a" else Withdrawal(5)),
     }
 
@@ -327,43 +281,8 @@ async def test_a_run_that_was_terminated_is_not_retried_and_a_match_validates() 
             await run.retry()
 
 
-class Order:
-    def __init__(self, name: str, unpaid: list[str]) -> None:
-        self._name, self._unpaid = name, unpaid
-
-    async def charge(self) -> None:
-        self._unpaid.remove(self._name)
-
-
-@pytest.mark.parametrize("how", ["method", "inner function", "keyword"])
 @virtual
-async def test_once_knows_an_item_however_the_function_has_got_it(how: str) -> None:
-    app, fail, unpaid = App("orders"), failing_once(), ["a", "b"]
-
-    async def collect_one(order: Order) -> None:
-        def inner() -> Awaitable[None]:
-            return order.charge()
-
-        functions: dict[str, Any] = {
-            "method": order.charge,
-            "inner function": lambda: inner(),  # noqa: PLW0108
-            "keyword": lambda *, each=order: each.charge(),
-        }
-        await once(functions[how])
-
-    async def collect() -> None:
-        for name in tuple(unpaid):
-            await collect_one(Order(name, unpaid))
-            fail()
-
-    work = as_step(app, collect)
-    async with Cluster(app, nodes=1):
-        with pytest.raises(Parked, match="with other values"):
-            await work()
-
-
-@virtual
-async def test_a_replayed_error_of_once_keeps_its_members_its_cause_and_its_file() -> None:
+async def test_a_replayed_error_of_remember_keeps_its_members_its_cause_and_its_file() -> None:
     app, fail, seen = App("errors"), failing_once(), list[object]()
     counts = app.map("counts", int)
 
@@ -376,7 +295,7 @@ async def test_a_replayed_error_of_once_keeps_its_members_its_cause_and_its_file
 
     async def code() -> None:
         try:
-            await once(read_all)
+            await remember("notes", read_all)
         except* FileNotFoundError as group:
             error: Any = group.exceptions[0]
             seen.append((error.filename, repr(error.__cause__)))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, assert_type
 import pytest
 from virtual import FaultyCluster, deploy, entries, on_cluster, simulate, virtual
 
-from coterie import App, CoterieError, Retry, Transaction, first, once, sleep, step, step_key
+from coterie import App, CoterieError, Retry, Transaction, first, remember, sleep, step, step_key
 from coterie._core.node import Node, NodeConfig
 from coterie.errors import Cancelled, DeadlineExceeded, NotFound, Parked
 from coterie.testing import Cluster, run_workflow
@@ -301,7 +301,7 @@ async def queue_up(kind: str) -> int:
 
 @app.task
 async def draw(kind: str) -> int:
-    return (await once(partial(CALLABLES[kind], 1))).number
+    return (await remember(kind, partial(CALLABLES[kind], 1))).number
 
 
 @pytest.mark.parametrize("kind", CALLABLES)
@@ -355,7 +355,7 @@ async def mysterious() -> None:
 
 @app.task(retry=Retry(attempts=1))
 async def wonder() -> None:
-    await once(mystery)
+    await remember("mystery", mystery)
 
 
 @on_cluster(app)

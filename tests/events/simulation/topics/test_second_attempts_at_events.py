@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing, suppress
 from types import MappingProxyType
 from typing import Any
 
@@ -12,7 +13,7 @@ from virtual import FaultyCluster, deploy, entries, virtual
 
 from coterie import App, Transaction
 from coterie._core.kernel.commits import erase
-from coterie.errors import Parked, Unavailable
+from coterie.errors import Unavailable
 from coterie.events import Event, Topic, Tumbling, View
 from coterie.events.dead_letters import DeadLetters
 from coterie.testing import Cluster
@@ -99,6 +100,15 @@ async def test_a_callback_of_a_view_that_exits_does_not_end_its_node() -> None:
         assert [each async for each in closed.scan()]
 
 
+async def events_of(topic: Topic[Any]) -> list[Event[Any]]:
+    found = []
+    with suppress(TimeoutError):
+        async with asyncio.timeout(5), aclosing(topic.read(start="earliest")) as events:
+            async for event in events:
+                found.append(event)  # noqa: PERF401 - the timeout ends the loop
+    return found
+
+
 @virtual
 async def test_events_that_differ_in_a_header_are_not_taken_for_each_other() -> None:
     app, fail, orders = App("details"), failing_once(), ["ab", "ba"]
@@ -111,5 +121,28 @@ async def test_events_that_differ_in_a_header_are_not_taken_for_each_other() -> 
 
     work = as_step(app, code)
     async with Cluster(app, nodes=1):
-        with pytest.raises(Parked, match="Diverged"):
-            await work()
+        await work()
+        assert sorted(each.headers["to"] for each in await events_of(topic)) == ["a", "b"]
+
+
+@pytest.mark.parametrize("how", ["publish", "id", "many", "many, then each"])
+@pytest.mark.parametrize("again", ["aabcd", "dcaba", "cad", "daa"])
+@virtual
+async def test_a_retry_publishes_only_the_events_that_are_new(how: str, again: str) -> None:
+    app, fail, rows = App("rows"), failing_once(), ["aabc", again]
+    topic = Topic(app, "events", str)
+
+    async def code() -> None:
+        unsent = rows.pop(0)
+        if how == "many" or (how == "many, then each" and rows):
+            await topic.publish_many(unsent)
+        else:
+            for row in unsent:
+                await topic.publish(row, id=row if how == "id" else "")
+        fail()
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        await work()
+        published = "".join(sorted(each.value for each in await events_of(topic)))
+        assert published == ("abcd" if how == "id" else "aabcd")

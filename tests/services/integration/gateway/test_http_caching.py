@@ -19,7 +19,7 @@ import pytest
 from lab.servers.tls import make_certificates
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
-from coterie import App, Principal, once, principal
+from coterie import App, Principal, principal, remember
 from coterie._core.gateway import GatewayConfig
 from coterie._core.kernel import NodeConfig
 from coterie._core.node import Node
@@ -89,10 +89,10 @@ class Shop:
         return next((repr(each) for each in (value, day, amount) if each is not None), size.name)
 
     @cacheable(max_age_s=60)
-    async def act(self, how: Literal["put", "once", "publish", "call", "actor"]) -> None:
+    async def act(self, how: Literal["put", "remember", "publish", "call", "actor"]) -> None:
         await {
             "put": lambda: prices.put("tea", 1),
-            "once": lambda: once(lambda: prices.put("tea", 1)),
+            "remember": lambda: remember("tea", lambda: prices.put("tea", 1)),
             "publish": lambda: visits.publish("tea"),
             "call": lambda: client(app, Shop).set_price("tea", 1),
             "actor": lambda: client(app, Counter).for_key("a").add(1),
@@ -209,7 +209,7 @@ async def check_that_a_link_changes_nothing(path: str) -> None:
 @pytest.mark.parametrize(
     "path",
     [
-        *(f"/Shop/act?how={how}" for how in ("put", "once", "publish", "call", "actor")),
+        *(f"/Shop/act?how={how}" for how in ("put", "remember", "publish", "call", "actor")),
         "/Shop/note?text=new",
         "/Counter/add?actor_key=a&amount=1",
     ],

@@ -6,16 +6,16 @@ import pytest
 from core.simulation.kernel.test_rules import Twice
 from virtual import FaultyCluster, entries, virtual
 
-from coterie import App, once, step
+from coterie import App, remember, step
 from coterie.errors import Unavailable
 from coterie.services import client, service
 from coterie.testing import Cluster
 
 
-@pytest.mark.parametrize("inside_once", [False, True])
+@pytest.mark.parametrize("inside_remember", [False, True])
 @virtual
 async def test_code_cannot_go_on_after_an_outage_except_inside_of_once(
-    caplog: pytest.LogCaptureFixture, inside_once: bool
+    caplog: pytest.LogCaptureFixture, inside_remember: bool
 ) -> None:
     app, outages = App("prices"), [Unavailable("not yet")]
     twice, prices = Twice(app), app.map("prices", int)
@@ -34,12 +34,12 @@ async def test_code_cannot_go_on_after_an_outage_except_inside_of_once(
             return 0
 
     async def store() -> None:
-        await prices.put("tea", await (once(ask) if inside_once else ask()))
+        await prices.put("tea", await (remember("price", ask) if inside_remember else ask()))
 
     async with Cluster(app, nodes=1):
         await twice(store)
-        assert await prices.get("tea") == (0 if inside_once else 7)
-        assert ("went on after an outage" in caplog.text) is not inside_once
+        assert await prices.get("tea") == (0 if inside_remember else 7)
+        assert ("went on after an outage" in caplog.text) is not inside_remember
 
 
 @virtual

@@ -15,7 +15,7 @@ from payload_codecs import Encrypting
 from sqlalchemy.orm import Session
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
-from coterie import App, PayloadCodec, Retry, Transaction, once, step, wait_for
+from coterie import App, PayloadCodec, Retry, Transaction, remember, step, wait_for
 from coterie.actors import Actor, actor
 from coterie.errors import CorruptData, InvalidConfiguration, Unavailable, Unsupported
 from coterie.events import Topic, Tumbling, View
@@ -63,7 +63,7 @@ class Clinic:
 
     async def hang(self, kind: str) -> None:
         """Put a secret into the journal of the running code, and never end."""
-        await once(lambda: secret(kind))
+        await remember(kind, lambda: secret(kind))
         self.halfway.put_nowait(kind)
         await asyncio.Event().wait()
 
@@ -278,7 +278,7 @@ async def test_work_is_replayed_after_a_crash_although_each_encoding_differs() -
         await take()
         await stock.update(item, lambda count: count + 1, default=0)
         await tags.update(item, lambda found: found.add("sold"))
-        large = await once(lambda: item * 200_000)  # Its page has several parts.
+        large = await remember("large", lambda: item * 200_000)  # Its page has several parts.
         attempts.append((await stock.get(item), await client(app, Till).for_key(item).ring(), len(large)))
         await stock.put("sold", 1)
         await asyncio.sleep(30)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 from uuid import uuid4
 
-from coterie import App, CoterieError, StrongMap, Transaction, once, step, step_key
+from coterie import App, CoterieError, StrongMap, Transaction, remember, step, step_key
 from coterie._core.ports.context import current
 from coterie.actors import Actor, actor
 from coterie.events import Topic
@@ -143,6 +143,13 @@ class _Branch:
     node: str
     shared: list[int]
     x: int
+    path: str = ""
+    names: int = 0
+
+    def _next_name(self) -> str:
+        """Return a name for a branch or a value, which does not depend on the speed of other branches."""
+        self.names += 1
+        return f"{self.path}/{self.names}"
 
     async def pause(self) -> None:
         """Pass a point in the code: the other writer may act, time may pass, and a fault may strike."""
@@ -183,7 +190,8 @@ class _Branch:
                     self.trial.has_locked = True
                     await self.run(body)
             case Gather(left, right):
-                first, second = await asyncio.gather(replace(self)._fork(left), replace(self)._fork(right))
+                forks = (replace(self, path=self._next_name())._fork(each) for each in (left, right))
+                first, second = await asyncio.gather(*forks)
                 if first is None or second is None:
                     raise Declined
                 self.x = first + 2 * second
@@ -218,7 +226,7 @@ class _Branch:
             "take": lambda: stage.take(key),
             "peek": lambda: stage.purses.for_key(name).peek(),
             "claim": lambda: stage.purses.for_key(name).claim(),
-            "once": self._charge,
+            "remember": self._charge,
             "random": lambda: asyncio.sleep(0, _toss()),
             "clock": lambda: asyncio.sleep(0, int(time.time() * 1000) % 2),
         }
@@ -244,7 +252,7 @@ class _Branch:
         return sum([item.value async for item in self.stage.cells.scan(f"{self.trial.name}/")])
 
     async def _charge(self) -> int:
-        key = await once(_toss)
+        key = await remember(self._next_name(), _toss)
         self.trial.charged.add(key)
         return key
 

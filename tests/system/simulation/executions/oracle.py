@@ -197,7 +197,7 @@ def _answers(operation: str, cell: str, x: int, world: _World) -> list[tuple[int
     """Return each `x` that an operation can leave, or None if it is declined, with the world after it."""
     if operation in {"random", "clock"}:
         return [(0, world), (1, world)]
-    if operation == "once":
+    if operation == "remember":
         return [(key, world._replace(charged=world.charged | {key})) for key in (0, 1)]
     data = world.data
     value = getattr(data, cell, 0)

@@ -29,12 +29,12 @@ OPERATIONS = {
     "start": "await errand.start(x)",
     "publish": "await notes.publish(x)",
     "setting": "cache or await cells.get('setting')  # It never changes. The cache is warm by chance.",
-    "once": "x = await once(toss); outside.charge(key=x)",
+    "remember": "x = await remember(next_name(), toss); outside.charge(key=x)",
     "random": "x = uuid4().int % 2",
     "clock": "x = int(time() * 1000) % 2",
 }
 RAW = ("random", "clock")
-"""The operations that use a value from outside without `once`."""
+"""The operations that use a value from outside without `remember`."""
 
 OTHER_WRITER = {
     "a": "a += 1",
@@ -137,7 +137,7 @@ def walk(block: Block) -> Iterator[Statement]:
 _MOST_OPERATIONS = 9
 """The oracle tries every order of them."""
 _OF_CALLEES = ("get", "get", "total", "put", "put", "add", "count", "take", "deposit", "peek", "publish")
-_RECORDED = (*_OF_CALLEES, "delete", "move", "deposit", "claim", "start", "once")
+_RECORDED = (*_OF_CALLEES, "delete", "move", "deposit", "claim", "start", "remember")
 _COMPOUNDS = (If, If, Repeat, ForEach, Try, Try, Gather, Gather, Gather, Call, Call, Locked, Locked)
 _NESTING = (0.5, 0.2, 0.0)
 """The chance of a compound statement, by depth."""

@@ -189,13 +189,31 @@ async def _data(stage: Stage) -> list[Data]:
     ]
 
 
+def _includes(data: Data, other: Data) -> bool:
+    """Return whether `data` equals `other`, except that it may have further messages."""
+    return (
+        data._replace(published=other.published, started=other.started) == other
+        and Counter(other.published) <= Counter(data.published)
+        and Counter(other.started) <= Counter(data.started)
+    )
+
+
 def _verdict(case: Case, trial: Trial, ending: Ending | None, data: Data) -> str:
     ends, stops = allowed(case.program)
     if ending is None:
         return "STUCK"
+    # A value from outside may change what a retry sends or remembers. What was sent before stays.
+    may_send_more = case.program.uses(*RAW)
     if not ending.error:
-        return "right" if End(data, ending.result, frozenset(trial.charged)) in ends else "WRONG"
-    if data not in stops:
+        end = End(data, ending.result, frozenset(trial.charged))
+        if end in ends:
+            return "right"
+        has_more = any(
+            each.result == end.result and each.charged <= end.charged and _includes(data, each.data)
+            for each in ends
+        )
+        return "sent more by the outside" if may_send_more and has_more else "WRONG"
+    if data not in stops and not (may_send_more and any(_includes(data, each) for each in stops)):
         return "WRONG"
     # Nobody repeats a call that raises an ordinary error: that is its reply, and depends on the outside.
     error_is_reply = case.kind in {"call", "message"} and any(each.what == "error" for each in trial.met)

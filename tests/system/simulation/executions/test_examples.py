@@ -51,6 +51,11 @@ def test_a_missing_rule_is_found(rule: str, verdict: str) -> None:
         assert verdict in {finding.verdict for finding in provoke(Case(Program(body, ()), "call"), *story)}
 
 
+def test_a_message_with_a_value_from_outside_is_a_new_one() -> None:
+    findings = provoke(Case(Program((RANDOM, PUBLISH, GET_A, GET_B)), "call"), "outage")
+    assert {each.verdict for each in findings} == {"right", "sent more by the outside"}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["handler", "message"])
 def test_a_late_commit_does_not_land_once_the_journal_is_deleted(kind: str) -> None:
@@ -132,7 +137,7 @@ def test_a_stalled_attempt_that_asks_for_the_lock_is_no_other_holder() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("effect", ["publish", "once"])
+@pytest.mark.parametrize("effect", ["publish", "remember"])
 def test_a_branch_has_no_effect_once_its_message_has_failed(
     effect: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

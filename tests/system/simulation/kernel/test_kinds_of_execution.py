@@ -21,7 +21,7 @@ from core.simulation.kernel.test_ordinary_code import (
 from payload_codecs import Encrypting
 from virtual import FaultyCluster, virtual
 
-from coterie import App, CoterieError, once, sleep, step
+from coterie import App, CoterieError, remember, sleep, step
 from coterie._core.kernel import read_all
 from coterie.actors import Actor, actor
 from coterie.errors import Parked
@@ -76,8 +76,8 @@ async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str
     app = App("secrets", payload_codec=Encrypting())
 
     async def code() -> None:
-        await once(lambda: "the token")
-        stored.append(await once(everything))
+        await remember("token", lambda: "the token")
+        stored.append(await remember("stored", everything))
 
     async def everything() -> bytes:
         return b"".join(entry.value for entry in await read_all(cluster.store, "secrets/"))

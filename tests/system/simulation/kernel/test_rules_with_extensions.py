@@ -18,23 +18,17 @@ from coterie.services import client, idempotent, service
 from coterie.testing import Cluster
 
 
-@pytest.mark.parametrize("how", ["publish", "merged"])
 @virtual
-async def test_an_effect_with_a_value_from_outside_is_not_made_twice(how: str) -> None:
+async def test_an_effect_with_a_value_from_outside_is_not_made_twice() -> None:
     app, numbers = App("outside"), itertools.count(1)
-    twice, topic = Twice(app), Topic(app, "numbers", int, partitions=1)
-    likes = EventualMap(app, "likes", PNCounter)
+    twice, likes = Twice(app), EventualMap(app, "likes", PNCounter)
 
     async def act() -> None:
         amount = next(numbers)
-
-        await {
-            "publish": lambda: topic.publish(amount),
-            "merged": lambda: likes.update("sum", lambda count: count.add(amount)),
-        }[how]()
+        await likes.update("sum", lambda count: count.add(amount))
 
     async with Cluster(app, nodes=1):
-        with pytest.raises(Parked, match=r"with other values.*once\(function\)"):
+        with pytest.raises(Parked, match=r"with other values.*remember\(key, function\)"):
             await twice(act)
 
 

@@ -12,7 +12,7 @@ from events.simulation.topics.test_second_attempts_at_events import replay_lette
 from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, increment, until, virtual
 
-from coterie import App, once, services
+from coterie import App, remember, services
 from coterie._core.kernel import NodeConfig
 from coterie._core.node import Node
 from coterie.actors import Actor, actor
@@ -116,7 +116,7 @@ async def test_a_write_that_does_no_harm_twice_makes_earlier_reads_final(how: st
 
 
 @virtual
-async def test_once_may_use_the_event_the_service_a_lease_and_a_client_that_logs_in() -> None:
+async def test_remember_may_use_the_event_the_service_a_lease_and_a_client_that_logs_in() -> None:
     app, fail, fail_too = App("shop"), failing_once(), failing_once()
     done, topic = app.map("done", int), Topic(app, "orders", int)
 
@@ -126,15 +126,15 @@ async def test_once_may_use_the_event_the_service_a_lease_and_a_client_that_logs
 
         async def pay(self) -> None:
             self.served += 1
-            await once(lambda: self.served)
+            await remember("served", lambda: self.served)
             fail()
 
     @topic.subscribe_events(group="billing")
     async def bill(event: Event[int]) -> None:
         client = SimpleNamespace(token="")
         async with app.lock("orders") as lease:
-            await once(lambda: setattr(client, "token", "new"))
-            await once(lambda: f"{event.value} {lease.token} {client.token}")
+            await remember("login", lambda: setattr(client, "token", "new"))
+            await remember("charge", lambda: f"{event.value} {lease.token} {client.token}")
             await services.client(app, Bank).pay()
             fail_too()
         await done.put("attempts", event.attempt)

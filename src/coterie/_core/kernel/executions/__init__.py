@@ -3,8 +3,8 @@
 A task, a step of a workflow and a tick of a schedule are executions, and so are the handlers that extensions
 run. They share one promise:
 
-    After any interruption, Coterie's data is what some uninterrupted run would have left, given the latest
-    answers from outside. Otherwise the execution is parked before its next effect.
+    After any interruption, code that reads only Coterie's data leaves what some uninterrupted run would have
+    left. Otherwise the execution is parked before its next effect.
 
 Read the modules in this order. `docs/kernel.md` numbers the rules that they refer to.
 
@@ -13,23 +13,18 @@ Read the modules in this order. `docs/kernel.md` numbers the rules that they ref
     replay      gives each record to the branch that asks for it, or finds that the code has diverged
     pages       how the records of one execution are stored
     journal     where they are stored, and who may write there
-    once        records a value from outside
-    captures    what tells one of its functions from another
+    remember    records a value from outside under a key
     supervisor  what follows a failure: another attempt, or none
 """
 
-from .bound import BoundObjects, Entry, Fingerprints
 from .branches import follow_branches
-from .captures import Captured
 from .execution import Execution, Section, ownership_lost
-from .items import ItemMarks, variable_at
 from .journal import RAW, Journal, Owner, PendingCommits, SelfRecording, StepRecord, read_record
-from .lasting import Held, Variables
-from .once import once
 from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries, read_tries
 from .raised import preserve, revive
 from .records import Ask, RecordKind, classes_in, digest_of
+from .remember import Key, digest_of_key, remember
 from .replay import diverged
 from .steps import (
     PLAIN,
@@ -38,6 +33,7 @@ from .steps import (
     NoEffects,
     RecordedStep,
     Step,
+    begin_messages,
     begin_step,
     called_without_effects,
     check_attempt,
@@ -59,18 +55,13 @@ __all__ = [
     "TRIES",
     "Again",
     "Ask",
-    "BoundObjects",
-    "Captured",
     "Done",
-    "Entry",
     "Execution",
     "Failed",
     "FinalStep",
-    "Fingerprints",
-    "Held",
     "Intent",
-    "ItemMarks",
     "Journal",
+    "Key",
     "NoEffects",
     "Owner",
     "PendingCommits",
@@ -83,20 +74,20 @@ __all__ = [
     "StepRecord",
     "Supervisor",
     "Tries",
-    "Variables",
+    "begin_messages",
     "begin_step",
     "called_without_effects",
     "check_attempt",
     "classes_in",
     "current_scope",
     "digest_of",
+    "digest_of_key",
     "diverged",
     "follow_branches",
     "is_cancelled",
     "is_outage",
     "is_panic",
     "keep_reads",
-    "once",
     "outage_pause_s",
     "ownership_lost",
     "patiently",
@@ -106,7 +97,7 @@ __all__ = [
     "recorded",
     "recorded_scan",
     "recording",
+    "remember",
     "revive",
-    "variable_at",
     "within_scope",
 ]

@@ -10,16 +10,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import islice
 from traceback import walk_stack
-from types import CoroutineType, FrameType
 from typing import Any
 from weakref import ref
 
-from ...ports.context import CURRENT, Isolated
-from .frames import Variable, arguments_of, of_the_program, program_frames
+from ...ports.context import CURRENT
 
 __all__ = ["Branch", "Branches", "follow_branches"]
 
@@ -55,27 +53,6 @@ class Branch:
             is_join or any(vars(each)["_exiting"] and _has_tasks(each) for each in self.groups)
         )
 
-    def stacks(self) -> list[list[FrameType]]:
-        """Return the program's frames in the running branch, and in each that waits for it."""
-        stacks, waiting = [program_frames()], self.parent
-        while waiting is not None:
-            frames = waiting.waiting_frames()
-            if not (waiting.joins or any(each.f_code is asyncio.wait_for.__code__ for each in frames)):
-                break  # It goes on with its loop at its own pace.
-            stacks.append(of_the_program(frames))
-            waiting = waiting.parent
-        return stacks
-
-    def waiting_frames(self) -> list[FrameType]:
-        """Return the frames in which it waits, the innermost first. There are none while it runs."""
-        task, frames = self.task and self.task(), []
-        coroutine = task.get_coro() if isinstance(task, asyncio.Task) else None
-        while inspect.iscoroutine(coroutine) and coroutine.cr_frame and not coroutine.cr_running:
-            frames.append(coroutine.cr_frame)
-            awaited = coroutine.cr_await
-            coroutine = awaited.work if isinstance(awaited, Isolated) else awaited
-        return frames[::-1]
-
 
 class Branches:
     """The branches of one attempt that are running."""
@@ -93,16 +70,6 @@ class Branches:
         if self.root.task is None and task is not None:  # No branch can be here before the root.
             self.root.task = ref(task)
         return self._of_task.get(task, self.root)
-
-    def next_arguments(self) -> Iterator[Variable]:
-        """Yield the arguments of the tasks that were created after the running one, and after its parents."""
-        branch = self.current()
-        while branch.parent is not None:
-            parent, _, number = branch.name.rpartition(".")
-            following = self.running.get(f"{parent}.{int(number) + 1}")
-            if isinstance(task := following and following.task and following.task(), asyncio.Task):
-                yield from _given_to(task.get_coro())
-            branch = branch.parent
 
     def interrupt(self) -> None:
         """Raise `CancelledError` where the root waits, without asking its task to end."""
@@ -151,13 +118,6 @@ class Branches:
         return branch if number < 0 or number >= branch.created else None
 
 
-def _given_to(coroutine: object) -> Iterator[Variable]:
-    """Yield the arguments of a coroutine, and of those that it wraps, even if they have not begun."""
-    if type(coroutine) is CoroutineType and coroutine.cr_frame is not None:
-        for each in arguments_of(coroutine.cr_frame):
-            yield from (each, *_given_to(each.value))
-
-
 def _creating_group() -> Any:
     """Return the `TaskGroup` that is creating a task, or None."""
     for frame, _ in islice(walk_stack(inspect.currentframe()), _FRAMES):
@@ -204,7 +164,7 @@ class _TaskFactory:
             task = self._create(loop, _without_exit(coroutine), **options)
             task.add_done_callback(lambda _: coroutine.close())  # It may be cancelled before it has begun.
             here.execution.forked(task)
-        # Also within `once` or a transaction, where a task is not a branch.
+        # Also within `remember` or a transaction, where a task is not a branch.
         if sys.version_info < (3, 13) and here is not None and (group := _creating_group()) is not None:
             task.add_done_callback(partial(_take_cancel_back, group))
         return task

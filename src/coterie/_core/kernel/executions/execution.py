@@ -12,9 +12,8 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from contextvars import Context, copy_context
-from functools import cached_property
 from typing import Any, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
@@ -36,8 +35,6 @@ from ...ports.store import Commit, Store
 from ...ports.threads import STARTED, Started
 from ..contention import Overtaken
 from .branches import Branch, Branches
-from .captures import Captured, Captures
-from .items import Repeats
 from .journal import Journal
 from .outages import is_cancelled, is_outage, is_panic
 from .pages import Pages, Send
@@ -116,6 +113,8 @@ class Execution:
         """Whether it knows what earlier attempts have left."""
         self.threads: Started = Started()
         """The threads that its code has started."""
+        self.remembered: set[bytes] = set()
+        """The digests of the keys that this attempt has passed to `remember`."""
         self._before_effect = before_effect
         self.branches: Branches = Branches()
         self._replay: Replay | None = None
@@ -296,19 +295,6 @@ class Execution:
         """Note that the running code has created a task."""
         self.branches.add(task)
 
-    @cached_property
-    def _captures(self) -> Captures:
-        return Captures()
-
-    @cached_property
-    def repeats(self) -> Repeats:
-        """Its equal calls of `once`."""
-        return Repeats()
-
-    def running(self, function: object) -> AbstractContextManager[Captured]:
-        """Return a context in which a function of the code may run. It gives what that has captured."""
-        return self._captures.running(function, self.branches.root)
-
     @property
     def is_replaying(self) -> bool:
         """Whether records of earlier attempts are left."""
@@ -320,12 +306,13 @@ class Execution:
 
     def will_replay(self, name: str) -> bool:
         """Return whether the running branch has yet to get a record with this name."""
-        branch, records = self.branches.current().name, () if self._replay is None else self._replay.unmatched
+        branch = self.branches.current().name
+        records = () if self._replay is None else self._replay.unmatched.values()
         return any((each.name, each.branch) == (name, branch) for each in records)
 
     async def recall(self, ask: Ask) -> Record | None:
         """Return the record of `ask`, or None once it is certain that the operation is a new one."""
-        if self._stopped is None and self._replay is not None and not self._replay.is_over:
+        if self._stopped is None and self._replay is not None:
             record = await self._replay.take(ask, self.branches.current())
             if record is not None:
                 self._note(record)
@@ -435,7 +422,7 @@ class Execution:
             self._warned = True
             _log.warning(
                 "code went on after an outage, but its attempt is over and will be repeated: %s. "
-                "For a fallback, declare one on the client, or catch the error inside of once(function)",
+                "For a fallback, declare one on the client, or catch the error inside of remember(...)",
                 why,
             )
         if isinstance(why, Exception):
@@ -490,5 +477,5 @@ def _size_of(record: Record) -> int:
 def _abandoned(name: str) -> RuntimeError:
     return RuntimeError(
         f"{name!r} was cancelled while it may have taken effect, so the attempt cannot go on. "
-        "To limit the time of a call and continue without it, do both inside of once(function)"
+        "To limit the time of a call and continue without it, do both inside of remember(key, function)"
     )

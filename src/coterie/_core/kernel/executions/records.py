@@ -9,13 +9,11 @@ import msgspec
 
 from ...ports.codec import UNENCODABLE, canonical_digest
 from ...ports.context import CURRENT
-from .items import ItemMarks, Items
-from .lasting import Held, Variables
 
 __all__ = [
     "FINAL_READS",
     "REPLY_TO",
-    "VALUE_OF",
+    "WRITES_OF",
     "Ask",
     "Record",
     "RecordKind",
@@ -26,8 +24,8 @@ __all__ = [
 
 FINAL_READS = "the end of what was read"
 """The name of a record that makes earlier ones final, and that no replay asks for."""
-VALUE_OF = "the value of "
-"""With the name of a `once`, that of the record of its value."""
+WRITES_OF = "the writes of "
+"""With the name of a transaction that is rehearsed, that of the record of its writes."""
 REPLY_TO = "the reply to "
 """With the key of an intent, the name of the record of its reply."""
 
@@ -61,12 +59,8 @@ class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     page: int = 0
     version: int = 0
     """The number and the version of its page, once it is stored."""
-    variables: Variables | None = None
-    """Those of the lasting objects that its function held."""
-    items: ItemMarks | None = None
-    """Of what the code around it was working on."""
-    telling: tuple[str, ...] = ()
-    """As in `Items`."""
+    is_optional: bool = False
+    """As in `Ask`."""
 
 
 class Ask(msgspec.Struct, eq=False, gc=False):
@@ -76,10 +70,10 @@ class Ask(msgspec.Struct, eq=False, gc=False):
     """What it does, and to what: `put stock/tea`."""
     digest: bytes = b""
     """Of its arguments, and of the principal that it is made for."""
-    held: Held | None = None
-    """The lasting objects that its function holds."""
-    items: Items | None = None
-    """What the code around it is working on."""
+    is_optional: bool = False
+    """Whether a replay may omit it, add it, or ask for it out of order: a message, or a `remember`."""
+    keeps_turn: bool = False
+    """Whether it waits for its turn even in a replay that has given up the recorded order."""
 
     def __post_init__(self) -> None:
         here = CURRENT.get(None)
@@ -88,13 +82,7 @@ class Ask(msgspec.Struct, eq=False, gc=False):
 
     def matches(self, record: Record) -> bool:
         """Return whether `record` is of an equal operation."""
-        if record.name != self.name or (self.held is not None and self.held.difference(record.variables)):
-            return False
-        return record.digest == self.digest
-
-    def other_items(self, record: Record) -> list[str]:
-        """Return the places in which its items differ from those of `record`."""
-        return self.items.differing(record.items) if self.items is not None else []
+        return record.name == self.name and record.digest == self.digest
 
 
 def digest_of(arguments: object) -> bytes:

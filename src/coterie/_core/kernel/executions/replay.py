@@ -2,31 +2,45 @@
 
 A branch that asks for something waits until its record is the next one (rule 3). One that asks for something
 new waits until no record is left (rule 5). If the next record has no taker, and no branch can come up with
-one, the code has diverged.
+one, the code has diverged. There are two exceptions.
+
+Messages and remembered values are optional. They take their turn like any other record, but where the replay
+would otherwise diverge, an unasked one is set aside for later, and a new one goes ahead.
+
+The branch whose record is next may be blocked by one that waits here, as behind a semaphore. So after a few
+seconds the replay gives up the recorded order. From then on nothing is optional: in another order, code may
+compute other messages than before, and would send them in addition.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import logging
+import math
+from bisect import bisect
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
-
-from msgspec.structs import replace
 
 from ...errors import Diverged
 from ...ports.background import wait_at_most
 from .branches import Branch, Branches
-from .items import variable_at
-from .records import FINAL_READS, REPLY_TO, VALUE_OF, Ask, Record, RecordKind
+from .records import FINAL_READS, REPLY_TO, WRITES_OF, Ask, Record, RecordKind
 
-__all__ = ["END", "Replay", "diverged", "for_another_item"]
+__all__ = ["END", "Replay", "diverged"]
+
+_log = logging.getLogger("coterie.executions")
 
 END = Ask("end")
 """What the code asks for when it returns."""
 
+_STALL_S = 3.0
+"""How long a branch waits for the turn of its record, before the replay gives up the recorded order."""
 _PATIENCE_S = 600.0
-"""How long a replay waits for a branch that is busy elsewhere. It may be waiting for one that waits here."""
+"""How long a new operation waits for a branch that is busy elsewhere. That branch is usually just repeating a
+slow call, so a short limit would park correct code at every attempt."""
+_WARNING_S = 30.0
+"""When that wait is logged."""
 _PARENT_PATIENCE_S = 3.0
 """The same for a branch that joins tasks which all wait here. Only a timeout of its own could wake it.
 This is less than the usual deadline of a call, whose caller should learn that it has diverged."""
@@ -49,20 +63,37 @@ class Replay:
     """
 
     def __init__(self, records: Iterable[Record], branches: Branches, changed: Collection[str]) -> None:
-        self.unmatched: deque[Record] = deque(records)
+        self.unmatched: OrderedDict[int, Record] = OrderedDict(enumerate(records))
+        """By their position in the journal."""
         self.is_over: bool = False
-        replies = {each.name: each for each in self.unmatched if each.name.startswith(REPLY_TO)}
+        self._positions: defaultdict[tuple[str, bytes], deque[int]] = defaultdict(deque)
+        """The positions of the unmatched records, by name and digest."""
+        for position, each in self.unmatched.items():
+            self._positions[each.name, each.digest].append(position)
+        self._writes = [
+            position
+            for position, each in self.unmatched.items()
+            if each.kind is RecordKind.EFFECT and not each.is_optional and each.name != FINAL_READS
+        ]
+        """The positions of the effects that the code has to repeat."""
+        self._set_aside: defaultdict[tuple[str, bytes], deque[Record]] = defaultdict(deque)
+        """The optional records that nobody has asked for in their turn, by name and digest."""
+        self._reached: dict[str, int] = {}
+        """By the name of a branch, the position of its last record. An older read would be stale for it."""
+        self._is_ordered = True
+        self._has_deviated = False
+        """Whether the code has omitted or added something optional."""
+        self._has_swapped = False
+        """Whether a branch does what another one did before, as when a list comes in another order."""
+        self._has_timed_out = False
+        """Whether a busy branch has used up `_PATIENCE_S`, and no record was delivered since."""
+        replies = {each.name: at for at, each in self.unmatched.items() if each.name.startswith(REPLY_TO)}
         self._mere_replies = {
             key: reply
             for name, reply in replies.items()
             if (key := name.removeprefix(REPLY_TO)) not in changed
         }
-        """The replies of the calls that have changed nothing, by key."""
-        self._telling: dict[object, set[str]] = {}
-        """For each call that was repeated, the places by which its records can be told apart."""
-        for each in self.unmatched:
-            if each.telling:
-                self._telling.setdefault(_call_of(each), set()).update(each.telling)
+        """The positions of the replies of the calls that have changed nothing, by key."""
         self._latest: dict[str, _Waiter] = {}
         """By the name of a branch, what it has asked for last."""
         self._branches = branches
@@ -72,7 +103,7 @@ class Replay:
 
     def lacks(self, ask: Ask, branch: Branch) -> bool:
         """Return whether the branch's records have an effect before any record with the name of `ask`."""
-        for record in self.unmatched:
+        for record in self.unmatched.values():
             own = self._branches.responsible_for(record.branch)
             if own is None or f"{branch.name}.".startswith(f"{own.name}."):
                 if record.name == ask.name:
@@ -82,7 +113,11 @@ class Replay:
         return False
 
     async def take(self, ask: Ask, branch: Branch) -> Record | None:
-        """Return the record for `ask` when its turn has come, or None when the replay is over without one."""
+        """Return the record for `ask` when its turn has come, or None if the operation is a new one."""
+        if found := self._set_aside.get((ask.name, ask.digest)):
+            return found.popleft()
+        if self.is_over:
+            return None
         answer: asyncio.Future[Record | None] = asyncio.get_running_loop().create_future()
         self._waiters[answer] = self._latest[branch.name] = _Waiter(branch, ask, answer)
         self._changed.set()
@@ -94,10 +129,11 @@ class Replay:
     async def run(self, on_diverged: Callable[[Diverged], None]) -> None:
         """Deliver all records, or find that the code has diverged. `on_diverged` must call `abort`."""
         while self.unmatched:
-            if self.unmatched[0].name == FINAL_READS:
-                self.unmatched.popleft()
-            elif not await self._advance():
-                on_diverged(self._divergence())
+            position, record = next(iter(self.unmatched.items()))
+            if record.name == FINAL_READS:
+                self._remove(position)
+            elif not await self._advance(position, record):
+                on_diverged(self._divergence(record))
         await self._let_code_run()
         self.abort()
 
@@ -110,70 +146,147 @@ class Replay:
             if not answer.done():
                 answer.set_result(None)
 
-    async def _advance(self) -> bool:
-        """Deliver or pass over the next record; return False if neither is possible."""
-        record, patient = self.unmatched[0], True
+    async def _advance(self, position: int, record: Record) -> bool:
+        """Deliver a record, pass over the next one, or let a new message go ahead. Return False if stuck."""
+        patient, stalls_at = not self._has_timed_out, math.inf
         while True:
             await self._let_code_run()
             if self.is_over:
                 return True
             self._changed.clear()
             usual = self._latest.get(record.branch)
-            if usual is not None and not usual.answer.done() and self._fits(usual.ask, record):
-                usual.answer.set_result(record)
-                break
+            if usual is not None and not usual.answer.done() and self._fits(usual, position):
+                return self._deliver(usual, position)
             waiters = [each for each in self._waiters.values() if not each.answer.done()]
             waiting = {each.branch for each in waiters}
-            takers = [each for each in waiters if self._fits(each.ask, record)]
+            takers = [each for each in waiters if self._fits(each, position)]
             own = self._branches.responsible_for(record.branch)
             may_come = patient and own is not None and own not in waiting
             taker = next((each for each in takers if each.branch is own), None)
             if taker is not None or (takers and not may_come):
-                (taker or takers[0]).answer.set_result(record)
-                break
-            busy = any(not each.children and each not in waiting for each in self._branches.running.values())
-            if may_come or (patient and busy):
-                is_joining = not busy and own is not None and own.joins
-                await wait_at_most(self._changed, _PARENT_PATIENCE_S if is_joining else _PATIENCE_S)
-            elif self._pass_over(record):
-                break
+                return self._deliver(taker or takers[0], position)
+            now = asyncio.get_running_loop().time()
+            is_stalled = not self._is_ordered or now >= stalls_at
+            if is_stalled and (early := self._out_of_turn(waiters)) is not None:
+                self._is_ordered = False
+                return self._deliver(*early)
+            active = [each for each in self._branches.running.values() if each not in waiting]
+            busy = any(not each.children for each in active)
+            if may_come and not busy and own is not None and own.joins:
+                await wait_at_most(self._changed, _PARENT_PATIENCE_S)
+            elif may_come or (patient and busy):
+                if not is_stalled and any(self._positions_of(each.ask) for each in waiters):
+                    # A branch that waits for Coterie, such as for the lock of a dead node, is not stalled.
+                    is_working = any(each.in_step for each in active)
+                    stalls_at = min(stalls_at, now + (_PATIENCE_S if is_working else _STALL_S))
+                    await wait_at_most(self._changed, min(stalls_at - now, _STALL_S))
+                    continue
+                stalls_at = math.inf
+                await self._wait_for_busy_branches(record, is_blocking=bool(waiters))
+            elif self._go_on(position, own, waiters, may_deviate=self._may_deviate(patient=patient)):
+                return True
             elif patient and self._branches.root.created:
                 await wait_at_most(self._changed, _ERROR_PATIENCE_S)
             else:
                 return False
             patient = self._changed.is_set() or not waiters  # If nobody waits, the code is merely slow.
-        self.unmatched.popleft()
+
+    def _fits(self, waiter: _Waiter, position: int) -> bool:
+        is_newer = position > self._reached.get(waiter.branch.name, -1)
+        return is_newer and waiter.ask.matches(self.unmatched[position])
+
+    def _deliver(self, waiter: _Waiter, position: int) -> bool:
+        self._reached[waiter.branch.name], self._has_timed_out = position, False
+        waiter.answer.set_result(self._remove(position))
         return True
 
-    def _fits(self, ask: Ask, record: Record) -> bool:
-        return ask.matches(record) and not self._other_items(ask, record)
+    def _remove(self, position: int) -> Record:
+        record = self.unmatched.pop(position)
+        self._positions[record.name, record.digest].remove(position)
+        return record
 
-    def _other_items(self, ask: Ask, record: Record) -> list[str]:
-        if ask.items is None or not record.items:
-            return []
-        telling = self._telling.get(_call_of(record), ())
-        return [place for place in ask.other_items(record) if place in ask.items.binding or place in telling]
+    def _positions_of(self, ask: Ask) -> deque[int]:
+        return self._positions[ask.name, ask.digest]
 
-    def _pass_over(self, record: Record) -> bool:
-        """Return whether the code may do without a record: that of a read, for which it may have a cache."""
-        if record.kind is RecordKind.INTENT and (reply := self._mere_replies.get(record.answer.decode())):
-            self.unmatched.remove(reply)
+    def _out_of_turn(self, waiters: list[_Waiter]) -> tuple[_Waiter, int] | None:
+        """Return the first of `waiters` that has a record further on, and the position of that record."""
+        for waiter in (each for each in waiters if not each.ask.keeps_turn):
+            name, first = waiter.branch.name, None
+            for position in self._positions_of(waiter.ask):
+                if self._fits(waiter, position):
+                    if self.unmatched[position].branch == name:
+                        return waiter, position
+                    first = position if first is None else first
+            # A branch that has simply come further than before must leave the records of others alone.
+            if first is not None and (self._has_swapped or self._has_effects_left(name)):
+                self._has_swapped = True
+                return waiter, first
+        return None
+
+    def _has_effects_left(self, branch: str) -> bool:
+        return any(r.branch == branch and r.kind is not RecordKind.READ for r in self.unmatched.values())
+
+    async def _wait_for_busy_branches(self, record: Record, *, is_blocking: bool) -> None:
+        await wait_at_most(self._changed, _WARNING_S)
+        if is_blocking and not self._changed.is_set():
+            _log.warning(
+                "a retry cannot do anything new until its code has repeated %r. If the task that did it is "
+                "blocked by another one, as behind a semaphore, the work is parked in %g s",
+                record.name.partition(" ")[0],  # The rest may hold a key of the program's data.
+                _PATIENCE_S - _WARNING_S,
+            )
+            await wait_at_most(self._changed, _PATIENCE_S - _WARNING_S)
+            if not self._changed.is_set():
+                self._is_ordered, self._has_timed_out = False, True
+
+    def _may_deviate(self, *, patient: bool) -> bool:
+        """Return whether to omit or add something optional now. The first time, wait as for a divergence."""
+        return self._is_ordered and (self._has_deviated or not patient or not self._branches.root.created)
+
+    def _go_on(self, position: int, own: Branch | None, waiters: list[_Waiter], *, may_deviate: bool) -> bool:
+        """Get past a record that has no taker, if the code may do without it or may send something first."""
+        record = self.unmatched[position]
+        senders = [each for each in waiters if each.ask.is_optional and self._is_ordered]
+        if record.is_optional:
+            senders = []
+        elif any(each.branch is own for each in senders) and not self._is_anyone_due(position, waiters):
+            senders = [each for each in senders if each.branch is own]  # It may ask for the record later.
+        elif self._pass_over(position):
             return True
-        return record.kind is RecordKind.READ and not record.name.startswith(REPLY_TO)
+        if not may_deviate or not (senders or record.is_optional):
+            return False
+        self._has_deviated = True
+        if record.is_optional:
+            self._set_aside[record.name, record.digest].append(self._remove(position))
+        for sender in senders:
+            found = self._positions_of(sender.ask)
+            sender.answer.set_result(self._remove(found[0]) if found else None)
+        return True
+
+    def _is_anyone_due(self, position: int, waiters: list[_Waiter]) -> bool:
+        """Return whether skipping reads and messages from `position` on would give a waiter its turn."""
+        index = bisect(self._writes, position)
+        limit = self._writes[index] if index < len(self._writes) else math.inf
+        return any(found[0] <= limit for each in waiters if (found := self._positions_of(each.ask)))
+
+    def _pass_over(self, position: int) -> bool:
+        """Drop a record if the code may do without it: that of a read, for which it may have a cache."""
+        record = self.unmatched[position]
+        if record.kind is RecordKind.INTENT and (reply := self._mere_replies.get(record.answer.decode())):
+            self._remove(reply)
+        elif record.kind is not RecordKind.READ or record.name.startswith(REPLY_TO):
+            return False
+        self._remove(position)
+        return True
 
     async def _let_code_run(self) -> None:
         for _ in range(_TURNS if self._branches.root.created else 1):
             await asyncio.sleep(0)
 
-    def _divergence(self) -> Diverged:
-        record = self.unmatched[0]
+    def _divergence(self, record: Record) -> Diverged:
         asks = [each.ask for each in self._waiters.values()]
         own = [each.ask for each in self._waiters.values() if each.branch.name == record.branch]
         ask = next((each for each in asks if each.name == record.name), (own or asks or [END])[0])
-        is_same_call = ask.name in {record.name, record.name.removeprefix(VALUE_OF)}
-        is_equal = is_same_call and ask.matches(replace(record, name=ask.name))
-        if is_equal and (places := self._other_items(ask, record)):
-            return for_another_item(ask.name, places)
         if record.in_handler:
             return Diverged(
                 f"an earlier attempt has done {record.name!r} in an `except` or `finally` after an error, "
@@ -183,30 +296,15 @@ class Replay:
             )
         if ask is END:
             return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")
-        if is_same_call:
-            if ask.held is not None and (other := ask.held.difference(record.variables)):
-                return diverged(f"an earlier attempt has done {ask.name!r} {other}")
+        if ask.name in {record.name, record.name.removeprefix(WRITES_OF)}:
             return diverged(f"the code repeats {ask.name!r} of an earlier attempt, but with other values")
         return diverged(f"the code asks for {ask.name!r}, where an earlier attempt has done {record.name!r}")
-
-
-def _call_of(record: Record) -> object:
-    return record.name.removeprefix(VALUE_OF), record.digest, repr(record.variables)
-
-
-def for_another_item(name: str, places: list[str]) -> Diverged:
-    """Return the error for a call that is like its record, but whose items differ in some `places`."""
-    return Diverged(
-        f"an earlier attempt has done {name!r} when `{variable_at(places[0])}` was another item",
-        hint="each attempt must come to the same items in the same order: sort sets, "
-        "and take lists, random values and times with `await once(function)`",
-    )
 
 
 def diverged(what: str) -> Diverged:
     """Return the error for code that does not do what it did before."""
     return Diverged(
         what,
-        hint="take times, random values and answers of other systems with `await once(function)`; "
+        hint="take times, random values and answers of other systems with `await remember(key, function)`; "
         "or, if the code is safe to run again from the top, declare it with repeatable=True",
     )

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -49,6 +49,7 @@ __all__ = [
     "NoEffects",
     "RecordedStep",
     "Step",
+    "begin_messages",
     "begin_step",
     "called_without_effects",
     "check_attempt",
@@ -95,6 +96,10 @@ class Step:
     async def saw(self, answer: bytes) -> None:
         """End the step without an effect."""
 
+    def unsent(self, messages: Sequence[T]) -> Sequence[T]:
+        """Return those `messages` that no earlier attempt has sent. See `begin_messages`."""
+        return messages
+
 
 PLAIN = Step()
 
@@ -129,6 +134,19 @@ def begin_step(name: str, *arguments: object) -> Step:
     if found.repeatable:
         return _FencedStep(found)
     return RecordedStep(found, Ask(name, digest_of(arguments) if arguments else b""))
+
+
+def begin_messages(name: str, identities: Iterable[object]) -> Step:
+    """Return the step that sends one or more messages in one commit, to be entered with `async with`.
+
+    Each message is known by `name`, by its identity, and by how often it was sent. A retry may omit messages
+    and add new ones. The step has a `record` if all were sent before; otherwise, send the `unsent` ones.
+    """
+    if (execution := recording()) is None:
+        return begin_step(name)
+    # Messages that cannot be encoded all look alike, so only their place in the journal tells them apart.
+    digests = map(digest_of, identities)
+    return _Messages(execution, [Ask(name, digest, is_optional=bool(digest)) for digest in digests])
 
 
 def recording() -> Execution | None:
@@ -193,11 +211,9 @@ class RecordedStep(Step):
 
     def new_record(self, kind: RecordKind, answer: bytes = b"", ask: Ask | None = None) -> Record:
         """Return a record of this step, or of a further part of it that is known as `ask`."""
-        name, digest, held, items = msgspec.structs.astuple(ask or self.ask)
-        record = Record(kind, name, digest, answer, self._branch.name)
-        record.in_handler, record.variables = self._in_handler, held.variables if held else None
-        if items is not None:
-            record.items, record.telling = items.marked(), items.telling
+        ask = ask or self.ask
+        record = Record(kind, ask.name, ask.digest, answer, self._branch.name)
+        record.in_handler, record.is_optional = self._in_handler, ask.is_optional
         return record
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
@@ -216,6 +232,33 @@ class RecordedStep(Step):
     async def replied(self, answer: bytes) -> None:
         """End the step with the final reply of somebody else."""
         await self.saw(answer)
+
+
+class _Messages(RecordedStep):
+    """A step that has a record for each of its messages."""
+
+    def __init__(self, execution: Execution, asks: Sequence[Ask]) -> None:
+        super().__init__(execution, asks[0])
+        self._asks = asks
+        self._unsent: list[int] = []
+
+    async def __aenter__(self) -> Self:
+        for index, ask in enumerate(self._asks):
+            self.ask, self._branch.in_step = ask, False
+            await super().__aenter__()
+            if self.record is None:
+                self._unsent.append(index)
+        if self._unsent:
+            self.ask = self._asks[self._unsent[0]]  # An error is recorded as the answer to this one.
+            self.reopen()
+        return self
+
+    def unsent(self, messages: Sequence[T]) -> Sequence[T]:
+        return [messages[index] for index in self._unsent]
+
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
+        records = (self.new_record(RecordKind.EFFECT, answer, ask) for ask in self.unsent(self._asks))
+        return self.commit_as(tuple(records), commit, send)
 
 
 class _FencedStep(Step):
@@ -303,7 +346,7 @@ OUTLIVED = NoEffects(
     "a task may only read once the code that created it has returned: after a crash, its effect could be "
     "lost or happen twice",
     "await the task, or leave the work to a task. If that does not matter, create the task "
-    "inside of once(function)",
+    "inside of remember(key, function)",
 )
 
 
@@ -313,7 +356,8 @@ def called_without_effects(target: str) -> NoEffects:
         f"{target} may only read, since its caller could repeat its effects: that is a transaction, "
         "a @reentrant method, a GET request, a task that has outlived its creator, or code that may run "
         "again and calls it as a stream or by a quorum",
-        "let a plain call make the change, outside of transactions; or call it inside of once(function)",
+        "let a plain call make the change, outside of transactions; or call it inside of "
+        "remember(key, function)",
     )
 
 

@@ -49,9 +49,6 @@ class Lease:
         state = "over" if self.over else f"lost: {self.reason}" if self.lost else "held"
         return f"Lease({self.name!r}, token={self.token}, {state})"
 
-    def __coterie_identity__(self) -> str:
-        return self.name  # Each attempt has another token.
-
     @property
     def lost(self) -> bool:
         """Whether somebody else may hold the lock by now: the lease was lost, or given back."""

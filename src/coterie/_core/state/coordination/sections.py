@@ -28,8 +28,10 @@ async def begin_section(
     `acquire(mark, again)` leaves the mark behind; or, `again`, gives its lease the mark that it finds.
     `mark` is new, or empty for a semaphore with several places, which protects no data.
     """
+    # An unfinished section holds the lock until the replay is over, so earlier sections have to come first.
+    ask = Ask(f"take {lock}", keeps_turn=not execution.will_replay(f"release {lock}"))
     # That a lock is not free is an answer, which code may act upon.
-    async with RecordedStep(execution, Ask(f"take {lock}"), (DeadlineExceeded,)) as step:
+    async with RecordedStep(execution, ask, (DeadlineExceeded,)) as step:
         if step.record is None:
             lease = await acquire(mark, False)
         else:

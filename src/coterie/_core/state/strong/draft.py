@@ -14,6 +14,7 @@ from ...errors import Conflict, InvalidArgument, LeaseLost
 from ...kernel import Retention, Step
 from ...kernel.executions import Ask, RecordedStep, RecordKind, digest_of
 from ...kernel.executions.pages import Send
+from ...kernel.executions.records import WRITES_OF
 from ...ports import Entropy
 from ...ports.context import acting
 from ...ports.participant import Branch, HostedCommit
@@ -270,4 +271,4 @@ async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]
 
 
 def _writes(step: RecordedStep, draft: Draft) -> Ask:
-    return Ask(f"the writes of {step.ask.name}", digest_of(draft.asked))
+    return Ask(WRITES_OF + step.ask.name, digest_of(draft.asked))

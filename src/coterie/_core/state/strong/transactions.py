@@ -11,7 +11,6 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Set
-from types import ModuleType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -20,7 +19,6 @@ from typing import (
     ParamSpec,
     Protocol,
     TypeVar,
-    cast,
     overload,
 )
 
@@ -31,12 +29,14 @@ from ...kernel import Attempts, Operation, Operations, SelfRecording
 from ...kernel.executions import (
     PLAIN,
     Ask,
+    Key,
     NoEffects,
     RecordedStep,
     Step,
     begin_step,
     classes_in,
     digest_of,
+    digest_of_key,
     is_outage,
     recording,
     within_scope,
@@ -54,7 +54,7 @@ from .draft import Draft, rehearse
 from .fencing import Fencing
 from .lines import Lines
 from .maps import StrongMap
-from .staged import Destination, Staged
+from .staged import Staged
 from .values import Item, MapValues
 
 __all__ = ["Resource", "Transaction", "TransactionBinding", "Transactional", "no_effects"]
@@ -72,7 +72,6 @@ H_co = TypeVar("H_co", covariant=True)
 _encode = msgspec.msgpack.Encoder().encode
 
 _MAX_SCANNED = 10_000
-_CONSTANT = (Destination, MapValues, ModuleType, SelfRecording, type)
 
 
 class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -300,25 +299,6 @@ def no_effects(after: Scope | None = None) -> NoEffects:
     )
 
 
-def _captured(function: object) -> list[str] | None:
-    """Return the names of the handles and functions that a function has captured.
-
-    None if it depends on anything but those, its arguments, and what a module holds.
-    """
-    function = inspect.unwrap(cast("Callable[..., object]", function))
-    if not inspect.isfunction(function):
-        return None
-    try:
-        held = [cell.cell_contents for cell in function.__closure__ or ()]
-    except ValueError:  # A cell is still empty.
-        return None
-    if not all(
-        isinstance(each, _CONSTANT) or (hasattr(each, "staged") and hasattr(each, "name")) for each in held
-    ):
-        return None
-    return [str(getattr(each, "name", None) or getattr(each, "__qualname__", "")) for each in held]
-
-
 def _is_same(argument: object, default: object) -> bool:
     return type(argument) is type(default) and argument == default
 
@@ -341,12 +321,18 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     `unknown` is raised and the function does not run again.
     """
 
-    def __init__(self, function: Callable[Concatenate[Transaction, P], Awaitable[R]]) -> None:
+    def __init__(
+        self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], key: Key | None = None
+    ) -> None:
         self.function = function
         self.name: str = getattr(function, "__qualname__", repr(function))
         self._codec: Codec[Any] | None = None
         functools.update_wrapper(self, function)
         self._signature = signature_of(function)
+        self._key = None if key is None else digest_of_key(key, "a transaction")
+        # A nested function or a method depends on more than its arguments, so only its writes identify it.
+        is_top_level = inspect.isfunction(inspect.unwrap(function)) and not inspect.ismethod(function)
+        self._is_identified = key is not None or (is_top_level and "<" not in self.name)
         given = [*self._signature.parameters.values()]
         if given and given[0].kind is not inspect.Parameter.VAR_POSITIONAL:
             del given[0]  # Callers leave out the transaction, and so does `app.task`.
@@ -370,10 +356,8 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
 
         def is_replayable(result: R) -> bool:
             """Return whether a replay can trust the recorded result, and need not rehearse the function."""
-            if (
-                not isinstance(step, RecordedStep)
-                or identity[-1] is None
-                or not (digest := digest_of(identity))
+            if not (
+                isinstance(step, RecordedStep) and self._is_identified and (digest := digest_of(identity))
             ):
                 return False
             codec, is_unchanged = self._results(), Ask("", digest).digest == step.ask.digest
@@ -391,21 +375,15 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
         """Return what tells this call from others.
 
-        A later version may add a parameter, so an argument that equals its default is left out. But within
-        another function, a loop may have captured a value in a default.
+        A later version may add a parameter, so an argument that equals its default is left out.
         """
         if recording() is None:
             return ()
         given = self._signature.bind(None, *args, **kwargs).arguments
         defaults = {name: each.default for name, each in self._signature.parameters.items()}
-        if "<locals>" in self.name:
-            given = {
-                name: each for name, each in defaults.items() if each is not inspect.Parameter.empty
-            } | given
-        else:
-            given = {name: each for name, each in given.items() if not _is_same(each, defaults[name])}
+        given = {name: each for name, each in given.items() if not _is_same(each, defaults[name])}
         # Nothing says which types they have, so `Deposit(5)` would be the same as `Withdraw(5)`.
-        return given, [*map(classes_in, given.values())], _captured(self.function)
+        return given, [*map(classes_in, given.values())], self._key
 
     async def _replay(
         self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]

@@ -1,32 +1,23 @@
 """`Playback`: gives the body of a workflow its records, and checks that they match its calls. No I/O.
 
-A step must have the name and the arguments of its record. Its `Fingerprints` may differ, since the object
-that it is bound to may be a client. But in three cases it is another item, and the run is parked:
-
-- The look of the record turns up at another step. So the body has come to the items in another order.
-- The body has put other data into it. A second play shows that: it makes the object anew, with the same data.
-  A shared client would be the very same object, and a fresh token or a time would differ once more.
-- It looks different, and a loop around the step is at another item.
+A step must have the name and the arguments of its record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from ...errors import InvalidArgument
 from ...kernel import StepRecord
 from ...kernel.error_registry import ErrorRegistry
-from ...kernel.executions import Entry, variable_at
 from .body import PlayedBody, Stuck
 from .branches import Branches, last_first
 from .records import UNDO, Detail, Head, number_of, read_detail
 from .steps import Recorded, StepCall, UndoCall, WaitCall
 
-__all__ = ["Playback", "played", "shortened"]
+__all__ = ["Playback"]
 
-_SHORT = 4
-"""How many bytes a record keeps of each digest in a state."""
 _UNFINISHED = (
     "It had only begun, but may have had an effect. Bring back the code, or the order of the items, and "
     "resume. In a new version, sort sets and read lists in a step. If the step that is now in its place does "
@@ -58,16 +49,9 @@ class Playback:
         """The positions of the steps that were undone after the body had ended."""
         self.last: int = 0
         """The highest number of a record."""
-        self.changed: dict[tuple[str, Entry], Mapping[int, object]] = {}
-        """By the position of a step, the entries of its state that were different when it ran."""
-        self._strayed: dict[str, str] = {}
-        """By the position of a step, the variable of a loop that held another item when it ran."""
         self._errors = errors
         self._head = head
         self._records = records
-        self._looks = body.calls.looks
-        self._displaced: dict[bytes, list[str]] = {}
-        """By their look, the positions of the records whose step has another one now."""
         self._stopped: set[str] = set()
         self._differing: set[str] = set()
         details = {position: read_detail(record.detail) for position, record in records.items()}
@@ -75,7 +59,6 @@ class Playback:
         self._diverged_at = ""
         for position in sorted(details, key=self._order.__getitem__):
             self._match(position, records[position], details[position])
-        self._note_mistaken()
 
     @property
     def mismatch(self) -> str:
@@ -104,22 +87,8 @@ class Playback:
         Raises `Stuck` if the result does not fit its type, or if the body now shows that it has diverged.
         """
         self._deliver(call, record, detail)
-        self._note_mistaken()
         if self.divergence is not None:
             raise self.divergence
-
-    def compare_with(self, earlier: Playback) -> None:
-        """Note the steps whose objects both plays have made alike, but not as they once were."""
-        for (position, entry), objects in self.changed.items():
-            others = earlier.changed.get((position, entry))
-            if others is not None and objects.keys().isdisjoint(others):
-                self._note_other_object(position, "the body makes it from other data now")
-
-    def note_strayed(self) -> Playback:
-        """Note the steps whose loop has come to another item, and return itself."""
-        for position, variable in self._strayed.items():
-            self._note_wrong_step(position, f"ran when `{variable}` was another item")
-        return self
 
     def _deliver(self, call: Recorded, record: StepRecord, detail: Detail) -> None:
         if isinstance(call, UndoCall):
@@ -144,8 +113,6 @@ class Playback:
             return
         if difference := self._difference(call, record, detail):
             self._note_difference(position, difference)
-        elif isinstance(call, StepCall):
-            self._compare_fingerprints(call, detail)
         if call is None or call.name != record.name:
             self._stopped.add(position)
         elif not detail.until:
@@ -154,34 +121,6 @@ class Playback:
             except Stuck as stuck:
                 self._stopped.add(position)
                 self._diverge(position, stuck)
-
-    def _compare_fingerprints(self, call: StepCall, detail: Detail) -> None:
-        look, state, items = call.fingerprints
-        if (mark := detail.fingerprint[: len(look)]) and mark != look:
-            self._displaced.setdefault(mark, []).append(call.position)
-            if places := items.differing(detail.items):
-                self._strayed[call.position] = variable_at(places[0])
-        recorded = _by_place(detail.state)
-        for place, values in _by_place(state).items():
-            marks = {each[:_SHORT] for each in values}
-            before = recorded.get(place[:_SHORT], marks)
-            # What only one of them has is new in the code, or a step had already put it there.
-            if not (before <= marks or marks <= before):
-                self.changed |= {(call.position, (place, each)): state[place, each] for each in values}
-
-    def _note_mistaken(self) -> None:
-        """Note the steps that have got the record of an object which the body now uses at another step."""
-        for look in self._looks if self._displaced else ():
-            for position in self._displaced.pop(look, ()):
-                self._note_other_object(position, "the body comes to them in another order now")
-        self._looks.clear()
-
-    def _note_other_object(self, position: str, why: str) -> None:
-        self._note_wrong_step(position, f"was for another object when it ran: {why}")
-
-    def _note_wrong_step(self, position: str, how: str) -> None:
-        self.done.pop(position, None)  # Its undo is for the wrong object, too.
-        self._note_difference(position, f", {self._records[position].name!r}, {how}")
 
     def _note_difference(self, position: str, difference: str) -> None:
         step, head, record = f"step {number_of(position)}", self._head, self._records[position]
@@ -209,46 +148,15 @@ class Playback:
             return f" is {call.name!r} now, but was {record.name!r} when it ran"
         if isinstance(call, StepCall) and not _matches_any(detail.arguments, call.digests):
             return f" is {call.name!r} now, but had other arguments when it ran"
-        if isinstance(call, StepCall) and call.held and (other := call.held.difference(detail.variables)):
-            return f", {call.name!r}, was for another object when it ran: {other}"
         if detail.interrupted and not self.branches.is_doomed(call):
             return f", {call.name!r}, was cancelled, but the body waits for it now"
         return ""
-
-
-def played(
-    body: Callable[[], PlayedBody],
-    errors: ErrorRegistry,
-    head: Head,
-    records: Mapping[str, StepRecord],
-) -> Playback:
-    """Return a new `body` that has got its records. If its objects have changed, it is the second one."""
-    first = Playback(made := body(), errors, head, records)
-    if not first.changed:
-        return first.note_strayed()
-    first.branches.close()  # Two at a time would disturb each other.
-    made.calls.answers.clear()
-    second = Playback(body(), errors, head, records)
-    second.compare_with(first)
-    return second.note_strayed()
-
-
-def shortened(state: Iterable[Entry]) -> tuple[Entry, ...]:
-    """Return the state of a step as its record keeps it."""
-    return tuple((place[:_SHORT], value[:_SHORT]) for place, value in state)
 
 
 def _matches_any(recorded: bytes, digests: tuple[bytes, ...]) -> bool:
     """Return whether any of the digests joined in `recorded` equals the one at the same position."""
     size = len(digests[0])
     return any(recorded[at * size :][:size] == each for at, each in enumerate(digests))
-
-
-def _by_place(entries: Iterable[Entry]) -> dict[bytes, set[bytes]]:
-    values: dict[bytes, set[bytes]] = {}
-    for place, value in entries:
-        values.setdefault(place, set()).add(value)
-    return values
 
 
 def _result(call: Recorded, record: StepRecord) -> Any:

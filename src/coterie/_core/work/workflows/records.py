@@ -14,7 +14,6 @@ import msgspec
 
 from ...errors import InvalidArgument, Outcome, RemoteError
 from ...kernel import StepRecord
-from ...kernel.executions import Entry, ItemMarks, Variables
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import Carrier, RunInfo
@@ -150,14 +149,6 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """Whether the call did not end by itself, because its branch was cancelled."""
     until: float = 0.0
     """In a record that only says that a wait or a step has begun: when it ends at the latest."""
-    fingerprint: bytes = b""
-    """Its `Fingerprints.look`."""
-    variables: Variables | None = None
-    """Those of the objects that outlive the run."""
-    state: tuple[Entry, ...] = ()
-    """Its `Fingerprints.state`, shortened."""
-    items: ItemMarks | None = None
-    """Its `Fingerprints.items`."""
 
     @property
     def is_start(self) -> bool:

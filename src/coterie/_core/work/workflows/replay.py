@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -14,7 +13,7 @@ from ...kernel.error_registry import ErrorRegistry
 from .body import Stuck
 from .branches import last_first
 from .definition import WorkflowDefinition
-from .playback import Playback, played
+from .playback import Playback
 from .records import UNDO, Head, Status, number_of
 from .steps import ContinueCall, StepCall
 from .workflow import Workflow
@@ -48,7 +47,7 @@ def replay(
     try:
         workflow = workflows[head.workflow].of(head)
         workflow.check(head.arguments, head.patches)
-        playback = played(partial(workflow.body, "replay", head, head.arguments, {}), errors, head, records)
+        playback = Playback(workflow.body("replay", head, head.arguments, {}), errors, head, records)
     except InvalidArgument as error:
         return Replayed(f"{head.title} cannot continue it: {error}")
     playback.branches.close()

@@ -41,7 +41,7 @@ from .failures import report_failure
 from .order import NumberedStep
 from .ownership import OwnedRun
 from .payloads import INLINE_BYTES
-from .playback import Playback, played, shortened
+from .playback import Playback
 from .player import Left, Player
 from .records import FOREVER_S, UNDO, UNTIL, Cause, Detail, Head, Status, clipped, encode
 from .runs import Runs
@@ -178,7 +178,7 @@ class Run(OwnedRun, Player):
         arguments = await self.answer(partial(self.payloads.read, head.arguments))
         records = dict(await self.history()) if self._adopted else {}
         body = partial(self._workflow.body, self._runtime.name, head, arguments, self.answers)
-        playback = self._playback = played(body, self.runs.errors, head, records)
+        playback = self._playback = Playback(body(), self.runs.errors, head, records)
         with closing(playback.branches), self.runs.operations.begin("play", self._workflow.name) as operation:
             if cause is not None:
                 await self._go_back(cause, playback)
@@ -569,17 +569,7 @@ class Run(OwnedRun, Player):
 
     def _identified(self, call: StepCall, at: float, **fields: Any) -> bytes:
         """Return a detail with some `fields`, and with all that a replay knows the step by."""
-        look, state, items = call.fingerprints
-        detail = Detail(
-            at,
-            b"".join(call.digests),
-            fingerprint=look,
-            variables=call.held.variables if call.held else None,
-            state=shortened(state),
-            items=items.marked(),
-            **fields,
-        )
-        return encode(detail)
+        return encode(Detail(at, b"".join(call.digests), **fields))
 
     def is_declared(self, error: BaseException) -> bool:
         """Return whether the app declares the type of `error`."""

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Generato
 from copy import deepcopy
 from datetime import UTC, datetime
 from itertools import islice
-from types import CoroutineType, FunctionType, MethodType, coroutine
+from types import CoroutineType, MethodType, coroutine
 from typing import (
     Any,
     Literal,
@@ -30,7 +30,6 @@ import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
-from ...kernel.executions import BoundObjects, Captured, Fingerprints, Held, digest_of
 from ...kernel.remote_methods import remote_method
 from ...kernel.retry import Retry
 from ...ports.annotations import signature_of
@@ -98,7 +97,7 @@ _MAX_BRANCHES = 1000
 """How many branches of one call run side by side."""
 BRANCHES = "a coroutine, such as step(...), sleep(...) or wait_for(signal)"
 _OPTIONS = ("undo", "retry", "timeout_s", "pivot", "repeatable", "name")
-_OTHER_KEYS = "for a key elsewhere, take the id of the event, or `await once(uuid4)`"
+_OTHER_KEYS = "for a key elsewhere, take the id of the event, or `await remember(key, uuid4)`"
 _APART = "give the function its argument by position, or with functools.partial"
 _IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
 
@@ -126,10 +125,7 @@ class Body:
         """The run's answers to queries, by name."""
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
-        self.objects: BoundObjects = BoundObjects(function)
         self.generators: Generators = Generators()
-        self.looks: list[bytes] = []
-        """The `Fingerprints.look` of the latest steps of any branch. `Playback` takes them."""
         self.prefix: str = ""
         """The prefix of positions; empty outside a `gather`."""
         self._calls = 0
@@ -138,11 +134,11 @@ class Body:
         """Return the context for one branch of the `gather` at `position`."""
         branch = Body(self.function, self.patches, self.now, self.answers)
         branch.prefix = f"{position}.{number:04}."
-        branch.objects, branch.generators, branch.looks = self.objects, self.generators, self.looks
+        branch.generators = self.generators
         return branch
 
     def scope(self) -> NoReturn:
-        """Refuse what only a step may do, such as `once`."""
+        """Refuse what only a step may do, such as `remember`."""
         raise InvalidArgument("the body of a workflow cannot do this", hint="do it in a step")
 
     def forked(self, task: object) -> None:
@@ -171,13 +167,13 @@ class Arguments(msgspec.Struct, frozen=True):
         shared = {id(each): each for each in self.clients}
         return Arguments(*deepcopy((self.positional, self.keywords), shared), self.clients)
 
-    def comparable(self, objects: BoundObjects, captured: Captured | None) -> object:
-        """Return what a replay must give again. A client is known as the object of a method is."""
-        if captured is None or not self.clients:
+    def comparable(self) -> object:
+        """Return what a replay must give again: all but the clients."""
+        if not self.clients:
             return self if self.keywords else self.positional
-        known = {id(each): objects.digest(each, str(at), captured) for at, each in enumerate(self.clients)}
-        positional = [known.get(id(each), each) for each in self.positional]
-        return positional, {name: known.get(id(each), each) for name, each in self.keywords.items()}
+        clients = {*map(id, self.clients)}
+        positional = [each for each in self.positional if id(each) not in clients]
+        return positional, {name: each for name, each in self.keywords.items() if id(each) not in clients}
 
 
 class RecordedElsewhere(ABC):
@@ -212,10 +208,6 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     timeout_s: float | None
     pivot: bool
     repeatable: bool
-    fingerprints: Fingerprints = Fingerprints()
-    """Of its function and of the objects that it is bound to: see `Playback`."""
-    held: Held | None = None
-    """Those of the objects that outlive the run."""
     is_named: bool = False
     """Whether the program has given it its name, which no other such step may have."""
     is_of_a_task: bool = False
@@ -443,39 +435,12 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    is_bound = _is_made_by(body, fn) and not bound_to
-    captured = body.objects.begin() if is_bound or given.clients or _is_made_by(body, undo) else None
-    if captured is not None and is_bound:
-        bound_to = tuple(filter(None, [body.objects.digest(fn, "", captured)]))
-    known_by = given.comparable(body.objects, captured)
+    known_by = given.comparable()
     recognized = _digests(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
-    held, fingerprints = None, _of_a_function(default_name, getattr(fn, "__module__", ""))
-    if captured is not None:
-        if is_bound or given.clients:
-            held, arguments = captured.held, (given.positional, given.keywords)
-            fingerprints = body.objects.fingerprints(
-                default_name, captured, arguments, in_branch=bool(body.prefix)
-            )
-        body.objects.touch(fn, undo, *given.clients)
-    body.looks.append(fingerprints.look)
-    rest = retry, timeout_s, pivot, repeatable, fingerprints, held, is_named
+    rest = retry, timeout_s, pivot, repeatable, is_named
     call = StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest)
-    return ask(call) if captured is None else _ask_with(call, captured)
-
-
-@functools.lru_cache(maxsize=4096)
-def _of_a_function(name: str, module: str) -> Fingerprints:
-    return Fingerprints(digest_of((name, module)))  # Two modules may have a function of this name.
-
-
-@coroutine
-def _ask_with(call: StepCall, captured: Captured) -> Generator[Any, Any, Any]:
-    try:
-        return (yield from ask(call))
-    finally:
-        call.body.objects.touch(call.function, *call.arguments.clients)  # They may hold more by now.
-        call.body.objects.end(captured)
+    return ask(call)
 
 
 def sleep(seconds: float) -> Coro[None]:
@@ -696,19 +661,6 @@ def _with_lists(value: Any) -> Any:
 
 def _name_of(function: Any) -> str:
     return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
-
-
-def _is_made_by(body: Body, function: Any) -> bool:
-    """Return whether the body may have made a function, so that what it has captured counts as arguments.
-
-    One that is declared beside the workflow may have captured settings. Those may change.
-    """
-    if type(function) is MethodType:
-        return remote_method(function) is None
-    if type(function) is not FunctionType or "<" not in function.__qualname__:
-        return False
-    around, _, name = function.__qualname__.rpartition("<locals>.")
-    return name.endswith("<lambda>") or not body.function.__qualname__.startswith(around)
 
 
 def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:

@@ -28,6 +28,7 @@ from ...kernel.executions import (
     NoEffects,
     RecordedStep,
     Step,
+    begin_messages,
     begin_step,
     current_scope,
     recorded,
@@ -160,7 +161,7 @@ class Handle(Synchronous, Generic[R]):
         """
         runs, message = await self._runs(), message_of(signal, value, id)
         name = f"signal {signal.name} to {self.path}"
-        async with begin_step(name, message.digest, id) as step:
+        async with begin_messages(name, [id or message.digest]) as step:
             if step.record is None:
                 await acting(runs.signal(self.path, message, step))
 
@@ -278,12 +279,20 @@ class Starter(Synchronous, Generic[P, R]):
         workflow = self.workflow
         start = workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id)
         start = replace(start, awaited=awaited)
-        async with begin_step(f"start {workflow.name}", *self._identity(start)) as step:
+        async with begin_messages(f"start {workflow.base}", [self._ids() or self._identity(start)]) as step:
             if isinstance(step, RecordedStep) and step.record is not None:
                 id_ = step.answer.decode()
             else:
                 id_ = await acting(workflow.runs().start(start, step))
         return Handle(workflow, id_)
+
+    def _ids(self) -> tuple[str, ...]:
+        """Return the ids that identify a start, if any. Debounces and signals reuse the id of a run."""
+        if not self.chosen.id or self.chosen.debounce_s:
+            return ()
+        if self.message is None:
+            return (self.chosen.id,)
+        return (self.chosen.id, self.message.name, self.message.id) if self.message.id else ()
 
     def _identity(self, start: Start) -> tuple[object, ...]:
         """Return what tells a start from others, for an execution that makes it again."""

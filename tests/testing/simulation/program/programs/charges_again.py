@@ -8,7 +8,7 @@ import random
 import shop
 from shop import Declined, app, charges
 
-from coterie import once
+from coterie import remember
 
 __all__ = ["app"]
 
@@ -21,7 +21,8 @@ async def charge(self: shop.Payments, key: str, amount: int) -> None:
         await charges.put(f"{random.getrandbits(64):x}", amount)
         await asyncio.sleep(0.5)
 
-    await once(ask_the_bank)  # What it does counts as outside, where Coterie cannot prevent a repetition.
+    # What the function does counts as outside, where Coterie cannot prevent a repetition.
+    await remember("charge", ask_the_bank)
 
 
 shop.Payments.charge = charge  # type: ignore[method-assign]
