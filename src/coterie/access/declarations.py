@@ -51,7 +51,15 @@ def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -
     principal who started it, and its steps act for that principal. `manage` says who else may see, signal or
     cancel it. Raises `InvalidConfiguration` for anything that `app` does not declare, and for a second rule.
     """
+    if not isinstance(cast("object", app), App):
+        raise InvalidConfiguration(
+            f"restrict takes the app first, not {app!r}", hint="write restrict(app, ...)"
+        )
     if declaration is None:
+        if rules.keys() & {"read", "write"}:  # A map is no function, so this cannot be a decorator.
+            raise InvalidConfiguration(
+                "restrict has got no map", hint="write restrict(app, the_map, read=...)"
+            )
         return lambda declared: restrict(app, declared, **rules)
     name = getattr(declaration, "name", "")
     if app.declared(Workflow).get(name) is declaration:

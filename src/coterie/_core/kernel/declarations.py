@@ -59,8 +59,7 @@ class Declarations:
 
     def __init__(self, name: str, *, payload_codec: PayloadCodec | None = None) -> None:
         self.name: str = checked_name("an app", name)
-        self.authorizer: Authorizer = default_authorizer()
-        """Decides who may start tasks and use maps."""
+        self._authorizer = default_authorizer()
         self.errors: ErrorRegistry = ErrorRegistry()
         """The exceptions that `error` has declared."""
         self.payload_hook: PayloadHook = PayloadHook(payload_codec)
@@ -69,6 +68,21 @@ class Declarations:
         """Where threads find it running in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
         self._state: dict[type, Any] = {}
+
+    @property
+    def authorizer(self) -> Authorizer:
+        """Decides who may start tasks and use maps. Setting it while the app runs raises an error."""
+        return self._authorizer
+
+    @authorizer.setter
+    def authorizer(self, authorizer: Authorizer) -> None:
+        self.presence.disconnect()  # If `.sync` has connected by itself, its next use connects again.
+        if self.presence.running:
+            raise InvalidConfiguration(
+                f"the app {self.name!r} is already running, so it would not enforce a new authorizer",
+                hint="set it when the program is imported, before a node or a connection starts",
+            )
+        self._authorizer = authorizer
 
     def state(self, kind: type[T]) -> T:
         """Return this app's one instance of `kind`, in which an extension keeps what is not a declaration.

@@ -291,3 +291,19 @@ async def test_a_broken_safeguard_is_noticed(test: Any, safeguard: str) -> None:
     with fails_without(safeguard):
         async with Cluster(app, nodes=1, lease_s=30) as cluster:
             await test(cluster)
+
+
+def test_a_rule_that_would_protect_nothing_is_refused() -> None:
+    shop: Any = App("shop")
+    stock = shop.map("stock", int)
+    with pytest.raises(InvalidConfiguration, match="takes the app first"):
+        restrict(stock, write=MEMBERS)
+    with pytest.raises(InvalidConfiguration, match="has got no map"):
+        restrict(shop, write=MEMBERS)
+
+
+async def test_an_authorizer_that_would_not_be_enforced_is_refused() -> None:
+    shop = App("shop")
+    async with Cluster(shop, nodes=1):
+        with pytest.raises(InvalidConfiguration, match="already running"):
+            shop.authorizer = Authorizer()

@@ -94,6 +94,8 @@ def setting(default: T, text: str, metavar: str = "", **traits: bool) -> T:
     credentials and allow `NAME_file`; `for_clients` gives the option to commands that run no node;
     `repeated` joins several options with commas; `per_node` lets `coterie up` count up its port.
     """
+    if isinstance(default, bool):
+        raise InvalidConfiguration("a setting cannot be a bool", hint='use Literal["on", "off"]')
     shown = not (traits.get("url") or traits.get("secret"))
     return field(default=default, repr=shown, metadata={"help": text, "metavar": metavar, **traits})
 
