@@ -54,6 +54,7 @@ def run(page: Path, blocks: list[Example]) -> None:
         for block in blocks:
             if named := FILE.match(block.source):
                 Path(named[1]).write_text(block.source)
+                sys.modules.pop(Path(named[1]).stem, None)  # Another test may have imported one of this name.
             code = compile("\n" * block.line + block.source, str(page), "exec", dont_inherit=True)
             exec(code, vars(module))
     finally:

@@ -7,9 +7,9 @@ installed app, and start a node with `manage.py coterie run`.
 try:
     from .project import app, db
     from .tables import DjangoTables
-except ModuleNotFoundError as error:
-    if error.name != "django":  # Such as the project's settings.
+except ModuleNotFoundError as _error:
+    if _error.name != "django":  # Such as the project's settings.
         raise
-    raise ModuleNotFoundError(f"{error}: pip install 'coterie[django]'", name=error.name) from error
+    raise ModuleNotFoundError(f"{_error}: pip install 'coterie[django]'", name=_error.name) from _error
 
 __all__ = ["DjangoTables", "app", "db"]

@@ -13,8 +13,8 @@ from coterie.services.resilience import Guard, Policy
 try:
     import grpc
     from grpc import StatusCode, aio
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(f"{error}: pip install 'coterie[grpc]'", name=error.name) from error
+except ModuleNotFoundError as _error:
+    raise ModuleNotFoundError(f"{_error}: pip install 'coterie[grpc]'", name=_error.name) from _error
 
 __all__ = ["channel"]
 

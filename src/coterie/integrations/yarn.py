@@ -27,8 +27,8 @@ from coterie.lowlevel import Coro, SystemEntropy, mask_url, patiently, step_here
 
 try:
     import httpx
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(f"{error}: pip install 'coterie[yarn]'", name=error.name) from error
+except ModuleNotFoundError as _error:
+    raise ModuleNotFoundError(f"{_error}: pip install 'coterie[yarn]'", name=_error.name) from _error
 
 __all__ = ["Application", "JobFailed", "Yarn"]
 

@@ -79,13 +79,13 @@ import sys
 # As if they were not installed.
 clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "google", "grpc", "redis"]
 sys.modules.update(dict.fromkeys(clients))
-from coterie._core.engines import all_engines, engines_that_outlive, load
+from coterie._core.engines import all_engines, engines_that_outlive, load_reference
 from coterie._core.ports import Durability
 
 assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 7
 for engine in all_engines():
     try:
-        load(engine, engine.open or engine.open_topic or engine.open_rows)
+        load_reference(engine, engine.open or engine.open_topic or engine.open_rows)
     except Exception as error:
         print(error)
 """
