@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from coterie import App, wait_for
+from coterie import App, receive
 from coterie.services import service
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns
@@ -45,7 +45,7 @@ approved = app.signal("approved", bool)
 @app.workflow
 async def order(number: int) -> None:
     if number % 2:
-        await wait_for(approved)
+        await receive(approved)
 
 
 @service(app)

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import App, Node, NodeConfig, gather, step, step_key, wait_for
+from coterie import App, Node, NodeConfig, gather, receive, step, step_key
 from coterie.errors import Conflict, Unavailable
 from coterie.services import client, service
 
@@ -98,7 +98,7 @@ async def agent(question: str, notes: Sequence[str] = ()) -> str:
         what = " and ".join(thought.searches)
         if not notes:
             progress.set(Progress(f"It wants to look up {what}, and more after that.", asks=True))
-            if not await wait_for(approved):  # For days, if need be.
+            if not await receive(approved):  # For days, if need be.
                 return "Then it remains a secret."
         progress.set(Progress(f"It looks up {what}."))
         searches = (step(search, each, timeout_s=30, repeatable=True) for each in thought.searches)

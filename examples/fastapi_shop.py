@@ -24,7 +24,7 @@ from fastapi import Body, Depends, FastAPI, HTTPException
 from sqlalchemy import ForeignKey, String, create_engine, func, select, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from coterie import App, CoterieError, step, wait_for
+from coterie import App, CoterieError, receive, step
 from coterie.testing import Simulation
 
 
@@ -132,7 +132,7 @@ async def checkout(order_id: int) -> None:
     except SoldOut:
         await step(refuse, order_id)
         return
-    if not await wait_for(payment, timeout_s=15 * 60):
+    if not await receive(payment, timeout_s=15 * 60):
         raise NotPaid(f"order {order_id} was not paid")
     await step(ship, order_id)
 

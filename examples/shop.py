@@ -147,7 +147,8 @@ async def announce(txn: Transaction, order: Order) -> None:
 async def checkout(order: Order) -> str:
     """Sell an order and return its receipt. If that fails, undo what was done."""
     await step(reserve, order, undo=release)
-    receipt = await step(charge, order, undo=refund)
+    # Interruptible, so that a cancellation need not wait for a bank that does not answer.
+    receipt = await step(charge, order, undo=refund, interruptible=True)
     await step(announce, order, pivot=True)  # A parcel cannot be called back.
     return receipt
 

@@ -56,7 +56,7 @@ class Trips:
 
         @self.app.workflow
         async def travel(trip: str, full: bool, nap_s: float) -> None:
-            await step(charge, trip, undo=void)
+            await step(charge, trip, key=trip, undo=void)
             for what in BOOKINGS:
                 await step(book, trip, what, full and what == BOOKINGS[-1], undo=unbook)
                 await sleep(nap_s)

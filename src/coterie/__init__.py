@@ -41,10 +41,11 @@ from ._core.work.workflows import (
     gather,
     now,
     patched,
+    receive,
     sleep,
     step,
     step_key,
-    wait_for,
+    uninterrupted,
 )
 from .errors import CoterieError
 
@@ -84,10 +85,11 @@ __all__ = [
     "now",
     "patched",
     "principal",
+    "receive",
     "remaining_s",
     "remember",
     "sleep",
     "step",
     "step_key",
-    "wait_for",
+    "uninterrupted",
 ]

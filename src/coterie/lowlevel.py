@@ -144,7 +144,8 @@ from ._core.work.tables.steps import SqlStep
 from ._core.work.tables.tables import AnyHandle, AnyWorkflow, BaseTables
 from ._core.work.workflows.records import Status
 from ._core.work.workflows.runs import Runs
-from ._core.work.workflows.steps import Coro, running_step_key, step_here
+from ._core.work.workflows.calls import Coro
+from ._core.work.workflows.steps import running_step_key, step_here
 from ._core.work.workflows.updates import Update
 from ._core.work.workflows.workload import THREADS
 

@@ -3,7 +3,7 @@
 from django.core.mail import send_mail
 from django.db.models import F
 
-from coterie import step, wait_for
+from coterie import receive, step
 from coterie.django import app, db
 
 from .models import Order, Parcel, Product
@@ -50,6 +50,6 @@ def tell_warehouse(order_id: int) -> None:
 @app.workflow
 async def checkout(order_id: int) -> None:
     if await step(reserve, order_id, undo=release):
-        if not await wait_for(paid, timeout_s=3600):
+        if not await receive(paid, timeout_s=3600):
             raise NotPaid
         await step(ship, order_id)

@@ -22,6 +22,8 @@ from coterie.errors import InvalidArgument, Outcome
 
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
 
+_FORMAT = 2
+"""The version of the files' format."""
 _PACKED = "$msgpack"
 """The only key of an object that stands for a value that JSON cannot hold."""
 
@@ -44,7 +46,7 @@ class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     name: str
     at: float
     arguments: str = ""
-    """Their digest, in hexadecimal digits."""
+    """The digest of a step's name, key and arguments, in hexadecimal digits."""
     result: Any = msgspec.UNSET
     error: RecordedError | None = None
     number: int = 0
@@ -52,6 +54,8 @@ class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     interrupted: bool = False
     until: float = 0.0
     """When a wait times out, if it has not ended yet."""
+    delay_s: float = 0.0
+    """The delay that the body has asked for, if it is a timer."""
 
 
 class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -71,7 +75,7 @@ class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 class RecordedRuns(msgspec.Struct, frozen=True, kw_only=True):
     """What a file holds."""
 
-    coterie_runs: int = 1
+    coterie_runs: int = _FORMAT
     """The version of the format."""
     app: str
     runs: tuple[RecordedRun, ...]
@@ -108,6 +112,7 @@ def _step(position: str, record: StepRecord) -> RecordedStep:
         number=detail.number,
         interrupted=detail.interrupted,
         until=detail.until,
+        delay_s=detail.delay_s,
     )
 
 
@@ -151,8 +156,10 @@ def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
         raise InvalidArgument(
             f"{file} holds no recorded runs: {error}", hint="coterie workflows export writes such files"
         ) from error
-    if found.coterie_runs != 1:
-        raise InvalidArgument(f"{file} was written by a later version of Coterie", hint="upgrade this one")
+    if found.coterie_runs != _FORMAT:
+        raise InvalidArgument(
+            f"{file} was written by another version of Coterie", hint="export the runs again with this one"
+        )
     if found.app != app.name:
         raise InvalidArgument(f"{file} has runs of the app {found.app!r}, not of {app.name!r}")
     if not found.runs:
@@ -175,6 +182,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
                     number=step.number,
                     interrupted=step.interrupted,
                     until=step.until,
+                    delay_s=step.delay_s,
                 )
             ),
         )

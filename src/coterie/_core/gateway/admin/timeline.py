@@ -9,7 +9,7 @@ import msgspec
 from ...kernel import StepRecord
 from ...kernel.telemetry.logs import redact
 from ...work.workflows import Head, Status
-from ...work.workflows.records import UNDO, number_of, read_detail
+from ...work.workflows.records import CANCEL, UNDO, read_detail, step_numbers
 from ...work.workflows.replay import Replayed
 
 __all__ = ["Step", "steps_of"]
@@ -19,7 +19,7 @@ class Step(msgspec.Struct, kw_only=True):
     """A line of the timeline. Times are in seconds since 1970."""
 
     number: str
-    """3, or 4.0.1 for the first step in the first branch of a `gather`."""
+    """Steps are numbered in the order in which they have ended. An undo has the number of its step."""
     step: str
     state: str
     """`done`, `undone`, `failed`, `cancelled`, `waited`, `in progress`, `waits` or `next`."""
@@ -29,69 +29,42 @@ class Step(msgspec.Struct, kw_only=True):
     error: str | None = None
 
 
-class _Ends:
-    """When the last call had ended before each one, in the body and in each branch of a `gather`."""
-
-    def __init__(self, began: float) -> None:
-        self._ends = {"": began}
-        self._gathers: dict[str, float] = {}
-        """When each began."""
-
-    def before(self, position: str) -> float:
-        branch = position.rpartition(".")[0]
-        if branch in self._ends:
-            return self._ends[branch]
-        gather = branch.rpartition(".")[0]
-        if gather not in self._gathers:
-            self._gathers[gather] = self.before(gather)
-        return self._gathers[gather]
-
-    def add(self, position: str, end: float) -> None:
-        branch = position.rpartition(".")[0]
-        self._ends[branch] = max(self._ends.get(branch, 0.0), end)
-        if branch:
-            self.add(branch.rpartition(".")[0], end)
-
-
 def steps_of(head: Head, records: Mapping[str, StepRecord], replayed: Replayed, now: float) -> list[Step]:
-    """Return the steps of a run: those that were done, then those that were undone, then what is next."""
-    records = {at: each for at, each in records.items() if not read_detail(each.detail).is_start}
-    ends = _Ends(head.began)
-    steps: list[Step] = []
-    undone: list[Step] = []
-    for position, record in records.items():
-        step = _recorded(position, record, ends.before(position), now)
-        if position.endswith(UNDO):
-            undone.append(step)
-            continue
-        steps.append(step)
-        ends.add(position, (step.began or 0.0) + (step.took_s or 0.0))
-    steps += sorted(undone, key=lambda step: step.began or 0.0)
-    if head.has_ended:
-        return steps
-    if head.cause is not None:
-        state = "in progress" if head.status is Status.RUNNING else "next"
-        return steps + [Step(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]]
+    """Return the steps and undos of a run in the order in which they have ended, and then what is next."""
+    details = {at: read_detail(record.detail) for at, record in records.items()}
+    ended = [at for at in records if not details[at].until]
+    waiting = {} if head.has_ended else dict(replayed.open)
+    if replayed.problem and not head.has_ended:  # Then only the journal can tell what the run waits for.
+        waiting |= {at: records[at].name for at, each in details.items() if each.until and not each.is_start}
+    numbers = step_numbers([*ended, *(at for at in waiting if at not in ended)])
+    steps, last = [], head.began
+    for position in ended:
+        if position != CANCEL:
+            steps.append(_recorded(position, records[position], last))
+            steps[-1].number = str(numbers.get(position.removesuffix(UNDO), ""))
+        last = max(last, details[position].at)
     is_running = head.status is Status.RUNNING
-    for position, name in replayed.open:
-        if position not in records:
-            step = Step(number=number_of(position), step=name, state="in progress" if is_running else "next")
-            if name.startswith("signal ") and (is_running or head.signals):
-                step.state = "waits"
-            if step.state != "next":
-                step.began = ends.before(position)
-                step.took_s = max(0.0, now - step.began)
-            steps.append(step)
+    if head.cause is not None and not head.has_ended and not waiting:
+        state = "in progress" if is_running else "next"
+        return steps + [Step(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]]
+    for position, name in waiting.items():
+        step = Step(number=str(numbers[position]), step=name, state="in progress" if is_running else "next")
+        start = details.get(position) if position not in ended else None
+        if (start and not start.is_start) or (name.startswith("signal ") and (is_running or head.signals)):
+            step.state = "waits"
+        if step.state != "next":
+            step.began = start.at if start else last
+            step.took_s = max(0.0, min(start.until if start else now, now) - step.began)
+        steps.append(step)
     return steps
 
 
-def _recorded(position: str, record: StepRecord, before: float, now: float) -> Step:
+def _recorded(position: str, record: StepRecord, before: float) -> Step:
+    """Return the line for a call that has ended. `before` is the time of the record before it."""
     detail = read_detail(record.detail)
-    step = Step(number=number_of(position), step=record.name, state="done", attempts=detail.attempts)
+    step = Step(number="", step=record.name, state="done", attempts=detail.attempts)
     step.began, step.took_s = detail.at - detail.took_s, detail.took_s
-    if detail.until:
-        step.state, step.took_s = "waits", max(0.0, min(detail.until, now) - detail.at)
-    elif detail.interrupted:
+    if detail.interrupted:
         step.state, step.began, step.took_s = "cancelled", before, max(0.0, detail.at - before)
     elif record.name == "sleep" and not detail.arguments:
         step.state = "waited"

@@ -287,6 +287,12 @@ class Replay:
         asks = [each.ask for each in self._waiters.values()]
         own = [each.ask for each in self._waiters.values() if each.branch.name == record.branch]
         ask = next((each for each in asks if each.name == record.name), (own or asks or [END])[0])
+        if self._has_timed_out:
+            return Diverged(
+                f"a retry has waited {_PATIENCE_S:g} s for one of its tasks to repeat {record.name!r}",
+                hint="a task with new work may hold a lock or a semaphore that it needs. Start a task for "
+                "each item, and limit those with a queue; or declare the code with repeatable=True",
+            )
         if record.in_handler:
             return Diverged(
                 f"an earlier attempt has done {record.name!r} in an `except` or `finally` after an error, "

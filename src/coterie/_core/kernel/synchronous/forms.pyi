@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from coterie._core.gateway.admin.facts import NodeStatus
+from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.state.coordination.election import Leader
 from coterie._core.state.coordination.lease import Lease
@@ -25,9 +26,10 @@ from coterie._core.state.strong.maps import MapChange
 from coterie._core.state.strong.values import Item
 from coterie._core.work.schedules.machine import Run, SchedulePolicy, Unparking
 from coterie._core.work.workflows.batch import Progress
+from coterie._core.work.workflows.body import Body
 from coterie._core.work.workflows.queries import Query
 from coterie._core.work.workflows.queues import Queue
-from coterie._core.work.workflows.records import Status
+from coterie._core.work.workflows.records import Detail, Head, Status
 from coterie._core.work.workflows.signals import Signal
 from coterie._core.work.workflows.status import RunStatus
 from coterie._core.work.workflows.updates import Update
@@ -125,6 +127,16 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
     @property
     def function(self) -> Callable[_P, Any]:
         """The function as it was written. Calling it involves no node, which suits unit tests."""
+    def body(
+        self,
+        head: Head,
+        arguments: bytes,
+        recorded: Mapping[str, Detail],
+        *,
+        node: str,
+        answers: dict[str, bytes],
+        errors: ErrorRegistry,
+    ) -> Body: ...
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process."""
     def map(
@@ -296,7 +308,7 @@ class BlockingHandle(_Form, Generic[_R]):
     def resume(self) -> None:
         """Continue a parked run from the step where it stopped. Does nothing to other runs."""
     def signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> None:
-        """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later."""
+        """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later."""
     def update(self, update: Update[_A, _B], value: _A, *, id: str = "") -> _B:
         """Send the run a value as `signal` does, and wait for its answer."""
     def query(self, query: Query[_A]) -> _A | None:

@@ -36,9 +36,9 @@ from ...kernel.synchronous import Synchronous, forms, in_thread, is_plain
 from ...ports.annotations import signature_of, type_of
 from ...ports.codec import UNENCODABLE, Codec, PayloadHook, codec_for
 from ...ports.context import acting, bound
+from ..workflows.calls import Arguments, RecordedElsewhere, RunningStep
 from ..workflows.keys import Keys
 from ..workflows.records import UNDO, Cause, encode
-from ..workflows.steps import Arguments, RecordedElsewhere, RunningStep
 from .binding import TablesBinding
 from .connector import Connector, Dialect, Isolation, OwnSql, Sql, Trouble, trouble_of
 

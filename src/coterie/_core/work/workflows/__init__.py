@@ -6,6 +6,7 @@ recorded, and waits.
 
 from .batch import Batch, Progress
 from .block import WorkflowBlock
+from .branches import first, gather, uninterrupted
 from .queries import Query
 from .queues import Queue
 from .records import Head, Status
@@ -13,7 +14,7 @@ from .runner import Runner
 from .runs import Runs
 from .signals import Signal
 from .status import RunStatus
-from .steps import current_run, first, gather, now, patched, sleep, step, step_key, wait_for
+from .steps import current_run, now, patched, receive, sleep, step, step_key
 from .task import Task
 from .updates import Request, Update
 from .workflow import Handle, Starter, Workflow
@@ -41,8 +42,9 @@ __all__ = [
     "gather",
     "now",
     "patched",
+    "receive",
     "sleep",
     "step",
     "step_key",
-    "wait_for",
+    "uninterrupted",
 ]

@@ -1,50 +1,131 @@
-"""Drives the body of a workflow by hand, so that it awaits only what a journal can repeat. No I/O."""
+"""The body of a run, as a state machine: it gets records, and says which calls it waits for.
+
+`AsyncBody` runs the function of a workflow on a `DeterministicLoop`. `SingleStep` is the body of a task,
+which needs no loop.
+"""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from contextvars import Context
-from typing import Any
+import asyncio
+import inspect
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from ...errors import InvalidArgument
+from ...kernel.error_registry import ErrorRegistry
 from ...kernel.telemetry.logs import ErrorGroups
 from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
-from .coroutines import abandon
-from .steps import BRANCHES, Asked, Body, Coro
+from .calls import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
+from .loop import DeterministicLoop, HeldFuture, Stuck, Timer
+from .positions import Positions
+from .records import FOREVER_S, Head
+from .signals import Signal
 
-__all__ = ["Ended", "PlayedBody", "Stuck", "Unclosed"]
+__all__ = ["UNDO_SCOPES", "AsyncBody", "Body", "Continue", "Ended", "SingleStep", "body_here"]
 
-_STUBBORN = 100
-"""How often `close` tries to end a body that keeps awaiting something in a `finally`."""
+R = TypeVar("R")
 
+_log = logging.getLogger("coterie.workflows")
 
-class Stuck(BaseException):
-    """The run needs a person. The message says why, and what to do.
-
-    It is not an `Exception`, so a body that catches all errors cannot swallow it.
-    """
+UNDO_SCOPES: ContextVar[tuple[set[str], ...]] = ContextVar("coterie_undo_scopes", default=())
+"""For each branch of `first` that the running task is in, the positions of the branch's steps."""
+_IS_SHIELDED: ContextVar[bool] = ContextVar("coterie_is_shielded", default=False)
 
 
-class Unclosed(Stuck):
-    """The body has left a generator that has yet to clean up. Even a cancel waits for that."""
+class Continue(BaseException):
+    """Raised by `continue_as_new` to end the body. `workflow` is the version to continue with."""
 
-    def __init__(self, generator: str) -> None:
-        super().__init__(
-            f"the body has left the generator {generator!r} early, so that it cannot clean up. Use it within "
-            f"`async with contextlib.aclosing({generator}(...))`, and resume the run. If steps have run "
-            "since it was left, that block must include them"
-        )
+    def __init__(self, workflow: Any, arguments: bytes) -> None:
+        super().__init__()
+        self.workflow = workflow
+        self.arguments = arguments
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """A body has returned `value`, or raised `error`."""
+    """A body has returned `value`, or raised `error`. After `continue_as_new`, the value is a `Continue`."""
 
     value: Any = None
     error: BaseException | None = None
+
+
+class Body(ABC):
+    """A body that has run up to its first calls. It moves only when `answer` or `cancel` is called."""
+
+    def __init__(self) -> None:
+        self.open: dict[str, Recorded] = {}
+        """The calls that it waits for, by position."""
+        self.doomed: set[str] = set()
+        """The positions of the open steps that are to be interrupted."""
+        self.withdrawn: set[str] = set()
+        """The positions of the timers and waits that it has cancelled. They end without a record."""
+        self.undoable: dict[str, StepCall] = {}
+        """The steps that have an `undo` and may have had an effect, in the order of their records."""
+        self.ended: Ended | None = None
+        self.is_cancelled: bool = False
+        self._changed: dict[str, Recorded] = {}
+
+    @property
+    def mistake(self) -> Stuck | None:
+        """What its code has done wrong, if anything. Then it does not move any more."""
+        return None
+
+    def take_changes(self) -> list[Recorded]:
+        """Return the calls that were opened, doomed or withdrawn since the last time."""
+        changed, self._changed = self._changed, {}
+        return list(changed.values())
+
+    def to_undo(self) -> list[StepCall]:
+        """Return the steps to undo, the last one first."""
+        return list(reversed(self.undoable.values()))
+
+    @abstractmethod
+    def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
+        """End an open call at the time `at`, and run until the body waits again."""
+
+    @abstractmethod
+    def cancel(self, at: float, *, interrupt: bool) -> None:
+        """Cancel the run at the time `at`. With `interrupt`, all open steps count as interruptible."""
+
+    def close(self) -> None:  # noqa: B027 - a body without coroutines has nothing to end
+        """End its coroutines, because the run leaves memory."""
+
+    def _add(self, call: Recorded) -> None:
+        self.open[call.position] = self._changed[call.position] = call
+
+    def _remove(self, call: Recorded) -> None:
+        del self.open[call.position]
+        self._changed.pop(call.position, None)
+        self.doomed.discard(call.position)
+
+    def _doom(self, call: Recorded) -> None:
+        if call.position not in self.doomed:
+            self.doomed.add(call.position)
+            self._changed[call.position] = call
+
+
+class SingleStep(Body):
+    """The body of a task. It has one step, and ends as that does."""
+
+    def __init__(self, call: StepCall, *, is_cancelled: bool) -> None:
+        super().__init__()
+        self._add(call)
+        if is_cancelled:  # Nothing can come before or after it, so the cancellation needs no record.
+            self.cancel(0.0, interrupt=True)
+
+    def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
+        self._remove(call)
+        self.ended = Ended(value, error)
+
+    def cancel(self, at: float, *, interrupt: bool) -> None:
+        self.is_cancelled = True
+        self.doomed.update(self.open)
 
 
 class _NoHandles(Bindings):
@@ -54,78 +135,271 @@ class _NoHandles(Bindings):
         if key is ErrorGroups:  # A body may log.
             return
         used = key[1] if isinstance(key, tuple) else key
-        raise Stuck(f"the body used {used!r} directly, which cannot be replayed: do it in a step")
+        why = f"the body used {used!r} directly, which cannot be replayed: do it in a step"
+        body_here("a handle").loop.fail(why)
+        raise Stuck(why)
 
 
-class PlayedBody:
-    """The coroutine of a run, or of a branch of it. It runs in `context`, and changes that."""
+class AsyncBody(Body):
+    """The body of a workflow: the coroutine that `function` returns, and the tasks that it creates."""
 
-    def __init__(self, node: str, coroutine: Coro[Any], calls: Body, context: Context) -> None:
-        self.calls: Body = calls
-        self._node = node
-        self._coroutine = coroutine
-        self._context = context
-        self._awaits_a_call = False
-        context.run(CURRENT.set, Call(node, _NoHandles(), execution=calls))
+    def __init__(
+        self,
+        function: Callable[[], Coro[Any]],
+        *,
+        node: str,
+        head: Head,
+        patches: Mapping[str, bool],
+        answers: dict[str, bytes],
+        errors: ErrorRegistry,
+        positions: Positions,
+    ) -> None:
+        super().__init__()
+        self.patches: Mapping[str, bool] = patches
+        """Whether the run began with each patch of the workflow."""
+        self.answers: dict[str, bytes] = answers
+        """The run's answers to queries, by name."""
+        self.loop: DeterministicLoop = DeterministicLoop(head.began)  # type: ignore[abstract] # it refuses the rest
+        self._path = head.path
+        self._errors = errors
+        self._positions = positions
+        self._turn = 0  # How many records the body has got.
+        self._waiters: dict[str, asyncio.Future[Any] | Timer] = {}
+        self._step_errors: dict[int, BaseException] = {}  # By `id`.
+        self._expected: list[tuple[str, Coro[Any]]] = []
+        self._leftovers: list[asyncio.Task[Any]] = []
+        context = copy_context()
+        context.run(CURRENT.set, Call(node, _NoHandles(), execution=self))
+        with self.loop.advance(head.began):
+            self._main = self.loop.create_task(_call(function), context=context)
+        self._end_turn()
 
-    def resume(self, value: Any, error: BaseException | None) -> Asked | Ended:
-        """Give the body the result of what it awaits, and return what it awaits next, or how it has ended."""
-        answer = [value, error] if self._awaits_a_call else None
-        self._awaits_a_call = False
-        try:
-            asked = self._run(self._coroutine.send, answer)
-        except StopIteration as stop:
-            return Ended(stop.value)
-        except KeyboardInterrupt:
-            raise
-        except BaseException as left:  # noqa: BLE001 - even `sys.exit()`: nobody has asked the node to end
-            return Ended(error=left)
-        if not isinstance(asked, Asked):
-            frame = getattr(self._coroutine, "cr_frame", None)
-            where = f"at {frame.f_code.co_filename}:{frame.f_lineno}" if frame else "in a generator"
-            self._run(abandon, self._coroutine)
-            return Ended(
-                error=Stuck(
-                    f"the body awaits something {where} that cannot be replayed: do it in a step, "
-                    "or use coterie's own `sleep`, `gather` and `first`"
-                )
-            )
-        asked.call.body.pending.pop(asked.call.position, None)
-        self._awaits_a_call = True
-        return asked
+    # For the run.
 
-    def next_branch(self, position: str, number: int, rest: Iterator[Any]) -> PlayedBody | Ended | None:
-        """Return a branch of the call at `position`, or the error of `rest`, or None if that has no more.
+    @property
+    def mistake(self) -> Stuck | None:
+        return self.loop.mistake
 
-        `rest` may be a generator that calls `step`, so it runs as a part of this body.
-        """
-        try:
-            coroutine = self._run(next, rest)
-        except StopIteration:
-            return None
-        except KeyboardInterrupt:
-            raise
-        except BaseException as left:  # noqa: BLE001 - as in `resume`
-            return Ended(error=left)
-        if not hasattr(coroutine, "send"):
-            return Ended(error=Stuck(f"a branch must be {BRANCHES}, not {coroutine!r:.100}"))
-        return PlayedBody(self._node, coroutine, self.calls.branch(position, number), self._context.copy())
+    def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
+        self._remove(call)
+        waiter = self._waiters.pop(call.position)
+        with self.loop.advance(at):
+            if isinstance(waiter, Timer):
+                self.loop.fire(waiter)
+            elif error is None:
+                waiter.set_result(value)
+            else:
+                self._step_errors[id(error)] = error
+                waiter.set_exception(error)
+        self._end_turn()
+
+    def cancel(self, at: float, *, interrupt: bool) -> None:
+        self.is_cancelled = True
+        # An open pivot has not begun, or the run could not have been cancelled.
+        steps = [
+            call for call in self.open.values() if isinstance(call, StepCall) and (interrupt or call.pivot)
+        ]
+        with self.loop.advance(at):
+            self._main.cancel()
+        for call in steps:
+            self._doom(call)
+        self._end_turn()
 
     def close(self) -> None:
-        """End the body. Its `finally` blocks run, but cannot await anything.
+        self.loop.unload()
+        for _, coroutine in self._expected:
+            if _is_unstarted(coroutine):
+                coroutine.close()
 
-        Each call that it awaits raises `GeneratorExit`. Python's own `close` would drop a helper that awaits
-        in a `finally`, and raise a `RuntimeError` in its caller.
-        """
-        if not self._awaits_a_call:
+    # For `step` and its siblings.
+
+    def expect_await(self, name: str, coroutine: Coro[R]) -> Coro[R]:
+        """Return a coroutine, and note that the body must await it before it returns."""
+        self._expected.append((name, coroutine))
+        return coroutine
+
+    def refuse(self, why: str) -> Coro[Any]:
+        """Park the run, and return a coroutine that never ends."""
+        never = self.loop.fail(why)
+        return self.expect_await("", _call(lambda: never))
+
+    async def perform(self, call: StepCall) -> Any:
+        """Wait for a step. If a cancellation takes the place of its result, undo it first."""
+        if call.pivot and asyncio.current_task() is not self._main:
+            await self.loop.fail(
+                f"the step {call.name!r} cannot be a pivot inside gather, first, wait_for or another task: "
+                "await it in the body itself"
+            )
+        if call.pivot and self.is_cancelled:
+            raise asyncio.CancelledError
+        call.position = self._positions.of_step(call.digests)
+        for scope in UNDO_SCOPES.get():
+            scope.add(call.position)
+        future = self._wait_for(call)
+        try:
+            return await future
+        except asyncio.CancelledError:
+            if call.pivot and future.exception() is None:  # It cannot be undone, so the body must know of it.
+                return future.result()
+            await self.undo(call)
+            raise
+
+    async def undo(self, call: StepCall) -> None:
+        """Wait for the undo of a step, unless it needs none, or another task has begun it."""
+        if call.position in self.undoable and call.position not in self.open:
+            await self._wait_for(UndoCall(call.position, f"undo {call.name}", call))
+
+    async def receive(self, signal: Signal[Any], timeout_s: float | None) -> Any:
+        """Wait for a signal."""
+        position = self._positions.of_wait(signal.name)
+        return await self._wait_for(WaitCall(position, f"signal {signal.name}", signal, timeout_s))
+
+    async def shield(self, coroutine: Coro[R]) -> R:
+        """Run a coroutine in a task that nothing cancels. A cancellation of the caller waits for its end."""
+        context, ended = copy_context(), HeldFuture(self.loop)
+        context.run(_IS_SHIELDED.set, True)
+        task = self.loop.create_task(coroutine, context=context)
+        task.add_done_callback(ended.set_result)
+        await ended
+        return task.result()
+
+    async def continue_as_new(self, workflow: Any, arguments: bytes) -> NoReturn:
+        """End the body, so that the run begins again with these arguments."""
+        if asyncio.current_task() is not self._main:
+            await self.loop.fail(
+                "continue_as_new belongs in the body itself, not inside gather, first or another task"
+            )
+        raise Continue(workflow, arguments)
+
+    def check_error(self, error: BaseException | None) -> None:
+        """Park the run if an error that the body does not handle is a bug, and not a reason to fail."""
+        for each in _leaves(error):
+            if not (
+                isinstance(each, TimeoutError | Continue)
+                or (isinstance(each, asyncio.CancelledError) and self.is_cancelled)
+                or id(each) in self._step_errors
+                or self._errors.find(each) is not None
+            ):
+                self.loop.fail(
+                    f"the body raised {type(each).__name__}: {each}. To end the run, an error must come "
+                    "from a step, or be declared with @app.error",
+                    each,
+                )
+
+    def scope(self) -> NoReturn:
+        """Refuse what only a step may do, such as `remember`."""
+        raise InvalidArgument("the body of a workflow cannot do this", hint="do it in a step")
+
+    def forked(self, task: object) -> None:
+        """Do nothing: the body's own loop keeps track of its tasks."""
+
+    # Within.
+
+    def _wait_for(self, call: Recorded) -> asyncio.Future[Any]:
+        future = self._waiters[call.position] = HeldFuture(self.loop, partial(self._on_cancel, call))
+        self._add(call)
+        return future
+
+    def _on_cancel(self, call: Recorded) -> bool:
+        """Return whether a call that the body cancels ends at once. A step ends only with its record."""
+        if isinstance(call, SleepCall | WaitCall):
+            del self.open[call.position], self._waiters[call.position]
+            self.withdrawn.add(call.position)
+            self._changed[call.position] = call
+            return True
+        if isinstance(call, StepCall) and call.interruptible:
+            self._doom(call)
+        return False
+
+    def _end_turn(self) -> None:
+        """Once all tasks wait, see whether the body has ended, and turn its new timers into calls."""
+        while self._main.done() and self.ended is None and self.mistake is None:
+            if not all(task.done() for task in self._leftovers):
+                break
+            with self.loop.advance(0.0):
+                self._shut_down()
+        if self.loop.new_timers:
+            self._add_timers()
+        self._turn += 1
+        if self.ended is None and not self.open:
+            self._fail_as_deadlocked()
+
+    def _fail_as_deadlocked(self) -> None:
+        why = "the body waits for something that is no step, timer or signal, so nothing can wake it"
+        if (task := self.loop.last_finished) is not None and (error := task.exception()) is not None:
+            self.loop.fail(f"{why}. One of its tasks has raised {type(error).__name__}: {error}", error)
+        self.loop.fail(f"{why}. Wait for the outside in a step, or with receive(signal)")
+
+    def _add_timers(self) -> None:
+        timers = [timer for timer in self.loop.new_timers if not timer.cancelled()]
+        self.loop.new_timers.clear()
+        delays = [max(0.0, min(timer.deadline - self.loop.time(), FOREVER_S)) for timer in timers]
+        for timer, delay, position in zip(
+            timers, delays, self._positions.of_timers(self._turn, delays), strict=True
+        ):
+            call = SleepCall(position, delay)
+            timer.on_cancel = partial(self._on_cancel, call)
+            self._waiters[position] = timer
+            self._add(call)
+
+    def _shut_down(self) -> None:
+        """Take the next step of ending as `asyncio.run` does: cancel other tasks, then close generators."""
+        main, loop = self._main, self.loop
+        error = asyncio.CancelledError() if main.cancelled() else main.exception()
+        self.check_error(error)
+        if self.mistake is not None:
             return
-        self._awaits_a_call = False
-        with suppress(BaseException):  # A `finally` may miss the result of the call, or pass on a cancel.
-            for _ in range(_STUBBORN):
-                asked = self._run(self._coroutine.send, [None, GeneratorExit()])
-                if not isinstance(asked, Asked) or asked.handling is sys.exception():
-                    break  # It has swallowed the error.
-            self._run(abandon, self._coroutine)
+        if loop.tasks:
+            self._leftovers = list(loop.tasks)
+            for task, context in list(loop.tasks.items()):
+                if (
+                    not task.cancelling()
+                    and not context.get(_IS_SHIELDED)
+                    and task.cancel()
+                    and error is None
+                ):
+                    text = "the run %s has returned without awaiting its task %s, which is now cancelled"
+                    _log.warning(text, self._path, getattr(task.get_coro(), "__qualname__", ""))
+        elif loop.close_next_generator():
+            self._leftovers = list(loop.tasks)
+        elif failures := [each for each in _leaves(error) if not isinstance(each, Continue)]:
+            self.ended = Ended(error=failures[0])
+        elif forgotten := self._forgotten():
+            loop.fail(f"the body called {forgotten!r} without awaiting it")
+        else:
+            self.ended = Ended(main.result() if error is None else next(_leaves(error)))
 
-    def _run(self, function: Callable[[Any], Any], argument: object) -> Any:
-        return self.calls.generators.track(self._context, function, argument)
+    def _forgotten(self) -> str:
+        """Return the name of a call that was never awaited, unless a cancellation may be the reason."""
+        if self.is_cancelled or self.loop.has_cancelled_a_task:
+            return ""
+        return next((name for name, each in self._expected if _is_unstarted(each)), "")
+
+
+def body_here(what: str) -> AsyncBody:
+    """Return the body that calls `what`; raise `InvalidArgument` outside of any."""
+    here = CURRENT.get(None)
+    body = None if here is None else here.execution
+    if not isinstance(body, AsyncBody):
+        raise InvalidArgument(
+            f"{what} is for the body of a workflow",
+            hint="declare the function with @app.workflow; within a step, call what you need directly",
+        )
+    return body
+
+
+async def _call(function: Callable[[], Any]) -> Any:
+    return await function()
+
+
+def _is_unstarted(coroutine: Coro[Any]) -> bool:
+    return inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+
+
+def _leaves(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error, or the errors of an exception group at any depth."""
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _leaves(each)
+    elif error is not None:
+        yield error

@@ -17,13 +17,13 @@ from ...errors import Conflict, NotFound
 from ...kernel import StepRecord, read_record
 from ...kernel.executions import OUTAGES, FinalStep
 from ...ports.store import Commit
-from .body import Stuck
+from .calls import Arguments, StepCall, salted
+from .loop import Stuck
 from .options import Options
 from .ownership import OwnedRun
 from .payloads import pieces_of
 from .records import CHILD, Head, Parent, Status, path_of, read_head
 from .runs import Start
-from .steps import Arguments, StepCall, salted
 from .waits import Waits
 from .workflow import Workflow
 

@@ -20,9 +20,11 @@ from ...kernel.retry import Retry
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.context import current
 from ..processes import SLICE_S, Job, Workers
+from .body import body_here
+from .calls import Arguments, Coro, StepCall, salted
 from .definition import WorkflowDefinition
 from .records import Cause, Head
-from .steps import Arguments, Coro, encode_result, salted, step_here, worker_step
+from .steps import encode_result, step_here, worker_step
 
 __all__ = ["Chunks", "Outcomes"]
 
@@ -59,7 +61,7 @@ class _Task(Protocol):
     @property
     def inputs(self) -> Codec[list[Any]]: ...
     def call(self, arguments: dict[str, Any], key: str = "") -> Coro[Any]: ...
-    def as_step(self, function: Callable[..., Any], given: Arguments, **changes: Any) -> Coro[Any]: ...
+    def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall: ...
 
 
 class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
@@ -96,7 +98,9 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
             else:
                 one, given = partial(self._call, at), Arguments((inputs[at],), {})
                 try:
-                    done.results.append(await task.as_step(one, given, retry=task.retry or _RETRY))
+                    done.results.append(
+                        await self._step(f"input {at}", one, given, retry=task.retry or _RETRY)
+                    )
                     size += len(task.result.encode(done.results[-1]))
                 except Exception as error:  # noqa: BLE001 - it is the outcome of this input
                     cause = Cause.of(task.errors.to_failure_with_traceback(error))
@@ -105,12 +109,20 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                     in_slices = task.job is not None
         return done
 
+    def _step(self, key: str, function: Callable[..., Any], given: Arguments, **changes: Any) -> Coro[Any]:
+        """Return a step that has the options of the task, with `changes` to them."""
+        call = msgspec.structs.replace(
+            self._task.as_step(function, given), digests=(key.encode(),), **changes
+        )
+        return body_here("a chunk").perform(call)
+
     async def _try_slice(self, inputs: list[Any], first: int) -> bytes:
         """Return the reply of a worker to the inputs from `first` on, or nothing."""
         task = self._task
         given, timeout_s = Arguments((task.inputs.encode(inputs[first:]), first), {}), task.timeout_s
         try:
-            encoded: bytes = await task.as_step(
+            encoded: bytes = await self._step(
+                f"slice {first}",
                 self._slice,
                 given,
                 name=f"slice of {task.base}",

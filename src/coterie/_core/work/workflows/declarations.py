@@ -11,11 +11,11 @@ from ...kernel.declarations import Declarations
 from ...kernel.retry import Retry
 from ...kernel.synchronous import as_async
 from ...ports.context import RunInfo
+from .calls import Coro
 from .failures import FailureHooks
 from .queries import Query
 from .queues import Queue
 from .signals import Signal
-from .steps import Coro
 from .task import Task
 from .updates import Update
 from .workflow import Workflow
@@ -80,8 +80,8 @@ class WorkflowDeclarations(Declarations):
     ) -> Any:
         """Declare an `async def` function as a workflow: its runs continue even if their node dies.
 
-        The body may await only `step`, `sleep`, `wait_for`, `gather` and `first`. A node that takes over a
-        run replays the body from its journal, so the body must call the same steps each time.
+        The body is ordinary asyncio code without I/O: it has effects and reads data only through `step`. A
+        node that takes over a run replays the body from its journal, so it must always call the same steps.
 
         A run keeps the `version` that it started with, and only nodes that declare that version work on it.
         So declare a new version next to the old one. For small changes, use `patches`: see `patched`.

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Collection
-from contextvars import copy_context
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from typing import Any, Generic, ParamSpec, TypeVar
 
@@ -13,6 +12,7 @@ import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...kernel import checked_function, checked_name
+from ...kernel.error_registry import ErrorRegistry
 from ...ports.annotations import signature_of, type_of
 from ...ports.codec import (
     PLAIN_PAYLOADS,
@@ -26,11 +26,13 @@ from ...ports.codec import (
     result_codec,
 )
 from ...ports.ranges import Range
-from .body import PlayedBody, Stuck
+from .body import AsyncBody, Body
+from .calls import Coro
+from .loop import Stuck
 from .options import Options
+from .positions import Positions
 from .queues import Queue
-from .records import Head
-from .steps import Body, Coro
+from .records import Detail, Head
 
 __all__ = ["WorkflowDefinition"]
 
@@ -101,21 +103,34 @@ class WorkflowDefinition(Generic[P, R]):
     def _check_function(self) -> None:
         checked_function("a workflow", self._function)
 
-    def _played(self, arguments: dict[str, Any]) -> Coro[R]:
-        """Return the coroutine that is the body of a run."""
-        return self._function(**arguments)  # type: ignore[call-arg]
-
     def of(self, head: Head) -> WorkflowDefinition[..., Any]:
         """Return what defines one of its runs."""
         return self
 
-    def body(self, node: str, head: Head, arguments: bytes, answers: dict[str, bytes]) -> PlayedBody:
+    def body(
+        self,
+        head: Head,
+        arguments: bytes,
+        recorded: Mapping[str, Detail],
+        *,
+        node: str,
+        answers: dict[str, bytes],
+        errors: ErrorRegistry,
+    ) -> Body:
         """Return the body of a run; raise `InvalidArgument` if this version has other parameters."""
+        return AsyncBody(
+            functools.partial(self._function, **self._decode(arguments)),
+            node=node,
+            head=head,
+            patches={name: name in head.patches for name in self.patches},
+            answers=answers,
+            errors=errors,
+            positions=Positions(recorded),
+        )
+
+    def _decode(self, arguments: bytes) -> dict[str, Any]:
         given = self.arguments.decode(arguments)
-        coroutine = self._played({name: getattr(given, name) for name in self._signature.parameters})
-        patches = {name: name in head.patches for name in self.patches}
-        calls = Body(self._function, patches, head.began, answers)
-        return PlayedBody(node, coroutine, calls, copy_context())
+        return {name: getattr(given, name) for name in self._signature.parameters}
 
     def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
         """Raise `InvalidArgument` if this version lacks one of the parameters, or a field inside of one."""

@@ -22,6 +22,7 @@ from ...ports.wire import to_failure
 from .keys import path_in_index, waits_since
 from .ownership import OwnedRun
 from .records import (
+    CANCEL,
     CHILD,
     FOREVER_S,
     UNDO,
@@ -36,6 +37,7 @@ from .records import (
     read_detail,
     read_head,
     read_past,
+    step_numbers,
 )
 from .runs import Runs
 
@@ -159,7 +161,7 @@ async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, StepRecord]]:
 
 
 async def _past_of(runs: Runs, head: Head) -> list[tuple[str, StepRecord]]:
-    """Return the records of a run, or of its last turn, with their positions, in the order of its calls."""
+    """Return the records of a run, or of its last turn, with their positions, as `past_records` does."""
     payloads = runs.payloads(head.path)
     if head.has_ended:
         entry = await runs.store.get(runs.keys.past(head.path))
@@ -204,21 +206,21 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     if head.chunk is not None:
         raise InvalidArgument(f"the run {path} is a chunk of a batch", hint="map its inputs with a new id")
     details = {position: read_detail(record.detail) for position, record in records.items()}
-    steps = {at: record.name for at, record in records.items() if at.isdigit() and not details[at].is_start}
-    found = [position for position, name in steps.items() if step in {name, str(int(position))}]
+    numbers = step_numbers(at for at in records if not details[at].is_start)
+    found = [at for at, number in numbers.items() if step in {records[at].name, str(number)}]
     if len(found) != 1:
-        there = ", ".join(f"{int(position)} {name}" for position, name in steps.items())
+        there = ", ".join(f"{number} {records[at].name}" for at, number in numbers.items())
         raise InvalidArgument(
             f"the run {path} has {len(found) or 'no'} steps {step!r}",
             hint=f"name one by its number: {there or 'it has done none'}",
         )
-    before = [each for each in records.items() if each[0][:6] < found[0] and not details[each[0]].until]
-    fork_at = details[found[0]].number or math.inf  # What `first` has undone before that is part of the past.
-    if undone := [
-        record.name
-        for position, record in before
-        if position.endswith(UNDO) and details[position].number > fork_at
-    ]:
+    fork_at = details[found[0]].number or math.inf
+    if CANCEL in details:  # The new run is not cancelled, so it cannot have what followed from that.
+        fork_at = min(fork_at, details[CANCEL].number)
+    before = {at: record for at, record in records.items() if 0 < details[at].number < fork_at}
+    # An undo before the fork is a part of the past, as for a loser of `first`. A later one is not.
+    undos = (at + UNDO for at in before if at + UNDO in records and at + UNDO not in before)
+    if undone := [records[at].name for at in undos]:
         raise Conflict(
             f"the run {path} has undone a step before {step!r}: {undone[0]}",
             hint="retry it from the beginning",
@@ -253,7 +255,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         raise Conflict(f"the run {to} already exists", hint="give the new one another id") from None
     prefix = runs.keys.journal(to, 0)
     puts = []
-    for position, record in before:
+    for position, record in before.items():
         detail = msgspec.structs.replace(details[position], copied=True)
         copy = StepRecord(record.name, await payloads.keep(record.result), encode(detail))
         puts.append(Put(f"{prefix}{position}", encode(copy)))

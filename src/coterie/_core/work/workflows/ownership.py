@@ -21,12 +21,12 @@ from ...kernel.commits import erase, joined, size_of
 from ...kernel.executions import patiently
 from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
-from .body import Stuck
+from .calls import Recorded
 from .keys import Keys
+from .loop import Stuck
 from .payloads import MAX_BYTES, Payloads, RunJournal, pieces_of
 from .records import Head, Parent, encode, past_records, read_answers, read_signals
 from .runs import Runs
-from .steps import Recorded
 
 __all__ = ["OwnedRun", "stale_pieces"]
 
@@ -54,6 +54,8 @@ class OwnedRun:
         self.claim: Claim = Claim(runs.store, put, version, runs.entropy.random)
         self.deferred: tuple[str, StepRecord] | None = None
         """A record with its key that is not stored yet; see `defer`."""
+        self.changing_head: asyncio.Lock = asyncio.Lock()
+        """Held while this node writes a new head for the run, or finds out whether it still owns it."""
         self._stored_answers: Mapping[str, bytes] = {}
         self._storing_answers = asyncio.Lock()
         self._wrote(head)
@@ -99,8 +101,13 @@ class OwnedRun:
         journal.keys.add(key)
         if start is not None:
             puts.append(await self.put(*start))
-        if await self.claim.insist(Commit(tuple(puts), (), journal.conditions(key).checks)) is None:
-            raise Lost
+        while True:
+            version = self.claim.version
+            if await self.claim.insist(Commit(tuple(puts), (), journal.conditions(key).checks)) is not None:
+                break
+            async with self.changing_head:
+                if self.claim.version == version:  # Otherwise this node itself has changed the head.
+                    raise Lost
         journal.add(key, record)
         if start is not None:
             journal.add(*start)
@@ -163,9 +170,10 @@ class OwnedRun:
     async def replace(self, head: Head, extra: Commit) -> bool:
         """Replace the head in one commit with `extra`; return False if a check fails."""
         await self.write_deferred()
-        version = await self.claim.insist(
-            joined(self.runs.keys.change(self.head, self.claim.version, head), extra)
-        )
+        async with self.changing_head:
+            version = await self.claim.insist(
+                joined(self.runs.keys.change(self.head, self.claim.version, head), extra)
+            )
         if version is not None:
             self._wrote(head)
         return version is not None

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 from functools import partial
-from typing import NoReturn
 
 from ...kernel import StepRecord
 from ...kernel.claims import Lost
 from ...ports.background import cancel_and_wait
-from .body import Ended, Unclosed
+from .body import Body
+from .calls import Coro, Recorded, SleepCall
 from .order import Order
 from .playback import Playback
-from .records import read_detail
-from .steps import Coro, Recorded
+from .records import CANCEL, read_detail
 
 __all__ = ["Left", "Player"]
 
@@ -22,13 +23,35 @@ class Left(Exception):
     """The run continues later, or on another node."""
 
 
+class _Timers:
+    """The open timers of a body, by their deadlines."""
+
+    def __init__(self) -> None:
+        self.positions: set[str] = set()
+        self._heap: list[tuple[float, int, str]] = []  # It may still have some that have ended.
+        self._serials = itertools.count()
+
+    def add(self, position: str, deadline: float) -> None:
+        self.positions.add(position)
+        heapq.heappush(self._heap, (deadline, next(self._serials), position))
+
+    def earliest(self) -> str:
+        """Return the position of the timer that is due first, or nothing."""
+        while self._heap and self._heap[0][2] not in self.positions:
+            heapq.heappop(self._heap)
+        return self._heap[0][2] if self._heap else ""
+
+
 class Player:
     """Plays a body from where its records end. A subclass says how to execute and to interrupt a call."""
 
     def __init__(self) -> None:
         self.order: Order = Order()
         self.branches: int = 1
-        """How many calls the body waits for."""
+        """How many calls the body waits for. Its timers count as one, since only the earliest is served."""
+        self._waits_for_one = True
+        self._timers = _Timers()
+        self._served_timer = ""
         self._tasks: dict[str, asyncio.Task[StepRecord]] = {}
         """What will return the record of each open call, by position."""
         self._interrupted: dict[str, asyncio.Task[StepRecord] | None] = {}
@@ -43,63 +66,115 @@ class Player:
     @property
     def is_alone(self) -> bool:
         """Whether the body waits for one call, and nothing happens before it gets the record of that."""
-        return self.branches == 1 and not self._tasks
+        return self._waits_for_one and not self._tasks
 
     def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
         """Execute a call and return its record. If `unsure`, an earlier owner may have begun it."""
         raise NotImplementedError
 
     def interrupt(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
-        """Record that a call was interrupted, and return its record. If `unsure`, it may have begun."""
+        """Record that a step was interrupted, and return its record. If `unsure`, it may have begun."""
         raise NotImplementedError
 
     async def prepare(self, calls: list[Recorded]) -> None:
         """Before some calls begin, store the record that `act` may have left unstored while `is_alone`."""
         raise NotImplementedError
 
+    def deadline(self, call: SleepCall) -> Coro[float]:
+        """Return when a timer is due, once that is recorded."""
+        raise NotImplementedError
+
     async def take_turn(self, call: Recorded) -> None:
-        """Wait until the body has got all earlier records. Then nothing can interrupt the call any more."""
+        """Wait until the body has got all earlier records. Then it cannot withdraw the call any more."""
         self.order.number(call.position)
-        while self.order.next != call.position:
-            if self.halted:
-                raise Left
+        while self.order.next != call.position and not self.halted:
             await self.order.changed()
+        if self.halted:
+            raise Left
 
-    async def play(self, playback: Playback, *, adopted: bool) -> Ended:
-        """Play a body to its end.
-
-        Raises `Stuck` at a divergence or a mistake. A cancel goes on after any mistake but `Unclosed`.
-        """
-        if playback.divergence is not None:
-            raise playback.divergence
-        branches, unsure = playback.branches, adopted
-        self.order = Order(playback.last)
+    async def play(
+        self, playback: Playback, *, adopted: bool, cancel: Coro[StepRecord] | None = None
+    ) -> None:
+        """Play a body until it has ended or made a mistake. `cancel` writes a record that it gets first."""
+        body = playback.body
+        unsure = set(body.open) if adopted else set()  # What follows a new record is new.
+        self.order, self._timers = Order(playback.last), _Timers()
         try:
-            while True:
-                mistake = branches.mistake
-                if mistake is not None and (isinstance(mistake, Unclosed) or not branches.cancelled):
-                    self._halts.append(mistake)
-                    await self._halt()
-                if branches.ended is not None:
-                    return branches.ended
-                self.branches, calls = len(branches), branches.take_changes()
+            if cancel is not None:
+                self._deliver(playback, CANCEL, await cancel)
+            while body.ended is None:
+                if body.mistake is not None:
+                    self._halts.append(body.mistake)
+                    if (reason := await self._halt()) is not body.mistake:
+                        raise reason
+                    return
+                calls = await self._take_changes(body)
                 await self.prepare(calls)
                 if self.is_alone:  # The usual case needs no task.
-                    call = calls[0]
-                    record = await (self.interrupt if branches.is_doomed(call) else self.act)(
-                        call, unsure=unsure
-                    )
+                    ((position, call),) = body.open.items()
+                    act = self.interrupt if position in body.doomed else self.act
+                    record = await act(call, unsure=position in unsure)
+                    if self._tasks:  # The run was cancelled meanwhile, and that may come first.
+                        self._run_in_task(position, asyncio.sleep(0, record))
+                        position, record = await self._next()
                 else:
-                    for call in calls:
-                        self._start(call, doomed=branches.is_doomed(call), unsure=unsure)
+                    await self._start_all(body, calls, unsure)
                     position, record = await self._next()
-                    call = branches[position]
-                self.order.drop(call.position)
-                playback.deliver(call, record, read_detail(record.detail))
-                unsure = False  # What follows a new record is new.
+                self._deliver(playback, position, record)
         finally:
             if self._tasks:
                 await cancel_and_wait([*self._tasks.values(), *filter(None, self._interrupted.values())])
+            self._tasks, self._interrupted, self._halts = {}, {}, []
+
+    def add_cancel(self, writing: Coro[StepRecord]) -> None:
+        """Give the body the record of the run's cancellation before those of the steps in progress."""
+        self.order.number(CANCEL)
+        self._run_in_task(CANCEL, writing)
+
+    def _deliver(self, playback: Playback, position: str, record: StepRecord) -> None:
+        self.order.drop(position)
+        self._timers.positions.discard(position)
+        playback.deliver(position, record, read_detail(record.detail))
+
+    async def _take_changes(self, body: Body) -> list[Recorded]:
+        """Stop serving the waits that the body has withdrawn, and return its new and its doomed calls.
+
+        The body has just got a record, and no other task has run since. So no wait has its turn, and none
+        can be in the middle of a commit.
+        """
+        changed = body.take_changes()
+        calls = [call for call in changed if call.position in body.open]
+        if self._tasks or self._timers.positions:
+            stale = [call.position for call in changed if call.position not in body.open]
+            self._timers.positions.difference_update(stale)
+            if any(isinstance(call, SleepCall) for call in calls):  # One of them may be due earlier.
+                stale.append(self._served_timer)
+            if tasks := [self._tasks.pop(position) for position in stale if position in self._tasks]:
+                await cancel_and_wait(tasks)
+                for position in stale:
+                    self.order.drop(position)
+        timers = len(self._timers.positions) + sum(isinstance(call, SleepCall) for call in calls)
+        self.branches = len(body.open) - timers + bool(timers)
+        self._waits_for_one = len(body.open) == 1
+        return calls
+
+    async def _start_all(self, body: Body, calls: list[Recorded], unsure: set[str]) -> None:
+        """Begin the new calls and the earliest timer. A timer begins last, so that a signal can beat it."""
+        timers = [call for call in calls if isinstance(call, SleepCall)]
+        for call in calls:
+            if not isinstance(call, SleepCall):
+                self._start(call, doomed=call.position in body.doomed, unsure=call.position in unsure)
+        if timers:
+            tasks = [asyncio.create_task(self.deadline(timer)) for timer in timers]
+            try:
+                await asyncio.wait(tasks)
+            finally:
+                await cancel_and_wait(tasks)
+            for timer, task in zip(timers, tasks, strict=True):
+                self._timers.add(timer.position, task.result())
+        self._served_timer = self._timers.earliest()
+        if self._served_timer:
+            self._start(body.open[self._served_timer], doomed=False, unsure=False)
 
     def _start(self, call: Recorded, *, doomed: bool, unsure: bool) -> None:
         """Begin a call, or interrupt it, unless that has happened already."""
@@ -113,6 +188,9 @@ class Player:
             work = self.act(call, unsure=unsure)
         else:
             return
+        self._run_in_task(position, work)
+
+    def _run_in_task(self, position: str, work: Coro[StepRecord]) -> None:
         task = self._tasks[position] = asyncio.create_task(work)
         task.add_done_callback(partial(self._finished, position))
 
@@ -142,11 +220,11 @@ class Player:
                 self._interrupted.pop(position, None)
                 return position, self._tasks.pop(position).result()
             await self.order.changed()
-        return await self._halt()
+        raise await self._halt()
 
-    async def _halt(self) -> NoReturn:
-        """Let the steps in progress end, and raise the most serious reason why the run cannot continue."""
+    async def _halt(self) -> BaseException:
+        """Let the steps in progress end, and return the most serious reason why the run cannot continue."""
         self.order.notify()
         if self._tasks and not isinstance(self._halts[0], Lost):
             await asyncio.wait(self._tasks.values())
-        raise min(self._halts, key=lambda error: (not isinstance(error, Lost), isinstance(error, Left)))
+        return min(self._halts, key=lambda error: (not isinstance(error, Lost), isinstance(error, Left)))

@@ -10,7 +10,8 @@ from ...kernel import checked_name
 from ...kernel.executions import recorded
 from ...kernel.synchronous import Synchronous, forms
 from ...ports.codec import UNENCODABLE, Codec, codec_for
-from .steps import body_here, step_here
+from .body import body_here
+from .steps import step_here
 
 __all__ = ["Query"]
 

@@ -7,7 +7,7 @@ state, and each write of the owner demands that it has not.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -20,6 +20,7 @@ from ...ports.context import Carrier, RunInfo
 from ...ports.wire import Failure
 
 __all__ = [
+    "CANCEL",
     "CHILD",
     "FOREVER_S",
     "LATEST",
@@ -35,7 +36,6 @@ __all__ = [
     "checked_id",
     "clipped",
     "encode",
-    "number_of",
     "past_records",
     "path_of",
     "read_answers",
@@ -44,6 +44,7 @@ __all__ = [
     "read_past",
     "read_receipt",
     "read_signals",
+    "step_numbers",
 ]
 
 FOREVER_S = 100 * 366 * 86400.0
@@ -56,6 +57,8 @@ CHILD = "-child/"
 """The suffix of the key that names the child of a step. With the slash, the journal does not replay it."""
 UNDO = "-undo"
 """The suffix of the key of a record that says that a step was undone."""
+CANCEL = "cancel"
+"""The position of the record that says when the body was told of the run's cancellation."""
 
 
 _MAX_ID = 200
@@ -132,7 +135,7 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     at: float
     """When the record was made, in seconds since 1970."""
     arguments: bytes = b""
-    """The digests of the step's arguments, one after the other."""
+    """The last of `StepCall.digests`. Empty if the call is no step."""
     cause: Cause | None = None
     """The error that it ended with."""
     attempts: int = 1
@@ -146,9 +149,11 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     needs_undo: bool = False
     """Whether the step has an `undo`, and may have had an effect."""
     interrupted: bool = False
-    """Whether the call did not end by itself, because its branch was cancelled."""
+    """Whether a cancellation has interrupted the step. In its own record: whether it interrupts all steps."""
     until: float = 0.0
     """In a record that only says that a wait or a step has begun: when it ends at the latest."""
+    delay_s: float = 0.0
+    """The delay that the body has asked for, if the call is a timer."""
 
     @property
     def is_start(self) -> bool:
@@ -256,7 +261,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     """Why it is parked, or that it was terminated."""
     mismatch: str = ""
-    """The position of a step that had begun, if it is parked because the body has another one there now."""
+    """The position of a step that had begun, if it is parked because the body does not call it any more."""
+    was_parked: bool = False
+    """Whether it was cancelled while parked. Then its open steps are interrupted, and not tried again."""
     result: bytes = b""
     unread: Mapping[str, int] = {}
     """How many signals of each kind it had not taken when it ended."""
@@ -357,15 +364,25 @@ def clipped(text: str) -> str:
 
 
 def past_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRecord]]:
-    """Return the latest record of each call and undo with its position, without what lies within steps."""
+    """Return the latest record of each call and undo with its position, without what lies within steps.
+
+    They are in the order in which the body gets them. The calls that have only begun come last.
+    """
     begun = {key.removesuffix(UNTIL): record for key, record in records.items() if key.endswith(UNTIL)}
     ended = {key: record for key, record in records.items() if not key.endswith(UNTIL)}
-    return [each for each in sorted((begun | ended).items()) if "/" not in each[0]]
+    latest = [each for each in (begun | ended).items() if "/" not in each[0]]
+    return sorted(latest, key=_order_of) if len(latest) > 1 else latest
 
 
-def number_of(position: str) -> str:
-    """Return a position for people: 3, or 4.0.1 in the first branch of the fourth call."""
-    return ".".join(str(int(part)) for part in position.removesuffix(UNDO).split("."))
+def _order_of(item: tuple[str, StepRecord]) -> tuple[bool, int, float, str]:
+    detail = read_detail(item[1].detail)
+    return bool(detail.until), detail.number, detail.at, item[0]
+
+
+def step_numbers(positions: Iterable[str]) -> dict[str, int]:
+    """Return the numbers by which people know the calls of a run, given the positions of `past_records`."""
+    calls = (each for each in positions if each != CANCEL and not each.endswith(UNDO))
+    return {position: number for number, position in enumerate(calls, 1)}
 
 
 def path_of(workflow: str, id_: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -10,12 +11,11 @@ import msgspec
 from ...errors import InvalidArgument
 from ...kernel import StepRecord
 from ...kernel.error_registry import ErrorRegistry
-from .body import Stuck
-from .branches import last_first
+from .body import Continue
 from .definition import WorkflowDefinition
+from .loop import Stuck
 from .playback import Playback
-from .records import UNDO, Head, Status, number_of
-from .steps import ContinueCall, StepCall
+from .records import UNDO, Head, Status, step_numbers
 from .workflow import Workflow
 
 __all__ = ["Replayed", "replay"]
@@ -40,32 +40,34 @@ def replay(
 ) -> Replayed:
     """Play the body of a run as far as its records go.
 
-    `head` has the arguments as they were given, and `records` the results, by position.
+    `head` has the arguments as they were given, and `records` the results, as `past_records` orders them.
     """
     if head.workflow not in workflows:
         return Replayed(f"the program does not declare {head.title} any more")
     try:
         workflow = workflows[head.workflow].of(head)
         workflow.check(head.arguments, head.patches)
-        playback = Playback(workflow.body("replay", head, head.arguments, {}), errors, head, records)
+        make_body = partial(workflow.body, head, head.arguments, node="replay", answers={}, errors=errors)
+        playback = Playback(make_body, errors, head, records)
     except InvalidArgument as error:
         return Replayed(f"{head.title} cannot continue it: {error}")
-    playback.branches.close()
-    calls = playback.unfinished()
-    begun = [call for call in calls if isinstance(call, StepCall) and call.undo and not call.is_transaction]
-    to_undo = [] if head.idle else last_first([*playback.done.values(), *begun])
-    return Replayed(
+    body = playback.body
+    for call in playback.begun():
+        playback.note_effect(call)
+    replayed = Replayed(
         _problem(workflow, head, playback) or _missing_undo(playback, records),
-        [(call.position, call.name) for call in calls],
-        [call.name for call in to_undo if f"{call.position}{UNDO}" not in records],
+        [(call.position, call.name) for call in body.open.values()],
+        [call.name for call in body.to_undo() if f"{call.position}{UNDO}" not in records],
     )
+    body.close()
+    return replayed
 
 
 def _problem(workflow: WorkflowDefinition[..., Any], head: Head, playback: Playback) -> str:
     """Return why the body does not fit the records or the end of a run, or nothing."""
-    if (stuck := playback.divergence or playback.branches.mistake) is not None:
+    if (stuck := playback.problem) is not None:
         return str(stuck)
-    if (ended := playback.branches.ended) is None or isinstance(ended.value, ContinueCall):
+    if (ended := playback.body.ended) is None or isinstance(ended.value, Continue):
         return ""
     if (error := ended.error) is not None:
         now = f"{type(error).__name__}: {error}"
@@ -81,7 +83,7 @@ def _problem(workflow: WorkflowDefinition[..., Any], head: Head, playback: Playb
 def _missing_undo(playback: Playback, records: Mapping[str, StepRecord]) -> str:
     """Return what the run has undone and the code cannot undo any more, or nothing."""
     for position in playback.undone:
-        if position not in playback.done:
+        if position not in playback.body.undoable:
             name = records[position + UNDO].name.removeprefix("undo ")
-            return f"step {number_of(position)}, {name!r}, was undone, but has no undo now"
+            return f"step {step_numbers(records)[position]}, {name!r}, was undone, but has no undo now"
     return ""

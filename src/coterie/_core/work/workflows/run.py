@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Any, cast
 
@@ -34,20 +34,9 @@ from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call, Carrier, Isolated, Metadata, own_context
 from ...ports.stepping import within
 from ...ports.store import Commit
-from .body import Stuck, Unclosed
-from .children import Child
-from .definition import WorkflowDefinition
-from .failures import report_failure
-from .order import NumberedStep
-from .ownership import OwnedRun
-from .payloads import INLINE_BYTES
-from .playback import Playback
-from .player import Left, Player
-from .records import FOREVER_S, UNDO, UNTIL, Cause, Detail, Head, Status, clipped, encode
-from .runs import Runs
-from .steps import (
+from .body import Continue, Ended
+from .calls import (
     Arguments,
-    ContinueCall,
     Coro,
     Recorded,
     RecordedElsewhere,
@@ -56,8 +45,19 @@ from .steps import (
     StepCall,
     UndoCall,
     WaitCall,
-    encode_result,
 )
+from .children import Child
+from .definition import WorkflowDefinition
+from .failures import report_failure
+from .loop import Stuck
+from .order import NumberedStep
+from .ownership import OwnedRun
+from .payloads import INLINE_BYTES
+from .playback import Playback
+from .player import Left, Player
+from .records import CANCEL, FOREVER_S, UNDO, UNTIL, Cause, Detail, Head, Status, clipped, encode
+from .runs import Runs
+from .steps import encode_result
 from .tracing import playing, stepping
 from .waits import Waits
 from .workflow import Workflow
@@ -99,6 +99,7 @@ class Run(OwnedRun, Player):
         self._workload = workload
         self._adopted = adopted
         self._busy = 0  # Steps in progress, not counting those that only wait for a child.
+        self._uninterruptible = 0  # Steps in progress that are not `interruptible`.
         self._waits: Waits | None = None
         self._trace: Carrier | None = None
         self._playback: Playback | None = None
@@ -117,6 +118,18 @@ class Run(OwnedRun, Player):
     def past_pivot(self) -> bool:
         """Whether a pivot has succeeded."""
         return self._playback is not None and self._playback.past_pivot
+
+    @property
+    def finishes_a_step(self) -> bool:
+        """Whether a step is in progress that a cancellation of the run must not interrupt."""
+        is_live = self.head.cause is None and not (self.halted or self.task.cancelling())
+        return is_live and self._uninterruptible > 0
+
+    def carry_on_cancelled(self, head: Head, version: int) -> None:
+        """Go on as the owner of `head`, which says that the run is cancelled, and tell the body of that."""
+        self.claim.version = version
+        self._wrote(head)
+        self.add_cancel(self._record_cancel())
 
     def stop(self, *, idle_only: bool = False) -> None:
         """Stop working on the run: now, or only if no step is in progress."""
@@ -175,43 +188,64 @@ class Run(OwnedRun, Player):
         if cause is not None and head.idle:
             await self._compensate(cause, [])
             return False
-        arguments = await self.answer(partial(self.payloads.read, head.arguments))
-        records = dict(await self.history()) if self._adopted else {}
-        body = partial(self._workflow.body, self._runtime.name, head, arguments, self.answers)
-        playback = self._playback = Playback(body(), self.runs.errors, head, records)
-        with closing(playback.branches), self.runs.operations.begin("play", self._workflow.name) as operation:
-            if cause is not None:
-                await self._go_back(cause, playback)
-                return False
-            ended = await self.play(playback, adopted=self._adopted)
-            operation.result = ended.error
-        if isinstance(ended.value, ContinueCall):
+        playback = await self._replay(is_new=not self._adopted)
+        body = playback.body
+        with closing(body), self.runs.operations.begin("play", self._workflow.name) as operation:
+            if playback.problem is None:
+                must_cancel = cause is not None and body.ended is None and not body.is_cancelled
+                await self.play(
+                    playback, adopted=self._adopted, cancel=self._record_cancel() if must_cancel else None
+                )
+            if self.head.cause is None:
+                if playback.problem is not None:
+                    raise playback.problem
+                operation.result = body.ended and body.ended.error
+        if self.head.cause is not None:
+            await self._go_back(self.head.cause, playback)
+            return False
+        ended = cast("Ended", body.ended)
+        if isinstance(ended.value, Continue):
             await self._continue(ended.value)
             return True
         if ended.error is not None:
             cause = Cause.of(self.runs.errors.to_failure_with_traceback(ended.error))
-            await self._compensate(cause, playback.to_undo(), ended.error)
+            await self._compensate(cause, body.to_undo(), ended.error)
         else:
             await self.end(status=Status.DONE, **self._workflow.ending(head, ended.value))
         return False
 
+    async def _replay(self, *, is_new: bool) -> Playback:
+        """Return a new body that has got the records of the run."""
+        head, errors = self.head, self.runs.errors
+        arguments = await self.answer(partial(self.payloads.read, head.arguments))
+        records = {} if is_new else dict(await self.history())
+        make_body = partial(
+            self._workflow.body, head, arguments, node=self._runtime.name, answers=self.answers, errors=errors
+        )
+        self._playback = Playback(make_body, errors, head, records)
+        return self._playback
+
+    async def _record_cancel(self) -> StepRecord:
+        """Record at which point the body is told of the cancellation, so that each replay agrees."""
+        number = self.order.number(CANCEL)
+        detail = Detail(self.runs.clock.time(), number=number, interrupted=self.head.was_parked)
+        record = StepRecord(CANCEL, b"", encode(detail))
+        await self.write(self.journal.prefix + CANCEL, record)
+        return record
+
     async def _go_back(self, cause: Cause, playback: Playback) -> None:
-        """End a run that was cancelled, or has failed before. If it has diverged, undo what still matches."""
-        if playback.divergence is None:
-            with suppress(Unclosed):
-                await self.play(playback, adopted=True)
-        for call in playback.unfinished():
-            if isinstance(call, StepCall) and await self.interrupted(call, unsure=not call.is_transaction):
-                playback.note_effect(call)
-        stuck = playback.divergence or playback.branches.mistake
-        if playback.stranded or isinstance(stuck, Unclosed):
-            for step in playback.to_undo():
+        """End a run that was cancelled, or has failed before. If its body is stuck, undo what matches."""
+        if (stuck := playback.problem) is not None:
+            playback = await self._replay(is_new=False)  # Steps may have ended since the body got stuck.
+            playback.body.close()
+            for call in playback.begun():
+                if await self.interrupted(call, unsure=not call.is_transaction):
+                    playback.note_effect(call)
+        if playback.stranded:
+            for step in playback.body.to_undo():
                 await self._do(step, undoes=True)
-            if not playback.stranded:
-                raise Stuck(f"all is undone, but {stuck}. Or clean up by hand, and terminate it")
-            stranded = "; ".join(step for _, step in sorted(playback.stranded.items()))
             raise Stuck(
-                f"all is undone except for {stranded}. Restore the code and resume the "
+                f"all is undone except for {'; '.join(playback.stranded)}. Restore the code and resume the "
                 f"run, or undo the rest by hand and terminate it. The reason: {playback.divergence}"
             )
         if stuck is not None:
@@ -219,7 +253,7 @@ class Run(OwnedRun, Player):
             _log.warning("the run %s is being undone. %s", self.path, told)
             if cause.code == Cancelled.code:
                 cause = msgspec.structs.replace(cause, message=f"{cause.message}. {told}")
-        await self._compensate(cause, playback.to_undo())
+        await self._compensate(cause, playback.body.to_undo())
 
     async def _compensate(
         self, cause: Cause, steps: list[StepCall], error: BaseException | None = None
@@ -253,7 +287,7 @@ class Run(OwnedRun, Player):
         else:
             await report_failure(self._runtime, self.head, attempt, text, error)
 
-    async def _continue(self, call: ContinueCall) -> None:
+    async def _continue(self, call: Continue) -> None:
         workflow: Workflow[..., Any] = call.workflow
         if workflow.base != self._workflow.base or self.runs.workflows.get(workflow.name) is not workflow:
             raise Stuck(
@@ -292,23 +326,33 @@ class Run(OwnedRun, Player):
         return await Child(self, self.waits, call, self.key_of(call)).cancel()
 
     async def prepare(self, calls: list[Recorded]) -> None:
-        """Store the record of the last step, in one commit with the start of the next."""
+        """Store the record of the last step, in one commit with the start of the next; and begin a pivot.
+
+        A pivot changes the head, which would fail the commits of calls that begin at the same time.
+        """
         if self.deferred is not None:
             await self.write_deferred(self._start_of(calls[0]) if calls and not self.is_leaving else None)
+        for call in calls:
+            if isinstance(call, StepCall) and call.pivot and not (self.head.pivot or self.head.cause):
+                await self.move(pivot=call.name)
+
+    def deadline(self, call: SleepCall) -> Coro[float]:
+        """Implement `Player.deadline`."""
+        return self.waits.deadline(call, call.seconds)
 
     def _start_of(self, call: Recorded) -> tuple[str, StepRecord] | None:
         """Return the record that must be stored before a step begins, with its key, if one is missing.
 
-        What an unfinished step leaves is known by its position: its `step_key()`, its child, its row in
-        another database. Without this record, a replay in another order would give all that to another item.
+        Without it, a replay that no longer calls the step would never learn of what the step has left
+        behind: an outside effect, a child, or a row in another database.
         """
         if not isinstance(call, StepCall) or call.is_transaction or call.is_of_a_task:
             return None
         if (key := self.key_of(call) + UNTIL) in self.journal.keys:
             return None
         now = self.runs.clock.time()
-        detail = self._identified(call, now, until=now + FOREVER_S, needs_undo=call.undo is not None)
-        return key, StepRecord(call.name, b"", detail)
+        detail = Detail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=call.undo is not None)
+        return key, StepRecord(call.name, b"", encode(detail))
 
     def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
         """Execute a step or its undo, sleep, or wait for a signal; return the record."""
@@ -317,15 +361,14 @@ class Run(OwnedRun, Player):
         return self._do(call.step, undoes=True) if isinstance(call, UndoCall) else self._wait(call)
 
     async def interrupt(self, call: Recorded, *, unsure: bool) -> StepRecord:
-        """Record that a call was interrupted, unless it has committed another record after all."""
-        if isinstance(call, StepCall):
-            if unsure and not call.is_transaction:  # None of its commits may land after its undo.
-                await self._runtime.supervisor.fence(Execution(self.journal, f"{self.key_of(call)}/"))
-            outcome = Outcome.UNKNOWN if unsure else Outcome.NOT_APPLIED
-            cause = msgspec.structs.replace(_INTERRUPTED, outcome=outcome)
-            return await self._fail(call, cause, 1, self.runs.clock.time(), interrupted=True)
-        detail = Detail(self.runs.clock.time(), number=self.order.number(call.position), interrupted=True)
-        return await self._record_unless_done(call, StepRecord(call.name, b"", encode(detail)))
+        """Record that a step was interrupted, unless it has committed another record after all."""
+        assert isinstance(call, StepCall)  # noqa: S101 - timers and waits are withdrawn instead
+        if unsure and not call.is_transaction:  # None of its commits may land after its undo.
+            await self._runtime.supervisor.fence(Execution(self.journal, f"{self.key_of(call)}/"))
+        cause = msgspec.structs.replace(
+            _INTERRUPTED, outcome=Outcome.UNKNOWN if unsure else Outcome.NOT_APPLIED
+        )
+        return await self._fail(call, cause, 1, self.runs.clock.time(), interrupted=True)
 
     async def _wait(self, call: SleepCall | WaitCall) -> StepRecord:
         if self.answers:
@@ -343,8 +386,6 @@ class Run(OwnedRun, Player):
         """Execute a step or its undo until it succeeds or runs out of attempts; return its record."""
         if self.answers:
             await self.store_answers()
-        if call.pivot and not self.head.pivot:
-            await self.move(pivot=call.name)
         key = self.key_of(call) + (UNDO if undoes else "")
         began, after, function = self.runs.clock.time(), None, call.undo if undoes else call.function
         while True:
@@ -396,13 +437,16 @@ class Run(OwnedRun, Player):
                 return verdict
             if call.timeout_s is not None and busy and not undoes:  # A child has a deadline of its own.
                 until = asyncio.get_running_loop().time() + call.timeout_s
+            is_uninterruptible = undoes or not call.interruptible
             self._busy += busy
+            self._uninterruptible += is_uninterruptible
             try:
                 return Done(await self._attempt(call, execution, began, until, undoes=undoes))
             except BaseException as error:  # noqa: BLE001 - even `sys.exit()`, which would kill node after node
                 failure = error
             finally:
                 self._busy -= busy
+                self._uninterruptible -= is_uninterruptible
             return await supervisor.judge(
                 execution, failure, policy, after=after, deadline=until, is_final=is_final
             )
@@ -510,11 +554,11 @@ class Run(OwnedRun, Player):
         detail = self._detail(call, attempts, began, cause, interrupted=interrupted)
         return await self._record_unless_done(call, StepRecord(call.name, b"", detail))
 
-    async def _record_unless_done(self, call: Recorded, record: StepRecord) -> StepRecord:
+    async def _record_unless_done(self, call: StepCall, record: StepRecord) -> StepRecord:
         """Write the record of a call that has not ended well, or return the one that it has already."""
         key = self.key_of(call)
         commit = Commit((await self.put(key, record),), (), self.journal.conditions(key).checks)
-        if isinstance(call, StepCall) and call.pivot and not self.past_pivot:  # There is a way back again.
+        if call.pivot and not self.past_pivot:  # There is a way back again.
             written = await self.replace(msgspec.structs.replace(self.head, pivot=""), commit)
         else:
             written = await self.claim.insist(commit) is not None
@@ -556,9 +600,9 @@ class Run(OwnedRun, Player):
     ) -> bytes:
         """Return the detail of a record that is about to be committed. Later records wait for it."""
         now = self.runs.clock.time()
-        return self._identified(
-            call,
+        detail = Detail(
             now,
+            call.digests[-1],
             cause=cause,
             attempts=attempts,
             took_s=max(now - began, 0.0),
@@ -566,10 +610,7 @@ class Run(OwnedRun, Player):
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,
         )
-
-    def _identified(self, call: StepCall, at: float, **fields: Any) -> bytes:
-        """Return a detail with some `fields`, and with all that a replay knows the step by."""
-        return encode(Detail(at, b"".join(call.digests), **fields))
+        return encode(detail)
 
     def is_declared(self, error: BaseException) -> bool:
         """Return whether the app declares the type of `error`."""

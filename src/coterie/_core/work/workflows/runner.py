@@ -602,11 +602,37 @@ class Runner(Runs):
 
     async def _stop_if_replaced(self, path: str) -> None:
         """Interrupt a run that this node still works on but no longer owns."""
-        if (run := self.runs.get(path)) is not None:
+        if (run := self.runs.get(path)) is None:
+            return
+        async with run.changing_head:
             entry = await self.store.get(self.keys.head(path))
-            is_replaced = entry is None or read_head(entry.value).claim != run.head.claim
-            if is_replaced and not run.task.cancelling():
+            if entry is not None:
+                head = read_head(entry.value)
+                if head.claim == run.head.claim or await self._keep_cancelled(run, head, entry.version):
+                    return
+            if not run.task.cancelling():
                 run.stop()
+
+    async def _keep_cancelled(self, run: Run, head: Head, version: int) -> bool:
+        """Take back a run that was cancelled during a step, so that the step can finish. Return if it worked.
+
+        A cancellation releases the run. Any other owner would have to start the step again.
+        """
+        is_released = head.status is Status.DUE and (head.node, head.address) == (
+            run.head.node,
+            run.head.address,
+        )
+        if not (is_released and head.cause is not None and run.finishes_a_step):
+            return False
+        owned = msgspec.structs.replace(self._owned(head), claim=run.head.claim)
+        with suppress(CoterieError):
+            version = await self.store.commit(self.keys.change(head, version, owned))
+            if run.finishes_a_step:
+                run.carry_on_cancelled(owned, version)
+                return True
+        run.stop()
+        self._in_doubt.set()  # The run may belong to this node now, with nothing working on it.
+        return False
 
     async def _is_still_working(self, path: str) -> bool:
         """Return whether this node works on a run, even after it has had a moment to stop."""

@@ -48,6 +48,7 @@ from ...ports.stepping import within
 from ...ports.store import ABSENT, Change
 from ...ports.wire import to_failure
 from ...state.strong.draft import Draft
+from .calls import Coro, RunningStep
 from .definition import WorkflowDefinition
 from .keys import Keys
 from .options import Options
@@ -69,7 +70,6 @@ from .records import (
     read_signals,
 )
 from .signals import Message
-from .steps import Coro, RunningStep
 from .tracing import starting
 
 __all__ = ["POLL_S", "WAKE", "Runs", "Start", "in_time", "lenders_here"]
@@ -548,7 +548,7 @@ class Runs:
                     f"the run {path} cannot be cancelled after its pivot {head.pivot!r}",
                     hint="it can only go forward: if it is parked, fix the cause and resume it",
                 )
-            return msgspec.structs.replace(head, cause=cause)
+            return msgspec.structs.replace(head, cause=cause, was_parked=head.status is Status.PARKED)
 
         return await self._hand_over(path, cancelled, step)
 
@@ -561,7 +561,8 @@ class Runs:
                 return None
             why = f"did not end within {head.timeout_s:g} s"
             error = DeadlineExceeded(f"the run {path} {why if head.ends_at == head.deadline else _EXPIRED}")
-            return msgspec.structs.replace(head, cause=Cause.of(to_failure(error)))
+            cause = Cause.of(to_failure(error))
+            return msgspec.structs.replace(head, cause=cause, was_parked=head.status is Status.PARKED)
 
         await self._hand_over(path, timed_out)
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast, get_args
-
-from msgspec.structs import replace
 
 from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
 from ...kernel.error_registry import ErrorRegistry
@@ -22,11 +20,13 @@ from ...ports.stepping import within
 from ...ports.threads import ProgramThreads
 from ..processes import Job, Workers
 from .batch import MAX_CHUNK, Batch
+from .body import Body, SingleStep
+from .calls import Arguments, Coro, RecordedElsewhere, StepCall
 from .chunks import Chunks
 from .definition import WorkflowDefinition
 from .queues import Queue
-from .records import FOREVER_S, Head, checked_id
-from .steps import Arguments, Coro, RecordedElsewhere, StepCall, ask, body_here, worker_step
+from .records import FOREVER_S, Detail, Head, checked_id
+from .steps import worker_step
 from .workflow import Workflow, in_several_commits
 from .workload import THREADS, WORKERS
 
@@ -36,9 +36,6 @@ A = TypeVar("A")
 B = TypeVar("B")
 P = ParamSpec("P")
 R = TypeVar("R")
-
-_NO_DIGEST = (b"",)
-"""The arguments of the step are those of the run, so a replay has nothing to compare."""
 
 
 class Task(Workflow[P, R]):
@@ -115,31 +112,36 @@ class Task(Workflow[P, R]):
     def of(self, head: Head) -> WorkflowDefinition[..., Any]:
         return self if head.chunk is None else self._chunks
 
-    async def _played(self, arguments: dict[str, Any]) -> R:
+    def body(
+        self,
+        head: Head,
+        arguments: bytes,
+        recorded: Mapping[str, Detail],
+        *,
+        node: str,
+        answers: dict[str, bytes],
+        errors: ErrorRegistry,
+    ) -> Body:
         function = self._here if self.job is None else self._with_keywords
-        result: R = await self.as_step(function, Arguments((), arguments))
-        return result
+        call = self.as_step(function, Arguments((), self._decode(arguments)))
+        return SingleStep(call, is_cancelled=head.cause is not None)
 
-    def as_step(self, function: Callable[..., Any], given: Arguments, **changes: Any) -> Coro[Any]:
-        """Return a step of the running body that has the options of the task, with `changes` to them."""
-        body = body_here("a task")
-        call = StepCall(
-            body=body,
-            position=body.number(self.base),
+    def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall:
+        """Return a step that has the options of the task."""
+        return StepCall(
+            position="step",
             name=self.base,
             function=function,
             arguments=given,
-            digests=_NO_DIGEST,
+            digests=(b"",),  # The arguments are those of the run, so a replay has nothing to compare.
             result=self.result,
-            undo=None,
             undo_arguments=given,
             retry=self.retry,
             timeout_s=self.timeout_s,
-            pivot=False,
             repeatable=self.repeatable,
+            interruptible=True,
             is_of_a_task=True,
         )
-        return ask(replace(call, **changes) if changes else call)
 
     async def local(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process.

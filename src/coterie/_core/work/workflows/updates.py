@@ -10,9 +10,10 @@ import msgspec
 from ...errors import InvalidArgument
 from ...ports.codec import UNENCODABLE, Codec, codec_for, decodable
 from ...ports.context import current
+from .calls import Coro
 from .runs import Runs
 from .signals import Message, Signal, checked_validator
-from .steps import Coro, step, step_here
+from .steps import step, step_here
 
 __all__ = ["Request", "Update", "message_of"]
 
@@ -21,7 +22,7 @@ R = TypeVar("R")
 
 
 class Request(msgspec.Struct, Generic[A, R], frozen=True):
-    """What `wait_for` returns for an update: the `value` that was sent, and the means to answer it."""
+    """What `receive` returns for an update: the `value` that was sent, and the means to answer it."""
 
     update: ClassVar[Update[Any, Any]]
 

@@ -14,11 +14,11 @@ from ...kernel.commits import joined
 from ...kernel.executions import is_cancelled
 from ...ports.background import cancel_and_wait
 from ...ports.store import ABSENT, Check, Commit, Put, Store
+from .calls import Coro, Recorded, SleepCall, StepCall, WaitCall
 from .ownership import OwnedRun
 from .player import Left, Player
 from .records import FOREVER_S, UNTIL, Detail, Status, encode, read_detail
 from .runs import POLL_S
-from .steps import Coro, Recorded, SleepCall, StepCall, WaitCall
 from .workload import Workload
 
 __all__ = ["Waits"]
@@ -26,7 +26,7 @@ __all__ = ["Waits"]
 T = TypeVar("T")
 
 _POLL_S = 1.0
-"""How often a waiting branch of a gather checks for its signal, and whether the other branches wait too."""
+"""How often a wait beside other calls checks for its signal, and whether the others only wait too."""
 _SHORT_S = 10.0
 """A run that has nothing to do for longer than this is suspended."""
 _LONG_JOURNAL = 16
@@ -49,37 +49,31 @@ class Waits:
         self._workload = workload
         self._clock = run.runs.clock
         self._open: dict[str, _Wait] = {}
-        self._over: dict[str, float] = {}
-        """When the sleeps that are over have ended, until they have their numbers."""
         self._suspended: tuple[_Wait, ...] = ()
 
     async def sleep(self, call: SleepCall) -> StepRecord:
         """Wait until a sleep is over, and record that."""
         run, order = self._run, self._player.order
-        until = await self.deadline(call, call.seconds)
+        until = await self.deadline(call, call.seconds, may_suspend=self._player.is_alone)
         while await self._clock.now() < until:
             await self._idle(call.position, _Wait(until))
-        self._over[call.position] = until
-        try:
-            await asyncio.sleep(0)  # After an outage several may be over: the earliest one goes first.
-            for position in sorted(self._over, key=self._over.__getitem__):
-                order.number(position)
-        finally:
-            del self._over[call.position]
+        await self._player.take_turn(call)  # An earlier record may make the body cancel the timer.
         now = max(until, self._clock.time())
-        detail = Detail(now, took_s=now - until + call.seconds, number=order.number(call.position))
+        detail = Detail(
+            now, took_s=now - until + call.seconds, number=order.number(call.position), delay_s=call.seconds
+        )
         record = StepRecord(call.name, b"", encode(detail))
         await run.write(run.key_of(call), record)
         return record
 
-    async def deadline(self, call: Recorded, seconds: float) -> float:
+    async def deadline(self, call: Recorded, seconds: float, *, may_suspend: bool = False) -> float:
         """Return when a call times out: `seconds` after it has first begun, on whichever node."""
         run, key = self._run, self._run.key_of(call) + UNTIL
         if (recorded := (await run.read()).get(key)) is not None:
             return read_detail(recorded[0].detail).until
         until = await self._clock.after(seconds)
-        record = StepRecord(call.name, b"", encode(Detail(until - seconds, until=until)))
-        if isinstance(call, SleepCall) and seconds > _SHORT_S and self._player.branches == 1:
+        record = StepRecord(call.name, b"", encode(Detail(until - seconds, until=until, delay_s=seconds)))
+        if may_suspend and seconds > _SHORT_S:
             put = await run.put(key, record)  # One commit both records and suspends.
             await run.move(put, status=Status.DUE, due=until, owner="", takeovers=0)
             raise Left

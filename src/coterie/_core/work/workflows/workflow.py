@@ -39,6 +39,8 @@ from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, principal_in
 from ...state.strong.draft import Chore, Draft
+from .body import body_here
+from .calls import Coro
 from .definition import WorkflowDefinition
 from .history import Filter, find_runs, fork, terminate
 from .options import Options, check_attributes
@@ -48,7 +50,7 @@ from .records import Head, Status, checked_id, path_of
 from .runs import Runs, Start
 from .signals import Message, Signal
 from .status import RunStatus
-from .steps import ContinueCall, Coro, ask, body_here, digest
+from .steps import digest
 from .updates import Update, message_of
 
 __all__ = ["Handle", "Starter", "Workflow", "defer_as_caller", "in_several_commits"]
@@ -150,7 +152,7 @@ class Handle(Synchronous, Generic[R]):
         await self._change("resume", Runs.resume)
 
     async def signal(self, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
-        """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later.
+        """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later.
 
         Raises `Conflict` if the run has ended, and `Overloaded` if too many signals are pending. If the run
         ends without taking the signal, a warning is logged, and its `status()` says so.
@@ -535,21 +537,14 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
             return await watch.continue_as_new(day + 1)
 
-        The run forgets its steps, so it can no longer undo them. It can also switch to another version of the
+        The body ends as if it had returned: `finally` blocks run, and other tasks are cancelled. The run then
+        forgets its steps, so it can no longer undo them. It can also switch to another version of the
         workflow: `watch_better.continue_as_new(...)`.
         """
         body = body_here(f"{self.name}.continue_as_new(...)")
-        if body.prefix:
-            raise InvalidArgument(
-                "continue_as_new belongs in the body itself, not in a branch of gather or first"
-            )
-        call = ContinueCall(
-            body=body,
-            position=body.number("continue_as_new"),
-            workflow=self,
-            arguments=self.encode_call(args, kwargs),
+        return body.expect_await(
+            "continue_as_new", body.continue_as_new(self, self.encode_call(args, kwargs))
         )
-        return ask(call)
 
     def runs(self) -> Runs:
         """Return the runs that the calling code can reach."""

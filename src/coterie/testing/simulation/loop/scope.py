@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
+from coterie._core.work.workflows.loop import DeterministicLoop
+
 __all__ = [
     "ARGS",
     "CALLBACK",
@@ -43,7 +45,8 @@ def running_loop() -> Any:
     """Return the loop of the simulated thread that this code runs in, or else the running loop, or None."""
     if THREADS and (thread := THREADS.get(get_ident())) is not None:
         return thread.loop
-    return asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
+    loop = asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
+    return loop.outer if type(loop) is DeterministicLoop else loop  # A workflow's body belongs to its host.
 
 
 class Scope:

@@ -1,0 +1,375 @@
+"""`DeterministicLoop`: the asyncio event loop on which the body of a workflow runs.
+
+The loop has no sockets and no clock of its own. It moves only when `advance` is called for a record of the
+run's journal, and then runs callbacks until all tasks wait again. The same records in the same order
+therefore always lead to the same state, which is what makes a replay possible.
+
+It uses the four functions that Python documents in "Extending asyncio" for third-party loops and tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import gc
+import itertools
+import logging
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import contextmanager, suppress
+from contextvars import Context, copy_context
+from typing import Any, TypeVar
+
+__all__ = ["DeterministicLoop", "HeldFuture", "Stuck", "Timer", "Unloaded"]
+
+T = TypeVar("T")
+
+_log = logging.getLogger("coterie.workflows")
+
+_get_running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio.events._get_running_loop  # noqa: SLF001
+_set_running_loop = asyncio.events._set_running_loop  # noqa: SLF001
+_enter_task = asyncio.tasks._enter_task  # noqa: SLF001
+_leave_task = asyncio.tasks._leave_task  # noqa: SLF001
+
+_MAX_CALLBACKS = 1_000_000
+"""How many callbacks one record may cause before the body counts as spinning."""
+_MAX_REPEATS = 100
+"""How often a callback may reschedule itself before it has to wait for the next record."""
+_MAX_THROWS = 100
+"""How often a coroutine may catch `Unloaded` and wait again before the loop gives up on it."""
+_MAX_NEW_TASKS = 10_000
+"""How many tasks the `finally` blocks of a body may create while it is being unloaded."""
+
+_abandoned: list[object] = []
+"""The coroutines that refused to end. If they were freed, Python would resume them outside of their run."""
+
+
+class Stuck(BaseException):
+    """The run must be parked, because it needs a person. The message says why, and what to do.
+
+    It is not an `Exception`, so a body that catches all errors cannot swallow it.
+    """
+
+
+class Unloaded(BaseException):
+    """Raised in each coroutine of a body when its run leaves memory. It is not a cancellation."""
+
+
+# asyncio and anyio keep tasks and futures in sets, and iterate over those sets to cancel them. The default
+# hash is the memory address, so the order would differ from one replay to the next.
+
+
+class _Future(asyncio.Future[Any]):
+    def __init__(self, loop: DeterministicLoop) -> None:
+        self._serial = next(loop.future_serials)
+        super().__init__(loop=loop)
+
+    def __hash__(self) -> int:
+        return self._serial
+
+
+class _Task(asyncio.Task[T]):
+    def __init__(self, coroutine: Coroutine[Any, Any, T], loop: DeterministicLoop, **options: Any) -> None:
+        self._serial = next(loop.task_serials)
+        super().__init__(coroutine, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self._serial
+
+
+class HeldFuture(_Future):
+    """A future that decides for itself whether it can be cancelled: only if `on_cancel` returns True.
+
+    If it refuses, asyncio lets the awaiting task go on waiting, and raises `CancelledError` in that task once
+    the future is done. So the cancellation takes the place of the result.
+    """
+
+    def __init__(self, loop: DeterministicLoop, on_cancel: Callable[[], bool] = lambda: False) -> None:
+        super().__init__(loop)
+        self._on_cancel = on_cancel
+
+    def cancel(self, msg: object = None) -> bool:
+        if self.done():
+            return False
+        return (self.get_loop().is_closed() or self._on_cancel()) and super().cancel(msg)
+
+
+class _Handle:
+    """A scheduled callback. asyncio's own handles would hide its errors from the loop."""
+
+    def __init__(
+        self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
+    ) -> None:
+        self.callback: Callable[..., object] | None = callback
+        self.args = args
+        self.context = copy_context() if context is None else context
+        self.repeats = 0
+
+    def cancel(self) -> None:
+        self.callback, self.args = None, ()
+
+    def cancelled(self) -> bool:
+        return self.callback is None
+
+
+class Timer(_Handle):
+    """A callback that waits for a time. It runs when the owner of the loop passes it to `fire`."""
+
+    deadline: float
+    on_cancel: Callable[[], object] | None = None
+
+    def cancel(self) -> None:
+        super().cancel()
+        on_cancel, self.on_cancel = self.on_cancel, None
+        if on_cancel is not None:
+            on_cancel()
+
+    def when(self) -> float:
+        """Return the deadline by the clock of the loop."""
+        return self.deadline
+
+
+class _WithoutIO(asyncio.AbstractEventLoop):
+    """Refuses every method of an event loop that a subclass does not implement."""
+
+    def fail(self, why: str, cause: BaseException | None = None) -> asyncio.Future[Any]:
+        raise NotImplementedError
+
+
+def _refusal(name: str) -> Callable[..., object]:
+    def refuse(loop: _WithoutIO, *_args: object, **_kwargs: object) -> object:
+        return loop.fail(f"the body uses I/O or a thread ({name}), which cannot be replayed: do it in a step")
+
+    return refuse
+
+
+for _name in vars(asyncio.AbstractEventLoop):
+    if not _name.startswith("_"):
+        setattr(_WithoutIO, _name, _refusal(_name))
+
+
+class DeterministicLoop(_WithoutIO):
+    """An event loop whose clock stands at `now`, in seconds since 1970, until `advance` moves it."""
+
+    def __init__(self, now: float) -> None:
+        self.mistake: Stuck | None = None
+        """The first thing that the code has done wrong. From then on the loop runs nothing."""
+        self.tasks: dict[asyncio.Task[Any], Context] = {}
+        """The tasks that have not ended. They are held so that the garbage collector decides nothing."""
+        self.has_cancelled_a_task: bool = False
+        self.last_finished: asyncio.Task[Any] | None = None
+        """The task that has returned or raised most recently."""
+        self.new_timers: list[Timer] = []
+        """The timers that the owner of the loop has not taken yet."""
+        self.task_serials: itertools.count[int] = itertools.count()
+        self.future_serials: itertools.count[int] = itertools.count()
+        self.outer: asyncio.AbstractEventLoop | None = None
+        """The loop from which `advance` was last called. The simulator finds its host by that."""
+        self._now = now
+        self._generators: list[tuple[AsyncGenerator[Any, Any], Context]] = []
+        self._closing: list[object] = []
+        """The generators that have been told to close. One that ignores that must never be resumed."""
+        self._ready: deque[_Handle] = deque()
+        self._polling: list[_Handle] = []
+        self._is_closed = False
+
+    # For the owner of the loop.
+
+    @contextmanager
+    def advance(self, to: float) -> Generator[None, None, None]:
+        """Move the clock, make this the running loop within the block, and then run until all tasks wait."""
+        self._now = max(self._now, to)
+        outer, hooks = _get_running_loop(), sys.get_asyncgen_hooks()
+        task = None if outer is None else asyncio.current_task(outer)
+        if outer and task:  # Since Python 3.14, the current task belongs to the thread, not to the loop.
+            _leave_task(outer, task)
+        self.outer = outer
+        _set_running_loop(self)
+        sys.set_asyncgen_hooks(self._hold_generator, None)
+        try:
+            yield
+            self._run_until_idle()
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+            _set_running_loop(outer)
+            if outer and task:
+                _enter_task(outer, task)
+
+    def fire(self, timer: Timer) -> None:
+        """Schedule the callback of a timer whose time has come."""
+        timer.on_cancel = None
+        self._ready.append(timer)
+
+    def fail(self, why: str, cause: BaseException | None = None) -> asyncio.Future[Any]:
+        """Stop the loop for good, and return a future that never ends.
+
+        This raises nothing, because the code could catch the error and carry on.
+        """
+        if self.mistake is None and not self._is_closed:
+            self.mistake = Stuck(why)
+            self.mistake.__cause__ = cause
+        return HeldFuture(self)
+
+    def close_next_generator(self) -> bool:
+        """Create a task that closes the newest unfinished async generator. Return False if there is none."""
+        while self._generators:
+            generator, context = self._generators.pop()
+            if _is_unfinished(generator):
+                self._closing.append(generator)
+                self.create_task(_close(generator), context=context)
+                return True
+        return False
+
+    def unload(self) -> None:
+        """End all coroutines now. The garbage collector would end them at any time, in any other run."""
+        self._is_closed = True
+        if not (self.tasks or self._generators or self._closing):
+            return
+        with self.advance(self._now):
+            ended: list[asyncio.Task[Any]] = []
+            stubborn: list[asyncio.Task[Any]] = []
+            for _ in range(len(self.tasks) + len(self._generators) + _MAX_NEW_TASKS):
+                is_generator = not self.tasks
+                if is_generator and not self.close_next_generator():
+                    break
+                task, context = self.tasks.popitem()
+                (ended if self._unwind(task, context, start=is_generator) else stubborn).append(task)
+            if alive := [*stubborn, *self.tasks, *filter(_is_unfinished, self._closing)]:
+                _abandon(alive)
+                self._ready.clear()  # Any callback might resume one of them.
+                self._polling.clear()
+                return
+            for task in ended:  # anyio refers to a task until the task's done callbacks have run.
+                task.cancel()
+
+    def _unwind(self, task: asyncio.Task[Any], context: Context, *, start: bool) -> bool:
+        """Raise `Unloaded` at each `await` of a task until it ends. Return False if it does not."""
+        coroutine: Any = task.get_coro()
+        _enter_task(self, task)
+        try:
+            with suppress(BaseException):  # A `finally` may well miss the result of a step.
+                if start:
+                    context.run(coroutine.send, None)
+                for _ in range(_MAX_THROWS):
+                    context.run(coroutine.throw, Unloaded())
+                return False
+            return True
+        finally:
+            _leave_task(self, task)
+
+    def _run_until_idle(self) -> None:
+        """Run callbacks until none is left. One that keeps rescheduling itself waits for the next record.
+
+        That is how anyio cancels: again at each iteration until the task has ended, which takes a record.
+        """
+        ready = self._ready
+        ready.extend(self._polling)
+        self._polling.clear()
+        for _ in range(_MAX_CALLBACKS):
+            if not ready or (self.mistake is not None and not self._is_closed):
+                return
+            handle = ready.popleft()
+            if (callback := handle.callback) is None:
+                continue
+            waiting = len(ready)
+            try:
+                handle.context.run(callback, *handle.args)
+            except (Exception, SystemExit, Stuck) as error:  # noqa: BLE001 - nobody has asked the node to end
+                self.fail(f"the body raised {type(error).__name__}: {error}", error)
+            if len(ready) > waiting and ready[-1].callback == callback:
+                ready[-1].repeats = (handle.repeats + 1) % _MAX_REPEATS
+                if not ready[-1].repeats:
+                    self._polling.append(ready.pop())
+        self.fail("the body spins without waiting for a step, a timer or a signal")
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self.tasks.pop(task, None)
+        if task.cancelled():
+            self.has_cancelled_a_task = True
+        else:
+            self.last_finished = task
+
+    def _hold_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        self._generators.append((generator, copy_context()))
+
+    # For asyncio. The signatures are those of `AbstractEventLoop`, with this module's handles.
+
+    def call_soon(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> _Handle:
+        handle = _Handle(callback, args, context)
+        if _get_running_loop() is self:
+            self._ready.append(handle)
+        else:
+            self.fail(
+                "the body was woken from outside, which cannot be replayed: it shares a lock, queue or "
+                "future with a step or with another run. Let the step return a value instead"
+            )
+        return handle
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> Timer:
+        timer = Timer(callback, args, context)
+        timer.deadline = when
+        self.new_timers.append(timer)
+        return timer
+
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> Timer:
+        return self.call_at(self._now + delay, callback, *args, context=context)
+
+    def create_task(  # type: ignore[override]
+        self, coro: Coroutine[Any, Any, T], *, context: Context | None = None, **options: Any
+    ) -> asyncio.Task[T]:
+        context = copy_context() if context is None else context
+        task = _Task(coro, self, context=context, **options)
+        self.tasks[task] = context
+        task.add_done_callback(self._forget)
+        return task
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return _Future(self)
+
+    def time(self) -> float:
+        return self._now
+
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    def is_running(self) -> bool:
+        return True
+
+    def get_debug(self) -> bool:
+        return False
+
+    def get_task_factory(self) -> None:
+        return None
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self._is_closed:  # The garbage collector calls this too, so it must not change any state.
+            _log.warning(
+                "in the body of a workflow: %s", context["message"], exc_info=context.get("exception")
+            )
+
+
+async def _close(generator: AsyncGenerator[Any, Any]) -> None:
+    await generator.aclose()
+
+
+def _is_unfinished(generator: object) -> bool:
+    return getattr(generator, "ag_frame", None) is not None
+
+
+def _abandon(coroutines: list[object]) -> None:
+    """Keep coroutines that catch `Unloaded` in an endless loop from ever running again, even at exit."""
+    _log.warning(
+        "the body of a workflow catches all exceptions in a loop, so its memory cannot be freed. "
+        "Write `except Exception:` instead of `except:` or `except BaseException:`"
+    )
+    if not _abandoned:
+        _abandoned.append(_abandoned)  # A frozen reference cycle outlasts the shutdown of the interpreter.
+        atexit.register(gc.freeze)
+    _abandoned.extend(coroutines)
