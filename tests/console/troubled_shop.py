@@ -7,7 +7,7 @@ import random
 import sys
 from dataclasses import dataclass
 
-from coterie import App, Lease, Retry, step, wait_for
+from coterie import App, Lease, Retry, receive, step
 from coterie.actors import Actor, actor
 from coterie.events import Topic
 from coterie.replicated import EventualMap, Register
@@ -62,7 +62,7 @@ async def announce(order: Order) -> None:
 async def checkout(order: Order) -> None:
     await step(reserve, order)
     if order.sku == "samovar":
-        await wait_for(approved)
+        await receive(approved)
     await step(charge, order, pivot=True)
     await step(send_invoice, order, retry=Retry(attempts=2))
     await step(announce, order)

@@ -61,6 +61,26 @@ def test_what_stands_on_the_internals_of_python(version: str, tmp_path: Path) ->
     run_tests(version, tmp_path, *simulator, "tests/core/unit/engines/common/test_wire_steps.py")
 
 
+@each_version(NEWEST)
+def test_workflows_in_ordinary_asyncio(version: str, tmp_path: Path) -> None:
+    parts = ("asyncio", "generated", "generators", "unloading")
+    run_tests(
+        version,
+        tmp_path,
+        "-mnot exhaustive",
+        *(f"tests/core/unit/workflows/test_workflow_{part}.py" for part in parts),
+    )
+
+
+@each_version(NEWEST)
+def test_journals_of_the_oldest_python_replay_right_or_park(version: str, tmp_path: Path) -> None:
+    program, journals = str(HERE.parent / "generated_bodies.py"), str(tmp_path / "runs.json")
+    run(OLDEST, program, "write", journals)
+    right, parked, wrong = map(int, re.findall(r"\d+", run(version, program, "replay", journals)))
+    assert wrong == 0
+    assert right > 9 * parked, "a new Python parks only runs that depend on the order of asyncio's callbacks"
+
+
 @each_version()
 def test_synchronous_code(version: str, tmp_path: Path) -> None:
     run_tests(version, tmp_path, "tests/core/integration/tasks/test_sync.py")

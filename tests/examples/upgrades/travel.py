@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from coterie import App, CoterieError, Transaction, sleep, step, wait_for
+from coterie import App, CoterieError, Transaction, receive, sleep, step
 from coterie.testing import Simulation
 
 app = App("travel")
@@ -40,7 +40,7 @@ async def travel_further(nap_s: float) -> None:
 
 @app.workflow
 async def ask() -> bool:
-    return await wait_for(confirmed)
+    return await receive(confirmed)
 
 
 @simulation.workload(clients=2, pause_s=2.0)

@@ -94,7 +94,7 @@ def alarms() -> tuple[App, Any, dict[str, list[float]]]:
 
     @app.workflow
     async def alarm(due: float) -> None:
-        await step(ring, due)
+        await step(ring, due, key="only")
 
     return app, alarm, late
 

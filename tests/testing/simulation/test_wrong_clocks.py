@@ -11,7 +11,7 @@ import pytest
 from events.simulation.topics.numbers_topic import DAY_S, WrongClock
 from virtual import FaultyCluster, until, virtual
 
-from coterie import App, Transaction, now, sleep, step, wait_for
+from coterie import App, Transaction, now, receive, sleep, step
 from coterie._core.kernel.clock import ClusterClock
 from coterie._core.node import Node
 from coterie.actors import Actor, actor
@@ -47,8 +47,8 @@ class Timers(FaultyCluster):
                 await sleep(DELAY_S)
             elif name.startswith("wait"):
                 with suppress(DeadlineExceeded, TimeoutError):
-                    await wait_for(never, timeout_s=DELAY_S)
-            await step(ring, name)
+                    await receive(never, timeout_s=DELAY_S)
+            await step(ring, name, key="only")
 
         @actor(app)
         class Alarm(Actor[int]):

@@ -237,7 +237,7 @@ async def test_events_and_workflows_reach_an_actor_once() -> None:
 
     @app.workflow
     async def deposit() -> None:
-        await step(add_and_fail_once, "source", 5)
+        await step(add_and_fail_once, "source", 5, key="only")
 
     async with ActorCluster(app, 2) as c:
         c.once("/map/", ("lost", 0))

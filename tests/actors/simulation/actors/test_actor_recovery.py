@@ -37,7 +37,7 @@ class Bank(ActorCluster):
 
         @app.workflow
         async def booking(amount: int) -> None:
-            await step(book, amount)
+            await step(book, amount, key="only")
 
         @service(app)
         class Books:

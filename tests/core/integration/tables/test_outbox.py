@@ -11,7 +11,7 @@ from core.integration.tables.own_shop import Shop
 from payload_codecs import Encrypting
 from sqlalchemy.orm import Session
 
-from coterie import wait_for
+from coterie import receive
 from coterie._core.gateway.admin.diagnosis import Finding
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.kernel.questions import TIMEOUT_S
@@ -34,7 +34,7 @@ class Orders(Shop):
 
         @self.app.workflow
         async def order() -> str:
-            return await wait_for(paid) + await wait_for(paid)
+            return await receive(paid) + await receive(paid)
 
         self.note, self.order = note, order
 

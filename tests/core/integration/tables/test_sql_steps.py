@@ -48,7 +48,7 @@ async def commits_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
 
     @shop.app.workflow
     async def order() -> str:
-        return await step(sale, "step", retry=QUICK) + await step(twice, retry=QUICK)
+        return await step(sale, "step", retry=QUICK) + await step(twice, retry=QUICK, key="only")
 
     lose_answers(monkeypatch, shop)
     async with shop.running() as cluster:

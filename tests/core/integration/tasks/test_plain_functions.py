@@ -76,7 +76,7 @@ async def test_what_a_plain_function_does_through_handles_happens_once() -> None
 
     @app.workflow
     async def flow() -> None:
-        await step(by_hand, retry=QUICK)
+        await step(by_hand, retry=QUICK, key="only")
 
     async with Cluster(app, nodes=2, lease_s=30) as cluster:
         await asyncio.gather(job(), flow())
@@ -104,7 +104,7 @@ async def test_undos_and_schedules_may_be_plain() -> None:
     @app.workflow
     async def trip() -> None:
         await step(book, undo=unbook)
-        await step(fail, retry=QUICK)
+        await step(fail, retry=QUICK, key="only")
 
     @app.every(0.1)
     def tick() -> None:
@@ -177,7 +177,7 @@ async def undo_follows_the_thread() -> None:
 
     @app.workflow
     async def pay() -> None:
-        await step(charge, undo=refund)
+        await step(charge, undo=refund, key="only", interruptible=True)
 
     async with Cluster(app, nodes=3, lease_s=30) as cluster:
         run = await pay.start()

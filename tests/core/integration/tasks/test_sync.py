@@ -17,7 +17,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
-from coterie import App, Principal, Retry, Transaction, acting_as, current_run, deadline, principal, wait_for
+from coterie import App, Principal, Retry, Transaction, acting_as, current_run, deadline, principal, receive
 from coterie._core.kernel.synchronous.forms import BlockingHandle
 from coterie.errors import InvalidArgument, NotRunning
 from coterie.testing import Cluster, cluster_fixture
@@ -36,7 +36,7 @@ def add(a: int, b: int) -> int:
 
 @app.workflow
 async def order() -> bool:
-    return await wait_for(approved)
+    return await receive(approved)
 
 
 @app.transactional
@@ -47,7 +47,7 @@ async def sell(txn: Transaction, item: str) -> None:
 @app.workflow
 async def quote() -> int:
     price.set(1)
-    await wait_for(approved)
+    await receive(approved)
     return 2
 
 

@@ -39,7 +39,7 @@ class Post(FaultyCluster):
 
         @app.workflow(**options)
         async def letter(reader: str) -> None:
-            await step(send, reader)
+            await step(send, reader, key="only")
 
         self.letter, self.letters = letter, app.schedules(letter, limit=limit)
         super().__init__(app, nodes)

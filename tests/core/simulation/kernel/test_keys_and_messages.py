@@ -15,7 +15,7 @@ import pytest
 from core.simulation.kernel.test_second_attempts import as_step
 from virtual import increment, virtual
 
-from coterie import App, Transaction, remember, wait_for
+from coterie import App, Transaction, receive, remember
 from coterie.errors import InvalidArgument, Parked
 from coterie.testing import Cluster
 
@@ -146,7 +146,7 @@ async def test_equal_signals_are_counted(how: str) -> None:
 
     @app.workflow
     async def cart() -> str:
-        return "".join([await wait_for(added) for _ in range(5)])
+        return "".join([await receive(added) for _ in range(5)])
 
     async def add(item: str) -> None:
         if how == "signal":

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from virtual import Fault, FaultyCluster, deploy, entries, increment, virtual
 
-from coterie import App, StrongMap, Transaction, Workflow, deadline, first, remember, sleep, step, wait_for
+from coterie import App, StrongMap, Transaction, Workflow, deadline, first, receive, remember, sleep, step
 from coterie._core.ports.store import Commit, Put
 from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
 from coterie.testing import Cluster
@@ -26,7 +26,7 @@ def as_step(app: App, code: Code) -> Code:
 
     @app.workflow
     async def work() -> None:
-        await step(code)
+        await step(code, key="only")
 
     async def run() -> None:
         await work.start()
@@ -162,7 +162,7 @@ async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(ho
 
     @app.workflow
     async def pay() -> None:
-        await step(charge, undo=refund, repeatable=how == "repeatable")
+        await step(charge, undo=refund, repeatable=how == "repeatable", key="only")
 
     async with Cluster(app, nodes=1):
         await receipts.put("it", 0)
@@ -184,7 +184,7 @@ async def test_the_late_write_of_a_loser_does_not_follow_its_undo() -> None:
 
     @app.workflow
     async def race() -> None:
-        await first(step(book, undo=release), sleep(0.001))
+        await first(step(book, undo=release, key="only", interruptible=True), sleep(0.001))
         await sleep(2)
 
     async with FaultyCluster(app, nodes=1) as cluster:
@@ -261,7 +261,7 @@ async def test_a_run_that_is_retried_takes_a_signal_with_the_same_id_again() -> 
 
     @app.workflow
     async def twice() -> int:
-        return await wait_for(go) + await wait_for(go)
+        return await receive(go) + await receive(go)
 
     async with Cluster(app, nodes=1):
         run = await twice.start()
@@ -397,7 +397,7 @@ async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> No
             "closure": put,
             "factory": putting(maps, name),
         }
-        await step(functions[how], "key", 1)
+        await step(functions[how], "key", 1, key=None if how == "map" else name)
         await sleep(400)
 
     async with Cluster(app, nodes=1):
@@ -418,9 +418,9 @@ async def test_a_step_that_is_declared_beside_its_workflow_may_capture_other_set
 
         @app.workflow
         async def work() -> str:
-            before = await step(fetch)
+            before = await step(fetch, key="only")
             await sleep(400)
-            return f"{before} {await step(fetch)}"
+            return f"{before} {await step(fetch, key='only')}"
 
         return app, work
 
@@ -470,7 +470,7 @@ async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str)
 
     @app.workflow
     async def work() -> None:
-        await step(count)
+        await step(count, key="only")
 
     async with FaultyCluster(app) as cluster:
         with pytest.raises(Parked, match=said):

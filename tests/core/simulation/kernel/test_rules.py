@@ -46,7 +46,7 @@ class Twice:
 
         @app.workflow
         async def twice() -> None:
-            await step(attempt, **options)
+            await step(attempt, key="only", **options)
 
         self._workflow = twice
 
@@ -337,7 +337,7 @@ async def test_reads_take_no_commit_and_a_write_takes_one() -> None:
 
     @app.workflow
     async def flow() -> None:
-        await step(measure)
+        await step(measure, key="only")
 
     async with FaultyCluster(app) as cluster:
         await flow()
@@ -355,7 +355,7 @@ async def test_a_restart_does_not_reset_the_attempts() -> None:
 
     @app.workflow
     async def flow() -> None:
-        await step(fail, retry=Retry(attempts=3, base_s=40))
+        await step(fail, retry=Retry(attempts=3, base_s=40), key="only")
 
     async with FaultyCluster(app) as cluster:
         run = await flow.start()
@@ -379,7 +379,7 @@ async def test_a_step_controls_another_run_once() -> None:
 
     @app.workflow
     async def doomed() -> None:
-        await step(fail)
+        await step(fail, key="only")
 
     run = doomed.handle("a")
 
@@ -418,8 +418,8 @@ async def test_a_person_restarts_a_step_that_has_diverged() -> None:
 
     @app.workflow
     async def work() -> None:
-        await step(prepare)
-        await step(wander)
+        await step(prepare, key="only")
+        await step(wander, key="only")
 
     async with Cluster(app, nodes=1):
         run, runs = await work.start(), work.runs()

@@ -35,7 +35,7 @@ def as_step(app: App, code: Callable[[], Awaitable[None]]) -> Any:
 
     @app.workflow
     async def work() -> None:
-        await step(code, retry=Retry(base_s=4), name="code")
+        await step(code, retry=Retry(base_s=4), name="code", key="only")
 
     return work
 

@@ -20,7 +20,7 @@ from safeguards import switch_off
 from safeguards.wrapping import await_nothing
 from stores import WrappedStore
 
-from coterie import App, Handle, Retry, gather, sleep, step, wait_for
+from coterie import App, Handle, Retry, gather, receive, sleep, step
 from coterie._core.gateway.admin.workflows import RunDetail, show_run
 from coterie._core.kernel import Ports
 from coterie._core.ports.store import Commit
@@ -63,23 +63,30 @@ class Program:
         self.effects.append(f"undo {what}")
 
     async def quick(self) -> None:
-        await step(self.effect, "mail")
+        await step(self.effect, "mail", key="only")
 
     async def hangs(self) -> None:
-        await step(self.effect, "hang", undo=self.undo)
+        await step(self.effect, "hang", undo=self.undo, key="only", interruptible=True)
 
     async def retries(self) -> None:
-        await step(self.effect, "fail", undo=self.undo, retry=Retry(attempts=100, longest_s=0.5))
+        await step(
+            self.effect,
+            "fail",
+            undo=self.undo,
+            retry=Retry(attempts=100, longest_s=0.5),
+            key="only",
+            interruptible=True,
+        )
 
     async def naps(self, seconds: float = 2.0) -> None:
         await sleep(seconds)
-        await step(self.effect, "mail", undo=self.undo)
+        await step(self.effect, "mail", undo=self.undo, key="only")
 
     async def sleeps(self) -> None:
         await self.naps(100.0)
 
     async def waits(self) -> int:
-        return await wait_for(self.go)
+        return await receive(self.go)
 
     async def waits_in_branches(self) -> int:
         return (await gather(self.sleeps(), gather(self.quick(), self.waits())))[1][1]

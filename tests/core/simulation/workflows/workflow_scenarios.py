@@ -19,7 +19,7 @@ from typing import Any
 
 from operating import check_nothing_is_left, operating
 
-from coterie import App, CoterieError, Transaction, gather, sleep, step, step_key, wait_for
+from coterie import App, CoterieError, Transaction, gather, receive, sleep, step, step_key
 from coterie._core.gateway.admin.workflows import show_run
 from coterie.errors import Cancelled, Conflict
 from coterie.testing.simulation import Violation, World
@@ -93,17 +93,17 @@ class Trips:
 
         @app.workflow
         async def travel(trip: str, nap_s: float) -> int:
-            await step(charge, trip, undo=refund)
+            await step(charge, trip, undo=refund, key="only")
             for what in BOOKINGS:
                 await step(book, trip, what, undo=unbook)
                 await sleep(nap_s)
             if nap_s:
-                return (await gather(step(rest, nap_s), sleep(2 * nap_s), wait_for(self.guests)))[2]
-            return await wait_for(self.guests)
+                return (await gather(step(rest, nap_s), sleep(2 * nap_s), receive(self.guests)))[2]
+            return await receive(self.guests)
 
         @app.workflow
         async def listen() -> int:
-            return await wait_for(self.guests)
+            return await receive(self.guests)
 
         self.book, self.unbook = book, unbook
         self.travel = travel

@@ -35,27 +35,27 @@ def call(name: str, at: float, result: bytes) -> StepRecord:
 def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
     declined = Cause("Declined", "the card has a limit", "", Outcome.UNKNOWN)
     records = {
-        "000001": record("reserve", 0),
-        "000001-undo": record("undo reserve", 40),
-        "000002.0000.000001": record("book flight", 4, 4),
-        "000002.0000.000002": record("book seat", 10, 2, attempts=3),
-        "000002.0001.000001": call("signal guests", 6, b"\x02"),
-        "000003": StepRecord("sleep", b"", encode(Detail(BEGAN + 20, took_s=10))),
-        "000004": record("charge", 30, 10, result=b"", cause=declined),
-        "000004-undo": record("undo charge", 35, 5),
+        "reserve.1": record("reserve", 0),
+        "flight.1": record("book flight", 4, 4),
+        "signal.guests.1": call("signal guests", 6, b"\x02"),
+        "seat.1": record("book seat", 10, 2, attempts=3),
+        "timer.4.1": StepRecord("sleep", b"", encode(Detail(BEGAN + 20, took_s=10))),
+        "charge.1": record("charge", 30, 10, result=b"", cause=declined),
+        "charge.1-undo": record("undo charge", 35, 5),
+        "reserve.1-undo": record("undo reserve", 40),
     }
     steps = steps_of(head(Status.FAILED, ended=BEGAN + 40), records, Replayed(), BEGAN + 99)
     assert [click.unstyle(line) for line in lines(steps, 80)] == [
-        "step                  began        took  40.0 s in all",
-        "1      reserve        01:46:40           █",
-        "2.0.1  book flight    01:46:40    4.0 s  ██",
-        "2.0.2  book seat      01:46:48    2.0 s     ██                3 tries",
-        "2.1.1  signal guests  01:46:40    6.0 s  ░░░                  waited",
-        "3      sleep          01:46:50   10.0 s      ░░░░░░           waited",
-        "4      charge         01:47:00   10.0 s           ▒▒▒▒▒       failed",
-        "       Declined: the card has a limit",
-        "4      undo charge    01:47:10    5.0 s                ▓▓▓    undone",
-        "1      undo reserve   01:47:20                              ▓  undone",
+        "step              began        took  40.0 s in all",
+        "1  reserve        01:46:40           █",
+        "2  book flight    01:46:40    4.0 s  ██",
+        "3  signal guests  01:46:44    2.0 s    ░                      waited",
+        "4  book seat      01:46:48    2.0 s      ██                   3 tries",
+        "5  sleep          01:46:50   10.0 s       ░░░░░░░             waited",
+        "6  charge         01:47:00   10.0 s             ▒▒▒▒▒▒        failed",
+        "   Declined: the card has a limit",
+        "6  undo charge    01:47:10    5.0 s                   ▓▓▓     undone",
+        "1  undo reserve   01:47:20                                  ▓  undone",
     ]
 
 

@@ -9,9 +9,9 @@ from typing import Any, assert_type
 from uuid import uuid4
 
 import pytest
-from virtual import FaultyCluster, deploy, on_cluster, until, virtual
+from virtual import FaultyCluster, deploy, on_cluster, virtual
 
-from coterie import App, Transaction, first, gather, now, sleep, step, wait_for
+from coterie import App, Transaction, first, gather, now, receive, sleep, step
 from coterie.errors import Cancelled, Parked
 from coterie.testing import Cluster
 
@@ -84,7 +84,23 @@ async def test_a_gather_asks_for_a_branch_only_when_it_has_room() -> None:
 
 @app.workflow
 async def members() -> None:
-    await gather(step(do, name, 60 if name > "b" else 0) for name in sorted("abcd", reverse=bool(told)))
+    await gather(step(do, name, 60 if name > "b" else 0) for name in ("dcbe" if told else "abcd"))
+
+
+@app.workflow
+async def shuffled() -> list[str]:
+    names = sorted("abcd", reverse=bool(told))
+    return sorted(await gather(step(do, name, 60 if name > "b" else 0) for name in names))
+
+
+@on_cluster(app)
+async def test_a_replay_may_call_concurrent_steps_in_another_order(cluster: Cluster) -> None:
+    run = await shuffled.start()
+    await asyncio.sleep(1)
+    await cluster.kill(0)
+    await cluster.add()
+    assert await shuffled.handle(run.id).result() == ["a", "b", "c", "d"]
+    assert sorted(told[4:]) == ["c", "d"], "only the steps that were in progress run again"
 
 
 @on_cluster(app)
@@ -103,7 +119,7 @@ async def test_no_step_begins_in_a_run_that_has_diverged(cluster: Cluster) -> No
 
 @app.workflow
 async def decision() -> list[Any]:
-    return [list(await first(wait_for(yes), wait_for(no), sleep(600))) for _ in range(3)]
+    return [list(await first(receive(yes), receive(no), sleep(600))) for _ in range(3)]
 
 
 @on_cluster(app)
@@ -116,8 +132,8 @@ async def test_a_wait_that_loses_leaves_its_signal() -> None:
 
 @app.workflow
 async def photo_finish() -> list[int | None]:
-    winner, _ = await first(step(do, "quick"), wait_for(yes))
-    return [winner, await wait_for(yes, timeout_s=0)]
+    winner, _ = await first(step(do, "quick"), receive(yes))
+    return [winner, await receive(yes, timeout_s=0)]
 
 
 @virtual
@@ -132,7 +148,7 @@ async def test_a_signal_that_comes_while_the_winner_commits_is_not_lost() -> Non
 
 async def typed() -> None:
     """For the type checker."""
-    match await first(wait_for(yes), wait_for(no)):
+    match await first(receive(yes), receive(no)):
         case 0, number:
             assert_type(number, int)
         case 1, text:
@@ -151,7 +167,7 @@ async def race(winner: str) -> None:
     async def slowly() -> None:
         try:
             await step(do, "one", undo=undo)
-            await step(do, "two", 60, undo=undo)
+            await step(do, "two", 60, undo=undo, interruptible=True)
         finally:
             await step(do, "clean")
 
@@ -166,8 +182,10 @@ async def race(winner: str) -> None:
 async def test_losers_are_cancelled_and_undone_once_before_first_ends(winner: str) -> None:
     with pytest.raises(Declined):
         await race(winner)
-    assert sorted(told[:6]) == sorted(["one", "two", "clean", "child", "undo child", winner])
-    assert told[6:] == ["undo two", "undo one", "after"]
+    own = ["one", "two", "undo two", "clean", "undo one", "after"]
+    assert [each for each in told if each in own] == own
+    assert sorted(told) == sorted([*own, "child", "undo child", winner])
+    assert told[-2:] == ["undo one", "after"]
 
 
 @app.transactional
@@ -208,7 +226,7 @@ async def build() -> None:
     async def machine(name: str) -> None:
         await step(do, f"start {name}", undo=undo)
         try:
-            await wait_for(yes)
+            await receive(yes)
         except Exception:
             await step(do, "no cancel gets here")
         finally:
@@ -245,32 +263,19 @@ async def test_a_run_that_never_began_has_nothing_to_clean_up() -> None:
 
 
 @app.workflow
-async def stubborn(how: str) -> None:
-    try:
-        while how == "loops":
-            with suppress(asyncio.CancelledError):
-                await step(do, "charge")
-                await sleep(60)
-        with suppress(asyncio.CancelledError):
-            await step(do, "charge")
-            await sleep(60)
-        await step(do, "goes on")
-    finally:
-        await step(do, "clean")
-        await wait_for(yes)
+async def stubborn() -> str:
+    with suppress(asyncio.CancelledError):
+        await step(do, "charge", undo=undo)
+        await sleep(60)
+    return await step(do, "goes on", undo=undo)
 
 
 @on_cluster(app)
-async def test_a_body_cannot_swallow_a_cancel() -> None:
-    run = await stubborn.start("once")
-    await until(lambda: told)
+async def test_a_body_that_swallows_a_cancel_still_ends_as_cancelled_and_is_undone() -> None:
+    run = await stubborn.start()
+    await asyncio.sleep(1)
     await cancelled(run)
-    assert told == ["charge", "clean"]
-    told.clear()
-    run = await stubborn.start("loops")
-    await until(lambda: told)
-    assert "goes on for more than" in await cancelled(run)
-    assert told == ["charge"]
+    assert told == ["charge", "goes on", "undo goes on", "undo charge"]
 
 
 @app.workflow
@@ -278,7 +283,7 @@ async def erratic(undoable: bool) -> None:
     await step(do, "before", undo=undo)
     await step(do, uuid4().hex, undo=undo if undoable else None)
     await step(do, "after", undo=undo)
-    await wait_for(yes)
+    await receive(yes)
 
 
 @on_cluster(app)

@@ -294,7 +294,7 @@ CALLABLES: dict[str, Callable[[int], Awaitable[Ticket]]] = {
 
 @app.workflow
 async def queue_up(kind: str) -> int:
-    tickets = [await step(CALLABLES[kind], number, name=f"ticket {number}") for number in (1, 2)]
+    tickets = [await step(CALLABLES[kind], number, name="ticket", key="kiosk") for number in (1, 2)]
     await sleep(600)  # The body is replayed after that.
     return sum(each.number for each in tickets)
 
@@ -313,7 +313,7 @@ async def test_whatever_can_be_called_is_a_step_and_keeps_the_type_of_its_result
 
 @app.workflow
 async def drifting() -> None:
-    await step(partial(print_on, Printer(), len(told)))
+    await step(partial(print_on, Printer(), len(told)), key="desk")
     await sleep(600)
 
 
@@ -333,7 +333,9 @@ async def reusing() -> None:
     printer, batch = Printer(), list[int]()
     for number in (1, 2):
         batch.append(number)
-        await step(partial(empty, printer, "do", batch), undo=partial(empty, printer, "undo", batch))
+        await step(
+            partial(empty, printer, "do", batch), undo=partial(empty, printer, "undo", batch), key="desk"
+        )
     raise Declined
 
 

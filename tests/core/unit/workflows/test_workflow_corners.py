@@ -8,7 +8,7 @@ import pytest
 from stores import WrappedStore
 from virtual import on_cluster, simulate, until, virtual
 
-from coterie import App, Retry, gather, step, wait_for
+from coterie import App, Retry, gather, receive, step
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.store import Commit, Store
 from coterie.errors import Cancelled, Conflict, NotFound, Parked, RemoteError, Unavailable
@@ -150,7 +150,7 @@ async def send_ping() -> None:
 @app.workflow
 async def pings_itself() -> list[int | None]:
     await step(send_ping)
-    return [await wait_for(ping, timeout_s=0), await wait_for(ping, timeout_s=0)]
+    return [await receive(ping, timeout_s=0), await receive(ping, timeout_s=0)]
 
 
 @virtual
@@ -168,7 +168,7 @@ async def start_late() -> None:
 
 @app.workflow
 async def stubborn() -> None:
-    await step(start_late)
+    await step(start_late, interruptible=True)
 
 
 @on_cluster(app)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, on_cluster, virtual
 
-from coterie import App, Transaction, sleep, step, wait_for
+from coterie import App, Transaction, receive, sleep, step
 from coterie._core.work.workflows import Queue, Workflow
 from coterie.errors import Parked
 from coterie.testing import Cluster, run_workflow
@@ -45,7 +45,7 @@ async def careless(how: str) -> int:
 async def collect() -> int:
     calls.append("body")
     total = 0
-    while number := await wait_for(added, timeout_s=600):
+    while number := await receive(added, timeout_s=600):
         total += number
     return total
 
@@ -54,7 +54,7 @@ async def collect() -> int:
 async def patient() -> int | None:
     for _ in range(8):
         await sleep(9)
-    return await wait_for(added, timeout_s=600)
+    return await receive(added, timeout_s=600)
 
 
 @pytest.mark.parametrize("steps", [1, 5])

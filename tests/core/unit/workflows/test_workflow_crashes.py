@@ -6,7 +6,7 @@ import pytest
 from safeguards import without
 from virtual import virtual
 
-from coterie import App, Transaction, gather, sleep, step, wait_for
+from coterie import App, Transaction, gather, receive, sleep, step
 from coterie.errors import InvalidArgument
 from coterie.testing import run_workflow
 
@@ -117,16 +117,22 @@ async def test_parallel_steps_happen_once_and_are_undone_backwards() -> None:
     assert await run_workflow(app, party, False) == [1, 2, 2, 2]
 
     async def check() -> None:
-        assert await notes.get("undone") == "wwlzzyyxxt"
+        undone = await notes.get("undone", "")
+        assert [sorted(part) for part in (undone[:3], undone[3:7], undone[7:])] == [
+            [*"lww"],
+            [*"yyzz"],
+            [*"txx"],
+        ]
         assert {item.value async for item in seats.scan()} == {0}
 
     with pytest.raises(Full, match="boat"):
-        await run_workflow(app, party, True, check=check)
+        # The order of concurrent steps, and so that of their undos, depends on the crash.
+        await run_workflow(app, party, True, check=check, compare_maps=False)
 
 
 @app.workflow
 async def impatient() -> bool | None:
-    answer = await wait_for(answered, timeout_s=3600)
+    answer = await receive(answered, timeout_s=3600)
     await step(book, "anyway")
     return answer
 
@@ -138,7 +144,7 @@ async def test_a_wait_ends_in_time_whichever_write_the_node_dies_at() -> None:
 
 @app.workflow
 async def patient() -> list[bool]:
-    return [await wait_for(answered), await wait_for(answered)]
+    return [await receive(answered), await receive(answered)]
 
 
 @virtual

@@ -1,114 +1,22 @@
-"""Random bodies whose node dies at every write: each replay must show the body what it has seen before."""
+"""Random asyncio bodies whose node dies at every record. Each replay must show what the body saw before."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import re
-from collections.abc import Iterator
 from contextlib import suppress
-from itertools import count, pairwise
-from typing import Any
+from itertools import pairwise
 
 import pytest
+from generated_bodies import app, body, held, number, world
 from seeds import few_or_all
 from virtual import Fault, FaultyCluster, simulate
 
-from coterie import App, Handle, Transaction, first, gather, now, sleep, step, wait_for
+from coterie import Handle
 from coterie.errors import Cancelled, Conflict, Parked
 
-app = App("bodies")
-held = app.map("held", int)
-number = app.signal("number", int)
-
 _RECORD = re.compile(r"/log/body/[^/]+/[^/ ]+( |$)")
-
-Program = tuple[Any, ...]
-"""A kind, a label, and what the kind needs: seconds, or further programs."""
-
-plays: list[list[tuple[Any, ...]]] = []
-"""What the body has seen, for each time that it was played."""
-
-
-@app.error
-class Refused(Exception):
-    """How a step fails."""
-
-
-async def work(label: str, seconds: float, seen: int) -> None:
-    await asyncio.sleep(seconds)
-
-
-async def refuse(seconds: float) -> None:
-    await asyncio.sleep(seconds)
-    raise Refused
-
-
-@app.transactional
-async def hold(txn: Transaction, label: str, seconds: float) -> None:
-    await asyncio.sleep(seconds)
-    txn.put(held, label, await txn.get(held, label, 0) + 1)
-
-
-@app.transactional
-async def release(txn: Transaction, label: str, seconds: float) -> None:
-    txn.put(held, label, await txn.get(held, label, 0) - 1)
-
-
-def generate(chance: random.Random, labels: Iterator[int], depth: int) -> Program:
-    label = str(next(labels))
-    if depth == 0 or (depth < 3 and chance.random() < 0.3):
-        kind = chance.choice(["work", "hold", "hold", "refuse", "sleep", "wait"])
-        return (
-            kind,
-            label,
-            chance.choice([0, 0, 0.001, 0.003, 0.02, 30 if kind in {"sleep", "wait"} else 0.1]),
-        )
-    kind = chance.choice(["gather", "gather", "limit", "first", "first", "sequence", "finally"])
-    return kind, label, *(generate(chance, labels, depth - 1) for _ in range(chance.randint(2, 3)))
-
-
-async def interpret(program: Program, seen: list[tuple[Any, ...]]) -> list[str]:
-    """Do what a program says, and return the labels that it leaves held."""
-    kind, label, *parts = program
-    kept: list[str] = []
-    value: Any = None
-    match kind:
-        case "work":
-            await step(work, label, parts[0], len(seen))
-        case "hold":
-            await step(hold, label, parts[0], undo=release)
-            kept = [label]
-        case "refuse":
-            with suppress(Refused):
-                await step(refuse, parts[0])
-        case "sleep":
-            await sleep(parts[0])
-        case "wait":
-            value = await wait_for(number, timeout_s=parts[0])
-        case "gather" | "limit":
-            branches = (interpret(part, seen) for part in parts)
-            kept = [one for each in await gather(branches, limit=2 if kind == "limit" else 9) for one in each]
-        case "first":
-            value, kept = await first(interpret(part, seen) for part in parts)
-        case "sequence":
-            for part in parts:
-                kept += await interpret(part, seen)
-        case "finally":
-            try:
-                kept = await interpret(parts[0], seen)
-            finally:
-                kept += await interpret(parts[1], seen)
-    seen.append((kind, label, value, now()))
-    return kept
-
-
-@app.workflow
-async def body(seed: int) -> list[str]:
-    plays.append([])
-    kept = await interpret(generate(random.Random(seed), count(), 3), plays[-1])
-    plays[-1].append(("next signal", "", await wait_for(number)))
-    return kept
 
 
 async def outcome(run: Handle[list[str]]) -> list[str]:
@@ -119,6 +27,7 @@ async def outcome(run: Handle[list[str]]) -> list[str]:
         except Cancelled as cancelled:
             if "stuck" in cancelled.message:
                 raise
+            world.in_doubt.clear()
             return []
         except Parked as parked:
             if "cannot go on" not in parked.message:
@@ -127,7 +36,7 @@ async def outcome(run: Handle[list[str]]) -> list[str]:
 
 
 async def check(seed: int) -> None:
-    plays.clear()
+    world.__init__()  # type: ignore[misc]
     chance, cancels = random.Random(seed), seed % 3 == 0
 
     def fault(write: str) -> Fault | None:
@@ -146,19 +55,25 @@ async def check(seed: int) -> None:
                     await run.cancel()
                 await asyncio.sleep(chance.choice([0, 0.002, 3]))
         kept = await outcome(run)
-        assert {each.key: each.value async for each in held.scan() if each.value} == dict.fromkeys(kept, 1)
-
-    for before, after in pairwise(plays):
-        assert after[: len(before)] == before
-    seen = plays[-1] if plays else []
-    signals = [each[2] for each in seen if each[0] in {"wait", "next signal"} and each[2] is not None]
+        left = {each.key: each.value async for each in held.scan() if each.value}
+    assert {*left.values()} <= {1}, "no hold or release has happened twice"
+    assert left.keys() - world.in_doubt == {*kept} - world.in_doubt, "a step either returns or is undone"
+    assert (world.machines, world.wrong) == (set(), [])
+    keys = [key for each in world.keys.values() for key in each]
+    assert len(world.keys) == len(keys) == len({*keys}), "each step has one key of its own"
+    for before, after in pairwise(world.plays):
+        # The record of a step that runs alone is stored with the body's next call, so a crash may lose it.
+        durable = [each for each in before if each[3] != before[-1][3]]
+        assert after[: len(durable)] == durable
+    seen = world.plays[-1] if world.plays else []
+    signals = [each[2] for each in seen if each[0] == "receive" and isinstance(each[2], int)]
     assert signals == list(range(len(signals))), "no signal is lost"
-    times = [each[3] for each in seen if len(each) == 4]
+    times = [each[3] for each in seen]
     assert times == sorted(times)
 
 
 @pytest.mark.slow
-@few_or_all("seeds", range(20), range(20, 150))
+@few_or_all("seeds", range(30), range(30, 600))
 def test_each_replay_shows_the_body_what_it_has_seen_before(seeds: range) -> None:
     for seed in seeds:
         print("seed", seed)

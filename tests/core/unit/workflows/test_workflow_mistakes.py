@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -57,9 +58,58 @@ async def raises_much() -> None:
     raise ValueError(TEXT)
 
 
-async def bounds_its_time() -> None:
-    async with asyncio.timeout(0.01):
-        await step(asyncio.sleep, 60)
+async def uses_a_thread() -> None:
+    with suppress(BaseException):
+        await asyncio.to_thread(print)
+
+
+async def opens_a_connection() -> None:
+    await asyncio.open_connection("localhost", 1)
+
+
+async def waits_for_nobody() -> None:
+    await asyncio.Event().wait()
+
+
+async def is_woken_by_its_step() -> None:
+    ready = asyncio.Event()
+
+    async def wake() -> None:
+        ready.set()
+
+    await asyncio.gather(ready.wait(), step(wake, key="it"))
+
+
+async def spins() -> None:
+    while True:
+        await asyncio.sleep(0)
+
+
+async def has_a_pivot_in_a_task() -> None:
+    await asyncio.create_task(step(double, 1, pivot=True))
+
+
+async def continues_in_a_task() -> None:
+    await asyncio.create_task(other.continue_as_new(1))
+
+
+async def hides_an_item_in_a_lambda() -> None:
+    for number in range(3):
+        with suppress(Exception):
+            await step(lambda: double(number))  # noqa: B023
+
+
+async def hides_an_item_in_a_closure() -> None:
+    number = 1
+
+    async def twice() -> int:
+        return 2 * number
+
+    await step(twice)
+
+
+async def hides_an_item_in_an_object() -> None:
+    await step("tea".upper)
 
 
 async def hides_a_read() -> None:
@@ -89,7 +139,16 @@ MISTAKES = {
     declared(cancels_itself): "raised CancelledError",
     declared(ends_the_process): "raised SystemExit: enough",
     declared(raises_much): "raised ValueError: xxx",
-    declared(bounds_its_time): "Timeout should be used inside a task",
+    declared(uses_a_thread): r"uses I/O or a thread \(run_in_executor\).* do it in a step",
+    declared(opens_a_connection): r"uses I/O or a thread \(create_connection\)",
+    declared(waits_for_nobody): "waits for something that is no step, timer or signal",
+    declared(is_woken_by_its_step): "woken from outside",
+    declared(spins): "spins without waiting",
+    declared(has_a_pivot_in_a_task): "cannot be a pivot inside",
+    declared(continues_in_a_task): "continue_as_new belongs in the body itself",
+    declared(hides_an_item_in_a_lambda): "is a lambda.* a key that names the item",
+    declared(hides_an_item_in_a_closure): "'twice' is a closure.* a key that names the item",
+    declared(hides_an_item_in_an_object): "'str.upper' is a bound method.* a key that names the item",
     declared(hides_a_read): "used StrongMap.* directly",
     declared(calls_with_too_little): "double does not take the arguments of the step: missing",
     declared(cannot_undo): "undo_nothing does not take the arguments of the step: too many",
@@ -99,7 +158,10 @@ MISTAKES = {
 
 @pytest.mark.parametrize("workflow", MISTAKES, ids=lambda workflow: workflow.base)
 @on_cluster(app)
-async def test_a_mistake_parks_the_run_at_once(workflow: Workflow[[], Any]) -> None:
+async def test_a_mistake_parks_the_run_at_once(
+    workflow: Workflow[[], Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._core.work.workflows.loop._MAX_CALLBACKS", 1000)
     with pytest.raises(Parked, match=MISTAKES[workflow]) as caught:
         await workflow()
     assert len(caught.value.message) < 10_000

@@ -9,7 +9,7 @@ import pytest
 from payload_codecs import Encrypting
 from virtual import deploy, entries, on_cluster, virtual
 
-from coterie import App, step, wait_for
+from coterie import App, receive, step
 from coterie._core.ports.store import Entry
 from coterie.errors import CorruptData, Parked, TooLarge
 from coterie.testing import Cluster
@@ -87,7 +87,7 @@ async def refuse(text: str) -> None:
 @app.workflow
 async def waits(text: str) -> str:
     await step(refuse, text)
-    return await wait_for(go)
+    return await receive(go)
 
 
 @virtual
@@ -139,7 +139,7 @@ def secret_app(codec: Encrypting | None) -> tuple[App, Any]:
     async def whisper(word: str) -> str:
         query.set(f"{word} shown")
         told = await step(grow, word, 2)
-        return told + await wait_for(go)
+        return told + await receive(go)
 
     return app, whisper
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
-from coterie import App, sleep, step, wait_for
+from coterie import App, receive, sleep, step
 from coterie._core.gateway.admin.workflows import show_run
 from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Parked
 from coterie.testing import Cluster
@@ -73,7 +73,7 @@ async def note_time(page: int) -> None:
 @app.workflow
 async def wait_long(name: str) -> None:
     await step(note, name)
-    await wait_for(go)
+    await receive(go)
 
 
 @app.workflow

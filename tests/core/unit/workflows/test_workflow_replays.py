@@ -15,7 +15,7 @@ import pytest
 from payload_codecs import Encrypting
 from virtual import simulate
 
-from coterie import App, Workflow, gather, now, patched, sleep, step, wait_for
+from coterie import App, Workflow, gather, now, patched, receive, sleep, step
 from coterie._core.gateway.admin.workflows import runs_of
 from coterie.errors import InvalidArgument
 from coterie.testing import Cluster, replay_workflows
@@ -99,7 +99,7 @@ async def checkout(sku: str, cents: int) -> str:
     await gather(step(thank, "ada"), step(thank, "bob"))
     await sleep(0.001)
     if cents == 7:
-        await wait_for(approved)
+        await receive(approved)
     return f"{receipt.cents} at {receipt.at.year}, {now().year > 2000}"
 
 
@@ -116,7 +116,7 @@ def test_runs_fit_to_the_code_that_made_them_and_nothing_is_done_again(tmp_path:
         ("checkout/2", "due", 5),
     ]
     assert runs[0]["arguments"] == {"sku": "tea", "cents": 5}
-    assert runs[1]["steps"][2]["error"]["message"] == "too much"
+    assert runs[1]["steps"][1]["error"]["message"] == "too much"
     replay(program(checkout), file)
     assert done == []
 
@@ -129,7 +129,7 @@ async def longer(sku: str, cents: int, gift: bool = False) -> str:
 
 async def renamed(sku: str, cents: int) -> str:
     await step(reserve, sku, undo=release)
-    return await step(thank, "ada")  # type: ignore[return-value]
+    return await step(thank, "eve")  # type: ignore[return-value]
 
 
 async def other_arguments(sku: str, cents: int) -> None:
@@ -188,13 +188,13 @@ async def another_type(sku: str, cents: int) -> None:
         (shorter, "checkout/0: step 3, 'thank', is recorded, but the body skips it"),
         (
             side_by_side,
-            "checkout/0: step 1, 'reserve', is recorded, but the body skips it",
+            "checkout/0: step 2 is 'reserve' now, but was 'charge' when it ran",
         ),
         (without_undo, "checkout/1: step 1, 'reserve', was undone, but has no undo now"),
         (without_cents, "checkout/2: checkout version 1 cannot continue it: .* unknown field `cents`"),
         (with_a_bug, "checkout/2: the body raised KeyError: 'tea'|'cup'|'pot'"),
         (declining, "checkout/0: it had succeeded, but now fails with Declined: after all"),
-        (another_type, "checkout/0: the result of step 2, 'charge', no longer fits its type"),
+        (another_type, "checkout/0: the result of the step 'charge' no longer fits its type"),
     ],
 )
 def test_what_the_code_may_not_change(body: Body, says: str, tmp_path: Path) -> None:
@@ -232,9 +232,9 @@ def test_the_file_has_decoded_values_and_needs_no_payload_codec(tmp_path: Path) 
     ("text", "says"),
     [
         ("[]", "holds no recorded runs"),
-        ('{"coterie_runs": 2, "app": "shop", "runs": []}', "later version of Coterie"),
-        ('{"coterie_runs": 1, "app": "bank", "runs": []}', "runs of the app 'bank', not of 'shop'"),
-        ('{"coterie_runs": 1, "app": "shop", "runs": []}', "has no runs, so it proves nothing"),
+        ('{"coterie_runs": 3, "app": "shop", "runs": []}', "another version of Coterie"),
+        ('{"coterie_runs": 2, "app": "bank", "runs": []}', "runs of the app 'bank', not of 'shop'"),
+        ('{"coterie_runs": 2, "app": "shop", "runs": []}', "has no runs, so it proves nothing"),
     ],
 )
 def test_a_file_that_proves_nothing_is_refused(text: str, says: str, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
-from coterie import App, Transaction, step, wait_for
+from coterie import App, Transaction, receive, step
 from coterie._core.gateway.admin.workflows import show_run
 from coterie.errors import Conflict, InvalidArgument, KeyReused, NotFound, TooLarge, Unavailable
 
@@ -41,7 +41,7 @@ async def ship(key: str, *, copies: int = 1) -> str:
 
 @app.workflow
 async def collect(count: int) -> list[int]:
-    return [await wait_for(added) for _ in range(count)]
+    return [await receive(added) for _ in range(count)]
 
 
 @app.workflow

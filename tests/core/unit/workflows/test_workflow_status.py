@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
 
-from coterie import App, acting_as, sleep, step, wait_for
+from coterie import App, acting_as, receive, sleep, step
 from coterie._core.gateway.admin.workflows import run_counts
 from coterie._core.ports.context import Principal
 from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Parked
@@ -41,7 +41,7 @@ async def take_long() -> None:
 async def errand(delay: str) -> str:
     await step(do, "first", undo=undo)
     if delay == "signal":
-        await wait_for(go)
+        await receive(go)
     elif delay == "sleep":
         await sleep(60)
     elif delay == "mistake":

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 import pytest
 from virtual import entries, on_cluster, virtual
 
-from coterie import App, Retry, Transaction, gather, now, sleep, step, step_key, wait_for
+from coterie import App, Retry, Transaction, gather, now, receive, sleep, step, step_key
 from coterie._core.gateway.admin.workflows import list_runs
 from coterie._core.work.workflows import Status
 from coterie.errors import Cancelled, Conflict, InvalidArgument, Parked
@@ -89,7 +89,7 @@ async def dated() -> list[bool]:
 async def shows(last: int) -> int:
     for number in range(last):
         progress.set(number)
-        await wait_for(go)
+        await receive(go)
     progress.set(last)
     return last
 

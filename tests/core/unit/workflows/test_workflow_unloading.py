@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 
 import pytest
 from virtual import FaultyCluster, virtual
 
 from coterie import App, first, gather, sleep, step
-from coterie.errors import Cancelled, InvalidArgument, Parked
+from coterie.errors import Cancelled, InvalidArgument
 
 app = App("rentals")
 effects: list[str] = []
@@ -181,31 +181,6 @@ async def test_a_body_is_unwound_although_a_loser_passes_on_its_cancel() -> None
         await run.result()
 
 
-async def swallows_everything() -> bool:
-    with suppress(BaseException):
-        await step(asyncio.sleep, 10, name="drive")
-        return True
-    return False
-
-
-@app.workflow
-async def insist() -> None:
-    for _ in range(50):
-        if await swallows_everything():
-            return
-    effects.append("without a bound, this loop would have blocked the node")
-
-
-@virtual
-async def test_a_helper_that_catches_everything_does_not_keep_the_body_going() -> None:
-    async with FaultyCluster(app) as cluster:
-        run = await insist.start()
-        await asyncio.sleep(5)
-        await cluster.replace()
-        await run.result()
-    assert effects == []
-
-
 def still_trying(error: BaseException) -> bool:
     """Return False where a real program would block its node: a call fails before it is awaited."""
     if isinstance(error, InvalidArgument):
@@ -238,13 +213,13 @@ async def retried_in_a_generator() -> AsyncIterator[None]:
 
 
 STUBBORN: dict[str, Callable[[], Coroutine[None, None, object]]] = {
-    "plain": lambda: retried(lambda: sleep(RENTAL_S)),
+    "plain": lambda: retried(lambda: sleep(RENTAL_S / 3)),
     "nested": lambda: retried(STUBBORN["plain"]),
     "in branches": lambda: gather(STUBBORN["plain"](), STUBBORN["nested"]()),
     "around branches": lambda: retried(STUBBORN["in branches"]),
     "in a generator": lambda: retried(lambda: anext(retried_in_a_generator(), None)),
     "by recursion": retried_by_recursion,
-    "named": lambda: retried(lambda: step(asyncio.sleep, RENTAL_S, name="drive")),
+    "a step": lambda: retried(lambda: step(asyncio.sleep, RENTAL_S / 5)),
 }
 
 
@@ -270,25 +245,16 @@ async def test_a_body_that_retries_everything_never_runs_outside_of_its_run(
 
 
 @app.workflow
-async def retry_by_name() -> None:
-    await retried(lambda: step(int, "no number", name="parse"))
+async def rent_again(times: int) -> None:
+    async with rented(f"car {times}"), asyncio.TaskGroup() as group:
+        group.create_task(nested_blocks())
+        await sleep(1)
+        if times > 1:
+            await rent_again.continue_as_new(times - 1)
 
 
 @virtual
-async def test_a_loop_that_retries_a_named_step_is_parked() -> None:
+async def test_continue_as_new_cleans_up_as_a_return_would() -> None:
     async with FaultyCluster(app):
-        with pytest.raises(Parked, match="two steps of this run are called 'parse'"):
-            await retry_by_name()
-
-
-@app.workflow
-async def rent_again() -> None:
-    async with rented("car"):
-        await rent_again.continue_as_new()
-
-
-@virtual
-async def test_continue_as_new_says_that_it_would_skip_a_cleanup() -> None:
-    async with FaultyCluster(app):
-        with pytest.raises(Parked, match="continue_as_new would skip 'give_back'"):
-            await rent_again()
+        await rent_again(2)
+    assert effects == ["key", "car", "car 2", "key", "car", "car 1"]

@@ -8,7 +8,7 @@ import pytest
 from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
-from coterie import App, step, wait_for
+from coterie import App, receive, step
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, KeyReused, Parked
 from coterie.testing import Cluster
 
@@ -26,7 +26,7 @@ def _forget() -> None:
 @app.workflow
 async def account(left: int) -> int:
     while left > 0:
-        request = await wait_for(withdraw)
+        request = await receive(withdraw)
         if request.value == 13:
             raise KeyError(request.value)
         left -= request.value

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from virtual import deploy, virtual
 
-from coterie import App, Workflow, patched, step, wait_for
+from coterie import App, Workflow, patched, receive, step
 from coterie._core.gateway.admin.workflows import show_run
 from coterie.errors import InvalidConfiguration, Parked
 from coterie.testing import Cluster
@@ -74,24 +74,24 @@ async def test_a_run_stays_with_its_version_and_its_patches() -> None:
     @new.workflow
     async def greet() -> str:
         word = await step(say, "old")
-        await wait_for(go_on)
+        await receive(go_on)
         return word
 
     old_greet = old.declared(Workflow)["greet"]
 
     @new.workflow(name="greet", version=2)
     async def greet_again() -> str:
-        await wait_for(go_on)
+        await receive(go_on)
         return await step(say, "new")
 
     @old.workflow(name="part")
     async def old_part() -> str:
-        await wait_for(go_on)
+        await receive(go_on)
         return await step(say, "old")
 
     @new.workflow(name="part", patches=("polite",))
     async def new_part() -> str:
-        await wait_for(go_on)
+        await receive(go_on)
         return await step(say, "please") if patched("polite") else await step(say, "old")
 
     async with Cluster(old, nodes=1) as cluster:

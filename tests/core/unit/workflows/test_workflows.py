@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from virtual import on_cluster, until, virtual
 
-from coterie import App, Handle, Retry, Transaction, deadline, gather, sleep, step, step_key, wait_for
+from coterie import App, Handle, Retry, Transaction, deadline, gather, receive, sleep, step, step_key
 from coterie._core.gateway.admin.workflows import RunDetail, show_run
 from coterie.errors import (
     Cancelled,
@@ -295,15 +295,14 @@ async def test_a_step_without_an_answer_is_worth_a_warning_only_if_that_lasts(
 @pytest.mark.parametrize(
     ("mistake", "said"),
     [
-        (lambda: asyncio.sleep(1), "awaits something at .*test_workflows.py:[0-9]+ that cannot be replayed"),
+        (lambda: asyncio.to_thread(print), "uses I/O or a thread"),
         (lambda: stock.get("tea"), "used StrongMap.* directly"),
         (lambda: step(object), "the result of the step 'object' cannot be stored"),
         (lambda: step(unstorable), "the result of the step 'unstorable' cannot be stored"),
         (lambda: step(wrong_type), "the result of the step 'wrong_type' cannot be stored"),
         (lambda: step(tell, object()), "an argument of tell cannot be compared"),  # type: ignore[arg-type]
         (lambda: step(undeclarable), "the result of the step 'undeclarable': values of type object"),
-        (lambda: two_of_one_name(), "two steps of this run are called 'a'"),  # noqa: PLW0108 - it comes later
-        (lambda: a_bug(), "raised KeyError"),  # noqa: PLW0108 - as well
+        (lambda: a_bug(), "raised KeyError"),  # noqa: PLW0108 - it comes later
     ],
 )
 @virtual
@@ -328,10 +327,6 @@ async def unstorable():  # type: ignore[no-untyped-def]
 
 
 async def undeclarable() -> object: ...
-
-
-async def two_of_one_name() -> None:
-    await gather(step(tell, "x", name="a"), step(tell, "y", name="a"))
 
 
 def a_bug() -> Awaitable[None]:
@@ -393,7 +388,7 @@ async def test_a_body_that_calls_other_steps_when_it_runs_again_is_parked() -> N
 @virtual
 async def test_an_owner_whose_run_was_cancelled_writes_nothing_more() -> None:
     async def body() -> None:
-        await step(wait, "a", undo=tell)
+        await step(wait, "a", undo=tell, interruptible=True)
         await step(reserve, "tea", 1)
 
     async with declared(body) as workflow:
@@ -428,10 +423,10 @@ async def test_a_waiter_that_leaves_changes_nothing() -> None:
 @virtual
 async def test_a_run_takes_each_signal_once_and_in_order() -> None:
     async def body() -> list[int | None]:
-        early = [await wait_for(number), await wait_for(number)]
-        late = await wait_for(number, timeout_s=60)
-        side, _ = await gather(wait_for(number), step(tell, "beside"))
-        return [*early, late, side, await wait_for(number, timeout_s=0.01)]
+        early = [await receive(number), await receive(number)]
+        late = await receive(number, timeout_s=60)
+        side, _ = await gather(receive(number), step(tell, "beside"))
+        return [*early, late, side, await receive(number, timeout_s=0.01)]
 
     place = declared(body)
     number = place.app.signal("number", int)
@@ -467,7 +462,7 @@ async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
         with suppress(Declined):
             await gather(step(decline), step(tell, "beside"))
         await step(tell, "after", undo=undo)
-        await wait_for(number)
+        await receive(number)
 
     place = declared(body)
     number = place.app.signal("number", int)
@@ -480,7 +475,7 @@ async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
     assert told == ["beside", "after", "undo after"]
 
 
-@pytest.mark.parametrize("waits", [wait_for, lambda _: sleep(60)])
+@pytest.mark.parametrize("waits", [receive, lambda _: sleep(60)])
 @virtual
 async def test_a_step_goes_on_while_the_run_waits_beside_it(waits: Callable[[Any], Any]) -> None:
     async def body() -> None:

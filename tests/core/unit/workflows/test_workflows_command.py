@@ -26,7 +26,7 @@ Run = Callable[..., Any]
 PROGRAM = """
 from pathlib import Path
 
-from coterie import App, step, wait_for
+from coterie import App, step, receive
 
 app = App("flows")
 
@@ -44,7 +44,7 @@ answered = app.signal("answered", bool)
 
 @app.workflow
 async def ask() -> bool:
-    return await wait_for(answered)
+    return await receive(answered)
 
 @app.workflow
 async def buy(cents: int) -> str:

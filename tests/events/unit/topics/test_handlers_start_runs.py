@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, until, virtual
 
-from coterie import App, Transaction, step, wait_for
+from coterie import App, Transaction, receive, step
 from coterie.events import Topic
 
 app = App("post")
@@ -28,7 +28,7 @@ async def ship(key: str, *, copies: int = 1) -> str:
 
 @app.workflow
 async def collect(count: int) -> list[int]:
-    return [await wait_for(added) for _ in range(count)]
+    return [await receive(added) for _ in range(count)]
 
 
 @placed.subscribe(group="shipping")

@@ -103,7 +103,7 @@ async def test_a_single_step_pays_twice(anvil: Anvil) -> None:
 
     @app.workflow
     async def pay() -> None:
-        await step(send)
+        await step(send, key="only")
 
     async with Cluster(app, nodes=2) as cluster:
         await pay.options(id="once").start()

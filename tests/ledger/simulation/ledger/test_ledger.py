@@ -110,7 +110,7 @@ async def test_a_transaction_appends_and_a_step_erases(tmp_path: Path) -> None:
 
     @it.app.workflow
     async def forget() -> None:
-        await step(erase)
+        await step(erase, key="only")
 
     async with Cluster(it.app) as cluster:
         await sell_two()

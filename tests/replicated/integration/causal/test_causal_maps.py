@@ -146,7 +146,7 @@ async def test_a_replayed_step_gets_the_tokens_and_values_of_its_first_attempt()
 
     @program.workflow
     async def flow() -> None:
-        await step(count)
+        await step(count, key="only")
 
     async with Cluster(program, nodes=2):
         await flow()

@@ -46,7 +46,7 @@ async def test_retried_code_counts_once(site: Site, layout: dict[str, Any]) -> N
 
     @app.workflow
     async def flow() -> None:
-        await step(flaky, "step")
+        await step(flaky, "step", key="only")
 
     @service(app)
     class Shop:
@@ -179,7 +179,7 @@ def counting() -> tuple[App, MergedMap[PNCounter], Callable[[int], Awaitable[Non
 
     @app.workflow
     async def count(times: int) -> None:
-        await step(add, times)
+        await step(add, times, key="only")
 
     return app, counts, count
 

@@ -14,7 +14,7 @@ import pytest
 from openapi_spec_validator import validate
 from virtual import on_cluster
 
-from coterie import App, Principal, principal, step, wait_for
+from coterie import App, Principal, principal, receive, step
 from coterie._core.gateway import GatewayConfig
 from coterie._core.node import Node, NodeConfig
 from coterie._core.security.api_keys import ApiKeys
@@ -64,17 +64,17 @@ async def fall(declared: bool) -> None:
 async def checkout(order: Order, *, id: str = "") -> str:  # noqa: A002
     """Send an order."""
     progress.set([])
-    first = await wait_for(address)
+    first = await receive(address)
     progress.set([first])
-    return f"{order.count} {order.sku}{id} for {await step(buyer)} to {first}, {await wait_for(address)}"
+    return f"{order.count} {order.sku}{id} for {await step(buyer)} to {first}, {await receive(address)}"
 
 
 @restrict(app, start=ANYONE)
 @app.workflow
 async def waiter() -> None:
-    request = await wait_for(tip)
+    request = await receive(tip)
     await request.answer(f"thanks for {request.value}")
-    await wait_for(paid)
+    await receive(paid)
 
 
 @restrict(app, start=CUSTOMER, manage=CLERK)

@@ -14,7 +14,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from grpc_site import BEARER, TOKEN, Client, refusal, serving
 
-from coterie import App, remaining_s, wait_for
+from coterie import App, receive, remaining_s
 from coterie._core.node import Node, NodeConfig
 from coterie.access import ANYONE, restrict
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
@@ -86,7 +86,7 @@ class Shop:
 @restrict(app, start=ANYONE)
 @app.workflow
 async def ship(sku: str) -> str:
-    return f"{sku}: {await wait_for(approved)}"
+    return f"{sku}: {await receive(approved)}"
 
 
 @pytest.fixture

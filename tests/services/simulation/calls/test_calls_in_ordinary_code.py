@@ -114,7 +114,7 @@ async def test_no_fallback_hides_the_write_of_an_earlier_attempt_at_repeatable_c
 
     @app.workflow
     async def work() -> None:
-        await step(order, repeatable=True)
+        await step(order, repeatable=True, key="only")
 
     async with Cluster(app, nodes=1):
         await work()
@@ -144,7 +144,7 @@ async def test_a_step_is_undone_if_a_service_refuses_after_an_effect_elsewhere()
 
     @app.workflow
     async def pay() -> None:
-        await step(charge, undo=refund)
+        await step(charge, undo=refund, key="only")
 
     async with Cluster(app, nodes=1):
         with pytest.raises(Conflict):

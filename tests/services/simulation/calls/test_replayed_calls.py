@@ -81,7 +81,7 @@ async def test_reads_take_no_commit_and_a_call_takes_one() -> None:
 
     @app.workflow
     async def flow() -> None:
-        await step(measure)
+        await step(measure, key="only")
 
     async with FaultyCluster(app) as cluster:
         await flow()

@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 from cryptography.fernet import Fernet
 
-from coterie import App, Retry, step, wait_for
+from coterie import App, Retry, receive, step
 from coterie._core.gateway.admin.registry import endpoints
 from coterie._core.node import Node, NodeConfig
 from coterie.events import Topic
@@ -63,7 +63,7 @@ for topic in (orders, sealed):
 @app.workflow
 async def ask() -> bool:
     await step(is_fixed)
-    return await wait_for(approved)
+    return await receive(approved)
 
 
 @app.workflow

@@ -44,7 +44,7 @@ async def test_the_errors_of_runs_are_shown_without_secrets() -> None:
 
     @app.workflow
     async def pay() -> None:
-        await step(charge, retry=Retry(attempts=1))
+        await step(charge, retry=Retry(attempts=1), key="only")
 
     node = Node(app, NodeConfig(engine="memory://", http="off"))
     await node.start()

@@ -26,7 +26,7 @@ from coterie.errors import Conflict, CorruptData, Fenced, Unavailable
 from coterie.services import ServiceBlock, client, idempotency_key, idempotent, service
 
 PROGRAM = """
-from coterie import App, sleep, step, wait_for
+from coterie import App, sleep, step, receive
 from coterie.events import Topic
 
 app = App("shop")
@@ -39,7 +39,7 @@ async def note(what: str) -> None:
 @app.workflow
 async def order() -> str:
     await step(note, "reserved")
-    return await wait_for(paid)
+    return await receive(paid)
 
 @app.workflow
 async def remind() -> None:

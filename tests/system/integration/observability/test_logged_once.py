@@ -116,7 +116,7 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
 
     @own.workflow
     async def flow() -> None:
-        await step(work, 1, retry=twice)
+        await step(work, 1, retry=twice, key="only")
 
     declare: dict[str, Any] = {
         "handler": events.subscribe(group="group", retry=twice),

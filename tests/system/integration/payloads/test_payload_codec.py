@@ -15,7 +15,7 @@ from payload_codecs import Encrypting
 from sqlalchemy.orm import Session
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
-from coterie import App, PayloadCodec, Retry, Transaction, remember, step, wait_for
+from coterie import App, PayloadCodec, Retry, Transaction, receive, remember, step
 from coterie.actors import Actor, actor
 from coterie.errors import CorruptData, InvalidConfiguration, Unavailable, Unsupported
 from coterie.events import Topic, Tumbling, View
@@ -85,8 +85,8 @@ class Clinic:
             assert await step(give, "step-result") == secret("step-result")
             assert await step(give, "large-result", 3000) == secret("large-result") * 3000
             assert await step(child, secret("child-argument")) == secret("child-result")
-            assert await wait_for(self.told) == secret("signal")
-            request = await wait_for(self.asked)
+            assert await receive(self.told) == secret("signal")
+            request = await receive(self.asked)
             assert request.value == secret("update")
             await request.answer(secret("answer"))
             return secret("result")
@@ -97,8 +97,8 @@ class Clinic:
         @app.workflow
         async def stay_open(_text: str) -> None:
             await step(give, "open-step")
-            await step(self.admit)
-            await step(hang)
+            await step(self.admit, key="only")
+            await step(hang, key="only")
 
         @app.task
         async def examine(_text: str) -> str:
@@ -217,7 +217,7 @@ class Clinic:
 
         @self.app.workflow
         async def invoice(text: str) -> str:
-            return text + await wait_for(self.told) + await step(book)
+            return text + await receive(self.told) + await step(book)
 
         self.invoice = invoice
 
@@ -286,7 +286,7 @@ async def test_work_is_replayed_after_a_crash_although_each_encoding_differs() -
 
     @app.workflow
     async def order(item: str) -> int:
-        return await step(sell, await step(str.lower, item))
+        return await step(sell, await step(str.lower, item), key="only")
 
     async with FaultyCluster(app) as cluster:
         await order.options(id="1").start("TEA")
@@ -397,7 +397,7 @@ class Shop:
 
         @app.workflow
         async def checkout(item: str) -> str:
-            return await step(str.upper, item) + await wait_for(self.paid)
+            return await step(str.upper, item) + await receive(self.paid)
 
         self.checkout = checkout
 

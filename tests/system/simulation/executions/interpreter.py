@@ -93,7 +93,7 @@ class Stage:
 
         @self.app.workflow
         async def errand(name: str, x: int) -> None:
-            await step(report, name, x)
+            await step(report, name, x, key="only")
 
         return errand
 

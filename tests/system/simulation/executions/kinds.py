@@ -147,7 +147,7 @@ def workflow_step(stage: Stage) -> Runner:
 
     @stage.app.workflow
     async def host(name: str) -> int:
-        return await step(work, name)
+        return await step(work, name, key="only")
 
     return lambda trial, _: _reply(host.options(id=trial.name).run(trial.name))
 

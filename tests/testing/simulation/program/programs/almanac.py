@@ -6,7 +6,7 @@ import time
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
-from coterie import App, Lease, SchedulePolicy, Transaction, sleep, step, wait_for
+from coterie import App, Lease, SchedulePolicy, Transaction, receive, sleep, step
 from coterie.actors import Actor, actor
 from coterie.events import Topic, Tumbling, View
 from coterie.services import client, idempotency_key, idempotent, service
@@ -36,7 +36,7 @@ async def count(kind: str) -> None:
 async def trial_period(began: float) -> None:
     await sleep(2 * DAY_S)
     await step(note, "sleep", began + 2 * DAY_S)
-    await wait_for(answered, timeout_s=DAY_S / 2)
+    await receive(answered, timeout_s=DAY_S / 2)
     await step(note, "signal", began + 2.5 * DAY_S)
 
 
