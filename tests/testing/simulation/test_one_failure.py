@@ -48,7 +48,7 @@ def as_tick(app: App, function: Function) -> Function:
 def as_step(app: App, function: Function) -> Function:
     @app.workflow
     async def flow() -> None:
-        await step(function)
+        await step(function, key="only")
 
     return flow.start
 

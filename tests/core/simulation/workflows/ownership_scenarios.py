@@ -95,7 +95,7 @@ class Program:
         await gather(self.waits(), self.sleeps())
 
     async def has_a_bug(self) -> None:
-        await gather(self.waits(), asyncio.sleep(1))
+        await gather(self.waits(), self.play("misspelt"))
 
     async def parent(self) -> Any:
         return await step(self.run, "naps")

@@ -205,7 +205,7 @@ async def paused_owner(world: World) -> dict[str, Any]:
     @trips.app.workflow
     async def fly(trip: str) -> None:
         await step(trips.book, trip, "flight", undo=trips.unbook)
-        await step(confirm, trip)
+        await step(confirm, trip, interruptible=True)
 
     await engine.start()
     for name in NODES:

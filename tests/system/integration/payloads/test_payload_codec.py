@@ -82,8 +82,8 @@ class Clinic:
         @app.workflow
         async def treat(_text: str) -> str:
             self.shown.set(secret("query"))
-            assert await step(give, "step-result") == secret("step-result")
-            assert await step(give, "large-result", 3000) == secret("large-result") * 3000
+            assert await step(give, "step-result", key="only") == secret("step-result")
+            assert await step(give, "large-result", 3000, key="only") == secret("large-result") * 3000
             assert await step(child, secret("child-argument")) == secret("child-result")
             assert await receive(self.told) == secret("signal")
             request = await receive(self.asked)
@@ -96,7 +96,7 @@ class Clinic:
 
         @app.workflow
         async def stay_open(_text: str) -> None:
-            await step(give, "open-step")
+            await step(give, "open-step", key="only")
             await step(self.admit, key="only")
             await step(hang, key="only")
 

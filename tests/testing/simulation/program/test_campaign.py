@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -92,7 +93,7 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
     assert progress.workflows["done"] > 50
     finding = found("forgets_visits:app", 4, budget=1, duration_s=20.0, faults=("crash",))
     assert finding.result.promise == "executions"
-    assert "step 1 of tour/" in finding.result.message
+    assert re.match(r"step \S+ of tour/.* was committed twice", finding.result.message)
 
 
 @pytest.mark.slow
