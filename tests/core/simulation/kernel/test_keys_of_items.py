@@ -133,7 +133,7 @@ async def new_key(_customer: str) -> str:
 
 
 async def pay_in_steps(customer: str) -> None:
-    await step(bank.charge, customer, await step(new_key, customer))
+    await step(bank.charge, customer, await step(new_key, customer), key=customer)
 
 
 @in_a_workflow
@@ -269,7 +269,8 @@ async def test_a_parked_run_goes_on_with_the_old_order_or_by_a_restart(remedy: s
         else:
             await restart(cluster.nodes[0].runtime.bindings[Runs], "workflow/it")
         await run.result()
-        assert [*bank.charged.values()] == ["a", "b", "c"]
+        # After a restart, the step with the other argument is a new one, with a key of its own.
+        assert "".join(bank.charged.values()) == ("abc" if remedy == "resume" else "aAbc")
         assert not [each.key for each in await entries(cluster.store, app) if "/log/" in each.key]
 
 
@@ -290,37 +291,25 @@ async def test_a_restart_gives_no_child_to_another_item() -> None:
     assert [*bank.charged.values()] == ["a", "b", "c"]
 
 
-points = app.map("points", int)
-greeting = ["Helo"]
-
-
-async def welcome(_greeting: str) -> None:
-    await points.update("new", lambda each: each + 100, default=0)
-    await asyncio.sleep(10)
-
-
 @app.workflow
-async def with_a_greeting() -> None:
-    await gather([step(welcome, *greeting), *(step(charge, each) for each in customers)])
+async def with_all_at_once() -> None:
+    await gather([step(charge, each) for each in customers])
 
 
 @virtual
-async def test_a_restart_accepts_only_the_step_that_was_named_and_keeps_its_effects() -> None:
-    customers[:], greeting[:], bank.charged, bank.dropped = "ab", ["Helo"], {}, []
+async def test_a_restart_drops_only_the_step_that_was_named() -> None:
+    customers[:], bank.charged, bank.dropped = "abc", {}, []
     async with FaultyCluster(app, nodes=1) as cluster:
-        run = await with_a_greeting.options(id="it").start()
+        run = await with_all_at_once.options(id="it").start()
         await asyncio.sleep(5)
-        customers[:], greeting[:] = "ba", ["Hello"]
+        customers[:] = "c"
         await cluster.replace()
-        with pytest.raises(Parked, match="'welcome' now, but had other arguments"):
-            await run.result()
-        await restart(cluster.nodes[0].runtime.bindings[Runs], "with_a_greeting/it")
-        with pytest.raises(Parked, match="'charge' now, but had other arguments"):
-            await run.result()
-        customers[:] = "ab"
-        await run.resume()
+        for _ in "ab":
+            with pytest.raises(Parked, match="only begun"):
+                await run.result()
+            await restart(cluster.nodes[0].runtime.bindings[Runs], "with_all_at_once/it")
         await run.result()
-        assert (await points.get("new"), bank.dropped) == (100, [])
+    assert (sorted(bank.charged.values()), bank.dropped) == (["a", "b", "c"], [])
 
 
 async def charge_without_an_answer(customer: str) -> None:
@@ -367,7 +356,7 @@ async def test_a_cancel_refunds_nobody_in_place_of_another(at_once: int, after_s
     async with FaultyCluster(app, nodes=1) as cluster:
         run = await with_refunds.start(at_once)
         await asyncio.sleep(after_s)
-        customers[:] = "acb"
+        customers[:] = "axy"
         await cluster.replace()
         with pytest.raises(Parked):
             await run.result()
