@@ -126,7 +126,7 @@ class Yarn:
                 hint="give spark-submit --deploy-mode=cluster",
             )
         query = (progress or self.progress).name
-        return step(self._run_job, command, query, undo=self._kill_job, repeatable=True)
+        return step(self._run_job, command, query, undo=self._kill_job, repeatable=True, interruptible=True)
 
     async def _run_job(self, command: Sequence[str], query: str) -> Application:
         progress = Query(query, Application)

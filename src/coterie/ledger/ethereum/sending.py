@@ -128,7 +128,7 @@ class Sender:
             return replace(order, nonce=nonce)
 
         async def send(call: Call) -> Mined:
-            order, run = await step(self._estimate, call)
+            order, run = await step(self._estimate, call, interruptible=True)
             order = await step(reserve, order, run, pivot=True)
             mined = await self._deliver(order, is_filler=False)
             assert mined is not None  # noqa: S101 - only a filler gives way
@@ -155,7 +155,7 @@ class Sender:
         while look.mined is None and not look.is_taken:
             if look.needs_signing:
                 signed.append(await step(self._sign, order, signed[-1:], repeatable=True))
-            look = await step(self._follow, order, signed, is_filler, repeatable=True)
+            look = await step(self._follow, order, signed, is_filler, repeatable=True, interruptible=True)
         await step(self._release, order)
         return look.mined
 
