@@ -128,6 +128,7 @@ async def test_news_for_others_causes_no_poll_and_hints_betray_no_key(place: Pla
     idle, writer = await place.client(), await place.client()
     await writer.log.create("news", 2)
     watch = await place.watch(idle, "shop/orders/")
+    await place.watch(writer, "shop/users/")
     reading = asyncio.create_task(idle.log.wait("news", 0, 0))
     hints: asyncio.Queue[str] = asyncio.Queue()
     await place.sql.add_listener(place.name, lambda *told: hints.put_nowait(told[-1]))
@@ -144,8 +145,49 @@ async def test_news_for_others_causes_no_poll_and_hints_betray_no_key(place: Pla
     reading.cancel()
 
 
+async def test_what_nobody_watches_is_neither_logged_nor_announced(place: Place) -> None:
+    idle, writer = await place.client(), await place.client()
+    watch = await place.watch(idle, "shop/orders/")
+    for number in range(5):
+        await writer.store.commit(put(f"shop/users/{number}"))
+    await at_rest(writer)
+    assert writer.statistics()["hints_sent"] == 0
+    await writer.store.commit(put("shop/orders/1"))
+    assert await next_keys(watch) == ["shop/orders/1"]
+    assert await place.sql.fetch(f"SELECT key FROM {place.name}.changes") == [("shop/orders/1",)]
+
+
+async def test_a_new_watch_waits_for_a_commit_that_has_not_seen_its_subscription(place: Place) -> None:
+    watcher, writer = await place.client(), await place.client()
+    await writer.store.commit(put("first"))
+    async with place.sql.transaction():  # A commit stops after its writes, at the row of its answer.
+        await place.sql.execute(f"LOCK {place.name}.answers")
+        writing = asyncio.create_task(writer.store.commit(put("shop/orders/1")))
+        await until(lambda: place.sql.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+        watching = asyncio.create_task(anext(watch := watcher.store.watch("shop/orders/")))
+        await asyncio.wait([watching], timeout=0.3)
+    await writing
+    assert [change.key for change in (await watching).changes] == ["shop/orders/1"]
+    await watch.aclose()
+
+
+async def test_a_watch_renews_its_subscription_and_begins_again_if_that_was_lost(place: Place) -> None:
+    idle, writer = await place.client(), await place.client()
+    watch, table = await place.watch(idle, "shop/orders/"), f"{place.name}.subscriptions"
+    await place.sql.execute(f"UPDATE {table} SET ends = now() + interval '20 s'")
+    await writer.store.commit(put("shop/orders/1"))
+    assert await next_keys(watch) == ["shop/orders/1"]
+    await until(lambda: place.sql.fetchval(f"SELECT ends > now() + interval '30 s' FROM {table}"))
+    await place.sql.execute(f"DELETE FROM {table}")
+    await writer.store.commit(put("shop/orders/2"))
+    await place.watch(writer, "shop/orders/")
+    await writer.store.commit(put("shop/orders/3"))
+    assert await next_keys(watch) == ["shop/orders/1", "shop/orders/2", "shop/orders/3"]
+
+
 async def test_busy_clients_share_a_ration_of_hints(place: Place) -> None:
     writers = [await place.client() for _ in range(4)]
+    await place.watch(writers[0], "")
     time = asyncio.get_running_loop().time
     began = time()
 
@@ -161,6 +203,7 @@ async def test_busy_clients_share_a_ration_of_hints(place: Place) -> None:
 async def test_the_last_change_of_a_busy_folder_reaches_even_a_new_client(place: Place) -> None:
     writer, busy = await place.client(f"{place.url}&poll_s=0.25"), list[str]()
     await place.sql.add_listener(place.name, lambda *told: busy.extend(told[-1].partition("+")[2].split()))
+    await place.watch(writer, "meters/")
     while checksum("meters/") not in busy:
         # The hints of others use up the ration.
         await place.sql.execute("SELECT pg_notify($1, n::text) FROM generate_series(1, 100) n", place.name)
@@ -254,6 +297,7 @@ async def test_a_poll_reads_no_leases_that_are_far_from_their_end(place: Place) 
 
 async def test_old_changes_are_deleted_and_newer_ones_are_kept(place: Place) -> None:
     engine = await place.client()
+    await place.watch(engine, "")
     await at_rest(engine)
     mark = f"INSERT INTO {place.name}.marks VALUES (clock_timestamp(), pg_current_snapshot())"
     await engine.store.commit(put("old"))

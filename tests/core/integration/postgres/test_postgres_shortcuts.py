@@ -1,4 +1,4 @@
-"""The functions for the commonest batches do what the general ones do."""
+"""The procedure for appends to one partition does what the general one does."""
 
 from __future__ import annotations
 
@@ -12,15 +12,10 @@ from lab import servers as lab
 from postgres_tools import QUICK, engine_at
 
 from coterie._core.engines.postgres.log import _APPEND, _APPEND_HERE, Append, pack_appends, pack_here
-from coterie._core.engines.postgres.operations import commit_operation, pack, pack_put
-from coterie._core.engines.postgres.store import _APPLY, _PUT
-from coterie._core.ports.store import Check, Commit, Fence, Put
 
 pytestmark = pytest.mark.servers("postgres")
 
 TABLES = {
-    "kv": "*",
-    "changes": "version, key, value",
     "answers": "batch, codes, numbers",
     "bounds": "topic, partition, first, next",
     "records": "topic, partition, number, record",
@@ -46,17 +41,9 @@ class Database:
         assert answers[0] == answers[1]
         return answers[0]
 
-    async def commit(self, commit: Commit) -> tuple[Any, ...]:
-        operation = commit_operation(commit)
-        values = pack_put(operation)
-        assert values is not None
-        return await self.both((_PUT, values), (_APPLY, pack(False, [operation])))
-
     async def everything(self, schema: str) -> dict[str, list[Any]]:
         return {
             table: await self.connection.fetch(f"SELECT {columns} FROM {schema}.{table} ORDER BY 1, 2")
-            if "," in columns or columns == "*"
-            else await self.connection.fetch(f"SELECT {columns} FROM {schema}.{table} ORDER BY 1")
             for table, columns in TABLES.items()
         }
 
@@ -71,52 +58,6 @@ async def database() -> AsyncIterator[Database]:
             await connection.execute(f"INSERT INTO {schema}.sessions VALUES ('{schema}', now())")
         yield Database(connection, cluster.url)
         await connection.close()
-
-
-async def test_a_put_alone_is_what_apply_makes_of_it(database: Database) -> None:
-    def put(value: bytes, *checks: Check) -> Commit:
-        return Commit((Put("key", value),), (), checks)
-
-    assert (await database.commit(put(b"blind", Check("key", 7)))) == ([1], [0])
-    assert (await database.commit(put(b"first", Check("key", 0)))) == ([0], [2])
-    assert (await database.commit(put(b"again", Check("key", 0)))) == ([1], [2])
-    assert (await database.commit(put(b"second", Check("key", 2)))) == ([0], [3])
-    assert (await database.commit(put(b"late", Check("key", 2)))) == ([1], [3])
-    assert (await database.commit(put(b"any"))) == ([0], [4])
-    assert (await database.commit(Commit((Put("a/b/c/new", b"any"),)))) == ([0], [5])
-    assert await database.everything("short") == await database.everything("general")
-
-
-async def test_a_put_does_not_wait_for_a_lock(database: Database) -> None:
-    await database.commit(Commit((Put("a/b/c/held", b"1"),)))
-    other = await asyncpg.connect(database.url)
-    for kind, name, commit in (
-        ("key", "a/b/c/held", Commit((Put("a/b/c/held", b"2"),))),
-        ("group", "a", Commit((Put("a/b/c/new", b"2"),))),
-        ("group", "a/b/c/", Commit((Put("a/b/c/new", b"2"),))),
-    ):
-        async with other.transaction():
-            for schema in ("short", "general"):
-                await other.execute(f"SELECT pg_advisory_xact_lock({schema}.lock_id($1, $2))", kind, name)
-            operation, database.batch = commit_operation(commit), database.batch + 1
-            short = await database.ask("short", _PUT, pack_put(operation) or ())
-            general = await database.ask("general", _APPLY, pack(False, [operation]))
-            assert short[0] == general[0] == [-1]
-    await other.close()
-
-
-async def test_a_put_that_was_applied_before_changes_nothing(database: Database) -> None:
-    await database.commit(Commit((Put("once", b"1"),)))
-    before = await database.everything("short")
-    values = pack_put(commit_operation(Commit((Put("once", b"2"),))))
-    assert values is not None
-    conflict = pack_put(commit_operation(Commit((Put("once", b"2"),), (), (Check("once", 9999),))))
-    for again in (values, conflict):
-        assert again is not None
-        with pytest.raises(asyncpg.PostgresError) as raised:
-            await database.ask("short", _PUT, again)
-        assert raised.value.sqlstate == "CT001"
-    assert await database.everything("short") == before
 
 
 async def test_appends_to_one_place_are_what_append_makes_of_them(database: Database) -> None:
@@ -140,23 +81,6 @@ async def test_appends_to_one_place_are_what_append_makes_of_them(database: Data
             await database.ask("short", _APPEND_HERE, values)
         assert raised.value.sqlstate == "CT001"
     assert await database.everything("short") == before
-
-
-@pytest.mark.parametrize(
-    "commit",
-    [
-        Commit((Put("a", b""), Put("b", b""))),
-        Commit((Put("a", b"", 7),)),
-        Commit((Put("a", b""),), ("b",)),
-        Commit((Put("a", b""),), (), (Check("b", 1),)),
-        Commit((Put("a", b""),), (), (Check("a", 1), Check("b", 1))),
-        Commit((Put("a", b""),), (), (Check("a", -1),)),
-        Commit((Put("a", b""),), (), (), (Fence("f", 1),)),
-        Commit((), ("a",)),
-    ],
-)
-def test_what_is_more_than_a_put_and_its_check_is_not_taken_for_one(commit: Commit) -> None:
-    assert pack_put(commit_operation(commit)) is None
 
 
 def test_appends_to_two_places_are_not_taken_for_one() -> None:

@@ -4,6 +4,10 @@ Each poll reads the changes that became visible since the snapshot of the last o
 the writers. So it misses none, though commits have no common order, and waits for no old transaction. The
 server only sends those that concern a watch.
 
+Commits log only the changes that somebody has subscribed to, and send hints only for those. A subscription
+covers a kind of key, such as `shop/map/`, and is shared by all clients. It lasts for as long as any of them
+renews it. Each poll reads the subscriptions: if one was interrupted, its watches begin again.
+
 After a crash the server reuses the ids of transactions that left no trace, and an old snapshot would hide new
 changes. So each poll reads the epoch, a random id in a table that a crash empties. If it has changed, the
 watches begin again.
@@ -25,7 +29,10 @@ from ..common.prefixes import end_of
 from .database import Database
 from .store_functions import BEYOND_ALL
 
-__all__ = ["Changes"]
+__all__ = ["SUBSCRIPTION_S", "Changes"]
+
+SUBSCRIPTION_S = 60.0
+"""How long a subscription lasts. A client that needs it renews it in the second half of that time."""
 
 # $1 is the snapshot of the last poll, as text, or NULL. $2 has the prefixes that are watched. With $3, the
 # entries from $3 up to $4 are read, too.
@@ -39,7 +46,10 @@ SELECT NULL::boolean AS entry, 0::bigint AS version, json_build_object(
       OR EXISTS (SELECT FROM pg_snapshot_xip($1::text::pg_snapshot) x WHERE pg_visible_in_snapshot(x, seen))
       FROM floor), false),
     'epoch', (SELECT concat_ws(' ', pg_postmaster_start_time(), tableoid, id) FROM @.epoch),
-    'prunable', {prunable}
+    'prunable', {prunable},
+    'subscriptions', (SELECT
+      coalesce(json_object_agg(prefix, ARRAY[id, date_part('epoch', ends - now())::int]), '{{}}')
+      FROM @.subscriptions)
   )::text AS key, convert_to(({also})::text, 'UTF8') AS value
 UNION ALL SELECT false, version, key, value FROM @.changes
   WHERE xid >= pg_snapshot_xmax($1::text::pg_snapshot) AND {watched}
@@ -63,6 +73,7 @@ WITH mark AS (INSERT INTO @.marks SELECT clock_timestamp(), pg_current_snapshot(
     ORDER BY at DESC LIMIT 1),
   d AS (DELETE FROM @.changes USING m
     WHERE xid < pg_snapshot_xmax(m.seen) AND pg_visible_in_snapshot(xid, m.seen)),
+  expired AS (DELETE FROM @.subscriptions WHERE ends < now()),
   forgotten AS (DELETE FROM @.marks WHERE at < (SELECT at FROM m))
 UPDATE @.marks SET pruned = true FROM m WHERE marks.at = m.at
 """  # noqa: S608 - constants
@@ -75,6 +86,8 @@ class _State(msgspec.Struct):
     lost: bool
     epoch: str | None
     prunable: bool
+    subscriptions: dict[str, tuple[int, int]]
+    """By prefix: its id, and how many seconds it has left."""
 
 
 _decode = msgspec.json.Decoder(_State).decode
@@ -89,6 +102,7 @@ class Changes:
         self._polling = asyncio.Lock()
         self._seen: str | None = None
         self._prunable = False
+        self._subscriptions: dict[str, tuple[int, int]] = {}
         self.epoch: str | None = None
         """Transaction ids of different epochs cannot be compared."""
         self.polls: int = 0
@@ -111,6 +125,9 @@ class Changes:
             # The server takes no NUL, and no key has one: nothing is in that range.
             first, end = ("-", "-") if "\0" in prefix else (prefix, end_of(prefix))
             _, entries = await self._poll("''", first, end)
+            while (scope := _scope_of(prefix)) not in self._subscriptions:
+                await self._subscribe(scope)
+                _, entries = await self._poll("''", first, end)
             revision = entries[-1].version if entries else 0
             return self.polls, ChangeBatch(revision, tuple(entries), snapshot=True)
 
@@ -128,6 +145,7 @@ class Changes:
             await self._database.query(_BEGIN_EPOCH, listener=True)
             self._begin_again(None, None)
         self._prunable = state.prunable
+        self._note_subscriptions(state.subscriptions)
         if state.lost or state.epoch != self.epoch:
             self._begin_again(state.now, state.epoch)
         else:
@@ -141,15 +159,33 @@ class Changes:
         entries = (Change(row["key"], row["value"], row["version"]) for row in rows if row["entry"])
         return head["value"], await collect(entries)
 
+    def _note_subscriptions(self, now: dict[str, tuple[int, int]]) -> None:
+        before, self._subscriptions = self._subscriptions, now
+        if ended := {scope for scope, (id_, _) in before.items() if scope not in now or now[scope][0] != id_}:
+            for watch in self.feed.watches:
+                if _scope_of(watch.prefix) in ended:
+                    watch.lose_track()
+
+    async def _subscribe(self, scope: str) -> None:
+        await self._database.query("CALL @.subscribe($1, $2)", scope, SUBSCRIPTION_S)
+
     def _begin_again(self, now: str | None, epoch: str | None) -> None:
         known, self._seen, self.epoch = self.epoch, now, epoch
         if known is not None:
             self.feed.lose_track()
 
-    async def prune(self) -> None:
-        """If it is time, delete changes that are so old that each watch has seen them, or begins again."""
+    async def maintain(self) -> None:
+        """If it is time, renew the subscriptions of the watches, and delete what has expired."""
+        for scope, (_, left_s) in self._subscriptions.items():
+            if left_s < SUBSCRIPTION_S / 2 and any(_scope_of(w.prefix) == scope for w in self.feed.watches):
+                await self._subscribe(scope)
         if self._prunable:
             await self._database.query(_PRUNE, listener=True)
+
+
+def _scope_of(prefix: str) -> str:
+    """Return the prefix of the subscription for a watch: its first two folders, as far as it has them."""
+    return "".join(f"{folder}/" for folder in prefix.partition("\0")[0].split("/", 2)[:-1])
 
 
 @cache

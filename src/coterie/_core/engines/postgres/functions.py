@@ -9,18 +9,10 @@ from __future__ import annotations
 
 from .store_functions import BEGIN, STORE, STORE_TABLES
 
-__all__ = ["FORMAT", "KIND", "SCHEMA"]
+__all__ = ["FORMAT", "SCHEMA"]
 
-FORMAT = 5
+FORMAT = 6
 """The version of the tables and functions. A schema of another version is refused."""
-
-
-class KIND:
-    """What a step of a batch does. `END` closes one operation."""
-
-    END, CHECK, FENCE, ALIVE, PUT, DELETE, TOKEN, GRANT, RENEW = range(9)
-    RANGE = 10
-
 
 _TABLES = """
 CREATE TABLE @.meta (one boolean PRIMARY KEY DEFAULT true CHECK (one), format int NOT NULL);

@@ -31,7 +31,8 @@ SELECT pg_advisory_xact_lock(hashtextextended($1, 0)), current_setting('transact
 """
 _IS_MARKED = "SELECT NOT pg_try_advisory_xact_lock(hashtextextended($1, 0))"
 # A message of several statements has no parameters. So a cursor gets them, and does nothing until it moves.
-_DECLARE = "DECLARE coterie NO SCROLL CURSOR FOR SELECT @.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9)"
+_DECLARE = """DECLARE coterie NO SCROLL CURSOR FOR
+SELECT @.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)"""
 _COMMIT = "MOVE coterie; COMMIT"
 _REFUSED = "CT003"
 # Waits for a batch that is being committed. One that has not got so far finds its number taken, and fails.

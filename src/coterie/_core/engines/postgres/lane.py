@@ -17,8 +17,11 @@ __all__ = ["Answer", "Lane"]
 
 O = TypeVar("O")  # noqa: E741 - an operation
 
-Answer = tuple[Sequence[int], Sequence[int]]
-"""A code and a number for each operation of a batch."""
+Answer = Sequence[Any]
+"""The row that answers a batch. It begins with a code, and then a number, for each operation.
+
+Only these two columns are recorded. Others are missing if the first answer was lost.
+"""
 
 _CLOSE_S = 2.0
 
@@ -62,15 +65,15 @@ class Lane(Generic[O]):
         key = await self._session.next_batch(partial(self._query, deadline))
         try:
             try:
-                [[codes, numbers]] = await self._database.fetch_now(statement, (*key, *values), deadline)
+                [answer] = await self._database.fetch_now(statement, (*key, *values), deadline)
             except AlreadyApplied:
-                [[codes, numbers]] = await self._recall(key, deadline)
+                [answer] = await self._recall(key, deadline)
         except CoterieError as error:
             if error.outcome is Outcome.UNKNOWN:
                 self._session.doubt()
             raise
         self.batches += 1
-        return self._unpack(operations, (codes or (), numbers or ()))
+        return self._unpack(operations, answer)
 
     async def _recall(self, key: tuple[str, int], deadline: float) -> list[Any]:
         """Read the answer that the server recorded when it applied the batch."""

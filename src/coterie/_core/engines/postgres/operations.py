@@ -1,112 +1,119 @@
-"""Turns operations into the steps of a batch, and the answer of a batch into results. No I/O."""
+"""Turns operations into the parameters of the procedure `apply`, and its answer into results. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
+from operator import attrgetter
+from typing import Any, TypeAlias
+
+import msgspec
 
 from ...errors import Conflict, Fenced
 from ...ports.store import Commit, KeyRange
 from ..common.commits import lease_lost
 from ..common.prefixes import end_of
-from .functions import KIND
 from .lane import Answer
+from .store_functions import KIND
 
-__all__ = ["Busy", "Operation", "commit_operation", "grant", "pack", "pack_put", "renew", "unpack"]
+__all__ = ["Busy", "LeaseOperation", "Operation", "pack", "unpack"]
 
-Step = tuple[int, str | None, int | None, bytes | None]
-_END: Step = (KIND.END, None, None, None)
-_WRITES = (KIND.PUT, KIND.DELETE)
+_Condition: TypeAlias = tuple[int, int, str | None, int, str | None]
+"""The number of its operation, its kind, a name, the number that is expected, and the end of a range."""
+_Write: TypeAlias = tuple[int, str, bytes | None, int]
+"""The number of its operation, a key, its value or None to delete it, and a lease."""
+_key_of, _name_of = attrgetter("key"), attrgetter("name")
 
 
 class Busy(Exception):
     """Another commit has a lock that this operation needs. It has had no effect."""
 
 
-@dataclass(frozen=True, slots=True)
-class Operation:
-    """Steps in the order in which they are done; nothing is written before everything was checked."""
+class LeaseOperation(msgspec.Struct, frozen=True):
+    """Grants a lease of `number` microseconds, or renews the lease with that number."""
 
-    steps: Sequence[Step]
+    kind: int
+    number: int
     relaxed: bool = False
 
-    def written(self) -> list[str]:
-        """Return the keys that it puts or deletes."""
-        return [name for kind, name, _, _ in self.steps if name and kind in _WRITES]
 
-
-def commit_operation(commit: Commit) -> Operation:
-    """Return the steps of a valid commit."""
-    leases = {put.lease for put in commit.puts if put.lease}
-    steps = [
-        *((KIND.FENCE, fence.name, fence.token, None) for fence in commit.fences),
-        *((KIND.CHECK, check.key, check.version, None) for check in commit.checks),
-        *((KIND.RANGE, read.prefix, read.count, _end(read)) for read in commit.ranges),
-        *((KIND.ALIVE, None, lease, None) for lease in leases),
-        *((KIND.PUT, put.key, put.lease, put.value) for put in commit.puts),
-        *((KIND.DELETE, key, None, None) for key in commit.deletes),
-        *((KIND.TOKEN, fence.name, fence.token, None) for fence in commit.fences),
-        _END,
-    ]
-    return Operation(steps, commit.relaxed)
-
-
-def _end(read: KeyRange) -> bytes | None:
-    """Return the first text beyond a range, or None if it has no end."""
-    # No key has a NUL, which the server cannot hold. So \x01 is the least character that can follow.
-    end = read.last + "\x01" if read.last else end_of(read.prefix)
-    return None if end is None else end.encode()
-
-
-def grant(ttl_s: float) -> Operation:
-    """Return the steps that grant a lease; its time is rounded up to microseconds."""
-    return Operation(((KIND.GRANT, None, -int(-ttl_s * 1_000_000 // 1), None), _END))
-
-
-def renew(lease: int) -> Operation:
-    """Return the steps that renew a lease."""
-    return Operation(((KIND.RENEW, None, lease, None), _END))
+Operation: TypeAlias = Commit | LeaseOperation
 
 
 def pack(wait: bool, operations: Sequence[Operation]) -> tuple[Any, ...]:
-    """Return the values for the procedure `apply`. With `wait` it waits for locks that others have."""
-    steps = [step for operation in operations for step in operation.steps]
-    numbers = [number for number, operation in enumerate(operations, 1) for _ in operation.steps]
-    return (wait, all(operation.relaxed for operation in operations), numbers, *zip(*steps, strict=True))
+    """Return the values for the procedure `apply`. With `wait` it waits for locks that others have.
+
+    The server checks all operations of a segment before it writes any. So an operation begins a new segment
+    if it touches what an earlier one of the segment writes.
+    """
+    conditions: list[_Condition] = []
+    writes: list[_Write] = []
+    ends: list[list[int]] = []
+    written: set[str] = set()
+    for number, operation in enumerate(operations, 1):
+        end = [number - 1, len(conditions), len(writes)]
+        conditions += _conditions(number, operation)
+        if isinstance(operation, LeaseOperation):
+            continue
+        keys = [*map(_key_of, operation.puts), *operation.deletes, *map(_name_of, operation.fences)]
+        writes += [(number, put.key, put.value, put.lease) for put in operation.puts]
+        if operation.deletes:
+            writes += [(number, key, None, 0) for key in operation.deletes]
+        is_apart = written.isdisjoint(keys) and written.isdisjoint(map(_key_of, operation.checks))
+        if not is_apart or (written and operation.ranges):
+            ends.append(end)
+            written.clear()
+        written.update(keys)
+    ends.append([len(operations), len(conditions), len(writes)])
+    return (
+        wait,
+        all(operation.relaxed for operation in operations),
+        ends,
+        *(zip(*conditions, strict=True) if conditions else ((),) * 5),
+        *(zip(*writes, strict=True) if writes else ((),) * 4),
+    )
 
 
-def pack_put(operation: Operation) -> tuple[Any, ...] | None:
-    """Return the values for the procedure `put` if that can do the operation, else None."""
-    match operation.steps:
-        case [(KIND.PUT, key, 0, value), _]:
-            return operation.relaxed, key, None, value
-        case [(KIND.CHECK, checked, version, _), (KIND.PUT, key, 0, value), _] if checked == key:
-            # No key is at a negative version, which `apply` says.
-            fits = version is not None and version >= 0
-            return (operation.relaxed, key, version, value) if fits else None
-    return None
+def _conditions(number: int, operation: Operation) -> list[_Condition]:
+    """Return the conditions of an operation. Of those that fail, the first decides its error."""
+    if isinstance(operation, LeaseOperation):
+        return [(number, operation.kind, None, operation.number, None)]
+    conditions: list[_Condition] = [
+        (number, KIND.CHECK, each.key, each.version, None) for each in operation.checks
+    ]
+    if operation.fences:
+        conditions[:0] = [(number, KIND.FENCE, each.name, each.token, None) for each in operation.fences]
+    if operation.ranges:
+        conditions += [(number, KIND.RANGE, each.prefix, each.count, _end(each)) for each in operation.ranges]
+    for put in operation.puts:
+        if put.lease and (alive := (number, KIND.ALIVE, None, put.lease, None)) not in conditions:
+            conditions.append(alive)
+    return conditions
+
+
+def _end(read: KeyRange) -> str | None:
+    """Return the first text beyond a range, or None if it has no end."""
+    # No key has a NUL, which the server cannot hold. So \x01 is the least character that can follow.
+    return read.last + "\x01" if read.last else end_of(read.prefix)
 
 
 def unpack(operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
     """Return each operation's number, or the error that it ends with."""
-    results: list[int | Exception] = []
-    start = 0
-    for operation, code, number in zip(operations, *answer, strict=True):
-        if code == 0:
-            results.append(number)
-        else:
-            results.append(Busy() if code < 0 else _error(operation.steps[code - start - 1], number))
-        start += len(operation.steps)
+    codes, numbers = answer[:2]
+    results: list[int | Exception] = list(numbers)
+    if any(codes):
+        conditions = [each for operation in operations for each in _conditions(0, operation)]
+        for index, code in enumerate(codes):
+            if code:
+                results[index] = Busy() if code < 0 else _error(conditions[code - 1], numbers[index])
     return results
 
 
-def _error(step: Step, found: int) -> Exception:
-    kind, name, number, _ = step
+def _error(condition: _Condition, found: int) -> Exception:
+    _, kind, name, number, _ = condition
     if kind == KIND.CHECK:
         return Conflict(f"{name!r} is at version {found}, not {number}")
     if kind == KIND.RANGE:
         return Conflict(f"a range that starts with {name!r} has {found} entries, not {number}")
     if kind == KIND.FENCE:
         return Fenced(f"the fence {name!r} has seen token {found}, later than {number}")
-    return lease_lost(number or 0)
+    return lease_lost(number)

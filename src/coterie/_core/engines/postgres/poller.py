@@ -19,7 +19,7 @@ from ...ports.background import Background, wait_at_most
 from ...ports.entropy import Entropy
 from ..common.feed import Feed
 from ..common.shared import fail
-from .changes import Changes
+from .changes import SUBSCRIPTION_S, Changes
 from .config import PostgresConfig
 from .hints import EVERYWHERE, Hints, checksum
 
@@ -178,9 +178,9 @@ class Poller:
                 self._news_at = now
             for lease in outlook.due:
                 await end_lease(lease)
-            await changes.prune()
+            await changes.maintain()
             if not outlook.due:
-                due_s = math.inf if outlook.next_due_s is None else outlook.next_due_s
+                due_s = min(outlook.next_due_s or math.inf, SUBSCRIPTION_S / 4)
                 await self._pause(now - began, due_at=now + due_s + _SPREAD_S * self._random())
 
     async def _pause(self, poll_took_s: float, *, due_at: float) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any
+from operator import attrgetter
 
 from ...errors import Conflict
 from ...ports.entropy import Entropy
@@ -20,10 +21,10 @@ from .changes import Changes
 from .database import Database
 from .hosting import Hosting
 from .lane import Answer, Lane
-from .operations import Busy, Operation, commit_operation, grant, pack, pack_put, renew, unpack
+from .operations import Busy, LeaseOperation, Operation, pack, unpack
 from .participant import PostgresBranch
 from .poller import Poller
-from .store_functions import BEYOND_ALL
+from .store_functions import BEYOND_ALL, KIND
 
 __all__ = ["PostgresStore"]
 
@@ -39,11 +40,7 @@ SELECT c.key, coalesce(k.version, 0) AS found, c.version, (SELECT last_value FRO
 FROM unnest($1::text[], $2::bigint[]) AS c (key, version) LEFT JOIN @.kv k ON k.key = c.key
 ORDER BY coalesce(k.version, 0) = c.version LIMIT 1
 """
-_APPLY = (
-    "CALL @.apply($1, $2, $3, $4,"
-    " $5::int[], $6::smallint[], $7::text[], $8::bigint[], $9::bytea[], NULL, NULL)"
-)
-_PUT = "CALL @.put($1, $2, $3, $4, $5, $6, NULL, NULL)"
+_APPLY = "CALL @.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, NULL, NULL, NULL)"
 _END_LEASE = "CALL @.end_lease($1, $2)"
 # `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
 # with over 2,000 entries is marked as over, which keeps renewals out, and then shrinks by ordinary commits.
@@ -55,6 +52,7 @@ WITH surplus AS (SELECT key, version FROM @.kv WHERE lease = $1 AND lease <> 0 O
 SELECT key, version, EXISTS (SELECT FROM ended) AS ended FROM surplus
 """
 _AT_ONCE = 50
+_value_of = attrgetter("value")
 
 
 class PostgresStore(BaseStore):
@@ -71,10 +69,12 @@ class PostgresStore(BaseStore):
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, config, max_batch=config.max_batch, merge_equal=True
         )
-        self._call_apply, self._call_put = (text.replace("@", config.schema) for text in (_APPLY, _PUT))
-        self.commits: Lane[Operation] = Lane(database, entropy, pack=self._pack, unpack=self._unpack)
+        apply = _APPLY.replace("@", config.schema)
+        self.commits: Lane[Operation] = Lane(
+            database, entropy, pack=lambda batch: (apply, pack(False, batch)), unpack=self._unpack
+        )
         self.contended: Lane[Operation] = Lane(
-            database, entropy, pack=lambda each: (self._call_apply, pack(True, each)), unpack=self._unpack
+            database, entropy, pack=lambda batch: (apply, pack(True, batch)), unpack=self._unpack
         )
         """Commits that wait for locks, so that other commits need not wait behind them."""
         self._hosting = Hosting(database, entropy)
@@ -113,15 +113,13 @@ class PostgresStore(BaseStore):
     async def _commit(self, commit: Commit) -> int:
         if isinstance(commit, HostedCommit):
             assert isinstance(commit.branch, PostgresBranch)  # noqa: S101 - it hosts no other
-            operation = commit_operation(commit)
             try:
-                return await self._hosting.commit(commit.branch, operation)
+                return await self._hosting.commit(commit.branch, commit)
             finally:
-                self._poller.changed(operation.written())
-        if commit.puts or commit.deletes or commit.fences or commit.ranges:
-            size = sum(len(put.value) for put in commit.puts)
-            return await self._apply(commit_operation(commit), size)
-        return await self._check_versions(commit.checks)
+                self._poller.changed([*(put.key for put in commit.puts), *commit.deletes])
+        if not (commit.puts or commit.deletes or commit.fences or commit.ranges):
+            return await self._check_versions(commit.checks)
+        return await self._apply(commit, sum(map(len, map(_value_of, commit.puts))))
 
     async def _apply(self, operation: Operation, size: int = 0) -> int:
         try:
@@ -129,17 +127,13 @@ class PostgresStore(BaseStore):
         except Busy:
             return await self.contended.ask(operation, size)
 
-    def _pack(self, operations: Sequence[Operation]) -> tuple[str, tuple[Any, ...]]:
-        if len(operations) == 1 and (values := pack_put(operations[0])) is not None:
-            return self._call_put, values
-        return self._call_apply, pack(False, operations)
-
     def _unpack(self, operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
-        results = unpack(operations, answer)
         # Tell the poller here and not in `_commit`, whose caller may have been cancelled.
-        applied = (each for each, code in zip(operations, answer[0], strict=True) if code == 0)
-        self._poller.changed([key for operation in applied for key in operation.written()])
-        return results
+        if len(answer) == 2:  # The first answer was lost, and with it the keys that somebody watches.
+            self._poller.changed_anything()
+        elif logged := answer[2]:
+            self._poller.changed(logged)
+        return unpack(operations, answer)
 
     async def _check_versions(self, checks: tuple[Check, ...]) -> int:
         # Without checks, one that always holds makes the query return the last version.
@@ -152,12 +146,12 @@ class PostgresStore(BaseStore):
         return last
 
     async def _grant(self, ttl_s: float) -> int:
-        lease = await self._apply(grant(ttl_s))
+        lease = await self._apply(LeaseOperation(KIND.GRANT, math.ceil(ttl_s * 1_000_000)))
         self._poller.granted(ttl_s)
         return lease
 
     async def _renew(self, lease: int) -> None:
-        await self._apply(renew(lease))
+        await self._apply(LeaseOperation(KIND.RENEW, lease))
 
     async def _revoke(self, lease: int) -> None:
         await self.end_lease(lease, due=False)

@@ -1,15 +1,16 @@
 """The SQL of the Store. A commit locks only what it touches, so unrelated commits run side by side.
 
-A commit is one call. It takes advisory locks on the names that it writes or checks, then checks, then takes
-its version from a sequence, then writes. The locks are released when the commit is visible. So versions are a
-serial order of all commits that conflict, and a key's version rises also when the key is deleted in between.
+A batch of commits is one call. It takes advisory locks on the names that it writes or checks, then checks,
+then takes its versions from a sequence, then writes. The locks are released when the batch is visible. So
+versions are a serial order of all commits that conflict, and a key's version rises also when the key is
+deleted in between.
 
-Locks are taken in one order, so that two commits cannot wait for each other. A key's groups (`groups_of`)
-come last: a commit that adds or removes a key shares them, and one that checks a range has its group alone.
+Every write also shares two wider locks. One is that of its key's group (`group_of`), which a commit that
+checks a range takes exclusively. The other is the root lock, which `subscribe` takes exclusively.
 
 `p_wait` tells the two lanes of a node apart. In the first one a commit that does not get all its locks at
 once is answered with the code -1 and has no effect; the node sends it again in the second one, which waits.
-So a key that all nodes write slows down nothing else.
+So a key that all nodes write slows down nothing else. Locks are awaited in one order, to avoid deadlocks.
 
 The procedures need READ COMMITTED, where a statement sees what was committed before it began: the checks
 after a lock. Where the database has a stricter default they begin the transaction again.
@@ -19,7 +20,14 @@ from __future__ import annotations
 
 from ..common.commits import GRACE_S, RECONNECT_S
 
-__all__ = ["BEGIN", "BEYOND_ALL", "STORE", "STORE_TABLES"]
+__all__ = ["BEGIN", "BEYOND_ALL", "KIND", "STORE", "STORE_TABLES"]
+
+
+class KIND:
+    """The kinds of condition in a batch. Granting and renewing a lease count among them."""
+
+    CHECK, FENCE, RANGE, ALIVE, GRANT, RENEW = range(6)
+
 
 BEYOND_ALL = "repeat(chr(1114111), 1024)"
 """A text after every key. With `$1 IS NULL OR key < $1`, a cached plan would read to the end of the table."""
@@ -29,7 +37,7 @@ CREATE SEQUENCE @.version;
 SELECT nextval('@.version');  -- From now on, the sequence's last value is one that was given out.
 CREATE SEQUENCE @.lease;
 CREATE TABLE @.kv (key text COLLATE "C" PRIMARY KEY, value bytea NOT NULL, version bigint NOT NULL,
-  lease bigint NOT NULL) WITH (fillfactor = 80);
+  lease bigint NOT NULL) WITH (fillfactor = 90);
 CREATE INDEX kv_lease ON @.kv (lease) WHERE lease <> 0;
 CREATE TABLE @.fences (name text COLLATE "C" PRIMARY KEY, token bigint NOT NULL) WITH (fillfactor = 50);
 -- A backup keeps the row of each renewal. With `ends` in the key, `statement_timestamp` skips the old ones.
@@ -37,8 +45,10 @@ CREATE TABLE @.leases (id bigint, ttl_us bigint NOT NULL, ends timestamptz, PRIM
 CREATE INDEX leases_ends ON @.leases (ends);
 -- When the server was started, once `resume` has seen that. A crash or a promotion empties it.
 CREATE UNLOGGED TABLE @.started (one boolean PRIMARY KEY DEFAULT true CHECK (one), at timestamptz NOT NULL);
--- For watches. A crash of the server empties these three, and a promoted standby has them empty, which is how
+-- For watches. A crash of the server empties these four, and a promoted standby has them empty, which is how
 -- watches notice that they have to begin again.
+CREATE UNLOGGED TABLE @.subscriptions (prefix text COLLATE "C" PRIMARY KEY, id bigint NOT NULL,
+  ends timestamptz NOT NULL);
 CREATE UNLOGGED TABLE @.changes (xid xid8 NOT NULL DEFAULT pg_current_xact_id(), version bigint NOT NULL,
   key text COLLATE "C" NOT NULL, value bytea);
 CREATE INDEX changes_xid ON @.changes (xid);
@@ -55,42 +65,32 @@ BEGIN = """
   END IF;
 """
 
-# Groups get positive lock ids, and all other kinds negative ones. If two names collide, they only wait for
-# each other.
+# If the ids of two names collide, their commits only wait for each other.
 _LOCKS = """
 CREATE FUNCTION @.lock_id(p_kind text, p_name text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $body$
-  SELECT CASE p_kind WHEN 'group' THEN hashtextextended('@' || p_name, 7) & 9223372036854775807
-    ELSE hashtextextended('@' || p_kind || p_name, 7) | '-9223372036854775808'::bigint END
+  SELECT hashtextextended('@' || p_kind || p_name, 7)
 $body$;
 
-CREATE FUNCTION @.groups_of(p_key text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $body$
-  SELECT array_remove(ARRAY[split_part(p_key, '/', 1), CASE WHEN p_key LIKE '%/%/%/%' THEN
-    split_part(p_key, '/', 1) || '/' || split_part(p_key, '/', 2) || '/' || split_part(p_key, '/', 3) || '/'
-  END], NULL)
+CREATE FUNCTION @.group_of(p_key text) RETURNS text LANGUAGE sql IMMUTABLE AS $body$
+  SELECT split_part(p_key, '/', 1) || '/' || split_part(p_key, '/', 2) || '/' || split_part(p_key, '/', 3)
 $body$;
 
-CREATE FUNCTION @.group_of_range(p_prefix text) RETURNS text LANGUAGE sql IMMUTABLE AS $body$
-  SELECT coalesce(substring(p_prefix from '^[^/]*/[^/]*/[^/]*/'), split_part(p_prefix, '/', 1))
+CREATE FUNCTION @.locks_of_write(p_key text) RETURNS bigint[] LANGUAGE sql IMMUTABLE AS $body$
+  SELECT ARRAY[@.lock_id('key', p_key), @.lock_id('group', @.group_of(p_key)), @.lock_id('root', '')]
 $body$;
 
-CREATE FUNCTION @.take(p_wait boolean, p_ops int[], p_ids bigint[], p_alone boolean[]) RETURNS int[]
-LANGUAGE plpgsql AS $body$
+CREATE FUNCTION @.take(p_ids bigint[], p_exclusive boolean[]) RETURNS void LANGUAGE plpgsql AS $body$
 DECLARE
   v_lock record;
-  v_busy int[] := '{}';
 BEGIN
-  FOR v_lock IN SELECT id, bool_or(alone) AS alone, array_agg(op) AS ops
-      FROM unnest(p_ops, p_ids, p_alone) AS t (op, id, alone) GROUP BY id ORDER BY id LOOP
-    IF p_wait AND v_lock.alone THEN
+  FOR v_lock IN SELECT id, bool_or(exclusive) AS exclusive
+      FROM unnest(p_ids, p_exclusive) AS t (id, exclusive) GROUP BY id ORDER BY id LOOP
+    IF v_lock.exclusive THEN
       PERFORM pg_advisory_xact_lock(v_lock.id);
-    ELSIF p_wait THEN
+    ELSE
       PERFORM pg_advisory_xact_lock_shared(v_lock.id);
-    ELSIF v_lock.alone AND NOT pg_try_advisory_xact_lock(v_lock.id)
-        OR NOT v_lock.alone AND NOT pg_try_advisory_xact_lock_shared(v_lock.id) THEN
-      v_busy := v_busy || v_lock.ops;
     END IF;
   END LOOP;
-  RETURN v_busy;
 END $body$;
 """
 
@@ -114,184 +114,144 @@ END $body$;
     "{spared}", f"clock_timestamp() + (least(ttl_us / 1e6, {GRACE_S}) + {RECONNECT_S}) * interval '1 s'"
 )
 
-# Each step belongs to the operation `op`, counted from 1. An operation's code is 0, -1 for one that is busy,
-# or which step of the batch failed, counted from 1. Its number is the version, the lease that was granted, or
-# what a failed step found. The kinds of steps are those of `KIND`.
+# The locks that the operations of a batch need. Fencing tokens only rise, so one that is already recorded
+# needs no exclusive lock.
+_LOCKS_OF_BATCH = """(
+  SELECT op, CASE WHEN kind = {CHECK} THEN @.lock_id('key', name)
+      WHEN kind = {FENCE} THEN @.lock_id('fence', name)
+      WHEN kind <> {RANGE} THEN @.lock_id('lease', number::text)
+      WHEN name LIKE '%/%/%/%' THEN @.lock_id('group', @.group_of(name))
+      ELSE @.lock_id('root', '') END AS id,
+    CASE WHEN kind = {FENCE}
+      THEN coalesce((SELECT token < number FROM @.fences f WHERE f.name = c.name), true)
+      ELSE kind IN ({RANGE}, {RENEW}) END AS exclusive
+    FROM (SELECT unnest(c_op) op, unnest(c_kind) kind, unnest(c_name) AS name, unnest(c_number) number) c
+    WHERE kind <> {GRANT}
+  UNION ALL SELECT op, unnest(@.locks_of_write(key)), unnest('{true, false, false}'::boolean[])
+    FROM (SELECT unnest(w_op) op, unnest(w_key) AS key) w
+) AS locks"""
+
+# The parameters that begin with `c_` are the columns of the batch's conditions, and those with `w_` of its
+# writes. `op` is the number of the operation, from 1. `p_ends` cuts the batch into segments, within which no
+# operation depends on an earlier one: see `pack`. So one statement checks a segment, and one writes it.
+#
+# An operation's code is 0, -1 if it is busy, or the number of its condition that has failed. Its number is
+# the version, the lease that was granted, or what the failed condition has found. `o_logged` has the keys
+# whose changes were logged, because somebody has subscribed to them.
 _APPLY = """
-CREATE PROCEDURE @.apply(p_session text, p_batch bigint, p_wait boolean, p_relaxed boolean,
-  p_ops int[], p_kinds smallint[], p_names text[], p_numbers bigint[], p_data bytea[],
-  INOUT o_codes bigint[], INOUT o_numbers bigint[]) LANGUAGE plpgsql AS $body$
+CREATE PROCEDURE @.apply(p_session text, p_batch bigint, {parameters},
+  INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[]) LANGUAGE plpgsql AS $body$
 DECLARE
-  v_step record;
-  v_busy int[];
-  v_wrote boolean := false;
-  v_version bigint;
-  v_code bigint := 0;
-  v_number bigint;
-  v_found bigint;
-  v_at bigint := 0;
+  v record;
+  v_done int[] := '{0, 0, 0}';
+  v_end int[];
 BEGIN
   {begin}
   {safe}
-  IF p_kinds && '{3, 7, 8}' THEN
+  o_codes := array_fill(0::bigint, ARRAY[p_ends[array_length(p_ends, 1)][1]]);
+  o_numbers := o_codes;
+  IF p_wait OR c_kind && '{{GRANT}, {RENEW}}' THEN
     PERFORM @.resume();
   END IF;
-  o_codes := '{}';
-  o_numbers := '{}';
-  -- Tokens of fences only rise, so one that is recorded already needs no lock for itself.
-  SELECT @.take(p_wait, array_agg(op), array_agg(@.lock_id(kind, name)), array_agg(alone)) INTO v_busy FROM (
-    SELECT s.op, 'key' AS kind, s.name, s.kind <> 1 AS alone
-      FROM unnest(p_ops, p_kinds, p_names) AS s (op, kind, name) WHERE s.kind IN (1, 4, 5)
-    UNION ALL SELECT s.op, 'fence', s.name, f.token IS NULL OR f.token < s.number
-      FROM unnest(p_ops, p_kinds, p_names, p_numbers) AS s (op, kind, name, number)
-      LEFT JOIN @.fences f ON f.name = s.name WHERE s.kind = 2
-    UNION ALL SELECT s.op, 'lease', s.number::text, s.kind = 8
-      FROM unnest(p_ops, p_kinds, p_numbers) AS s (op, kind, number) WHERE s.kind IN (3, 8)) AS locks;
-  -- Now nobody else adds or removes these keys.
-  SELECT coalesce(v_busy, '{}') || coalesce(
-      @.take(p_wait, array_agg(op), array_agg(@.lock_id('group', name)), array_agg(alone)), '{}')
-    INTO v_busy FROM (
-    SELECT w.op, unnest(@.groups_of(w.name)) AS name, false AS alone FROM (
-      SELECT s.op, s.kind, s.name, count(*) OVER (PARTITION BY s.name) AS times
-        FROM unnest(p_ops, p_kinds, p_names) AS s (op, kind, name) WHERE s.kind IN (4, 5)) AS w
-      LEFT JOIN @.kv k ON k.key = w.name
-      WHERE p_wait OR w.times > 1 OR (k.key IS NULL) = (w.kind = 4)
-    UNION ALL SELECT s.op, @.group_of_range(s.name), true
-      FROM unnest(p_ops, p_kinds, p_names) AS s (op, kind, name) WHERE s.kind = 10) AS locks;
-  FOR v_step IN SELECT s.op, s.kind, s.name, s.number, s.data
-      FROM unnest(p_ops, p_kinds, p_names, p_numbers, p_data) AS s (op, kind, name, number, data) LOOP
-    v_at := v_at + 1;
-    IF v_step.kind = 0 THEN
-      IF v_step.op = ANY (v_busy) THEN
-        v_code := -1;
-      END IF;
-      o_codes := o_codes || v_code;
-      o_numbers := o_numbers || coalesce(v_number, v_version, (SELECT last_value FROM @.version));
-      v_code := 0;
-      v_number := NULL;
-      v_version := NULL;
-    ELSIF v_code <> 0 OR v_step.op = ANY (v_busy) THEN
-      CONTINUE;
-    ELSIF v_step.kind = 4 THEN
-      v_version := coalesce(v_version, nextval('@.version'));
-      INSERT INTO @.kv AS k VALUES (v_step.name, v_step.data, v_version, v_step.number)
-        ON CONFLICT (key) DO UPDATE
-        SET value = excluded.value, version = excluded.version, lease = excluded.lease;
-      INSERT INTO @.changes (version, key, value) VALUES (v_version, v_step.name, v_step.data);
-      v_wrote := true;
-    ELSIF v_step.kind = 1 THEN
-      SELECT version INTO v_found FROM @.kv WHERE key = v_step.name;
-      v_found := coalesce(v_found, 0);
-      IF v_found <> v_step.number THEN
-        v_code := v_at;
-        v_number := v_found;
-      END IF;
-    ELSIF v_step.kind = 5 THEN
-      DELETE FROM @.kv WHERE key = v_step.name;
-      IF FOUND THEN
-        v_version := coalesce(v_version, nextval('@.version'));
-        INSERT INTO @.changes (version, key) VALUES (v_version, v_step.name);
-        v_wrote := true;
-      END IF;
-    ELSIF v_step.kind = 2 THEN
-      SELECT token INTO v_found FROM @.fences WHERE name = v_step.name;
-      IF v_found > v_step.number THEN
-        v_code := v_at;
-        v_number := v_found;
-      END IF;
-    ELSIF v_step.kind = 6 THEN
-      INSERT INTO @.fences AS f VALUES (v_step.name, v_step.number)
-        ON CONFLICT (name) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token;
-      v_wrote := v_wrote OR FOUND;
-    ELSIF v_step.kind = 3 THEN
-      PERFORM 1 FROM @.leases
-        WHERE id = v_step.number AND ends > statement_timestamp() AND ends > clock_timestamp();
-      IF NOT FOUND THEN
-        v_code := v_at;
-        v_number := v_step.number;
-      END IF;
-    ELSIF v_step.kind = 10 THEN
-      SELECT count(*) INTO v_found FROM @.kv WHERE key >= v_step.name
-        AND key < coalesce(convert_from(v_step.data, 'UTF8'), {beyond_all});
-      IF v_found <> v_step.number THEN
-        v_code := v_at;
-        v_number := v_found;
-      END IF;
-    ELSIF v_step.kind = 7 THEN
-      v_number := nextval('@.lease');
-      INSERT INTO @.leases
-        VALUES (v_number, v_step.number, clock_timestamp() + v_step.number * interval '1 microsecond');
-      v_wrote := true;
-    ELSIF v_step.kind = 8 THEN
-      UPDATE @.leases SET ends = clock_timestamp() + ttl_us * interval '1 microsecond'
-        WHERE id = v_step.number AND ends > statement_timestamp() AND ends > clock_timestamp();
-      IF FOUND THEN
-        v_wrote := true;
-      ELSE
-        v_code := v_at;
-        v_number := v_step.number;
-      END IF;
-    END IF;
-  END LOOP;
-  IF p_relaxed OR NOT v_wrote THEN
-    PERFORM set_config('synchronous_commit', 'off', true);
-  END IF;
-  {record}
-END $body$;
-""".replace("{beyond_all}", BEYOND_ALL)
-
-# What most batches are: one put with at most a check of its own key. It does what `apply` does in the first
-# lane, in half the time: values come as they are and not in arrays, and there are few statements and
-# expressions. `p_version` is the version that the key must be at, 0 for a key that must not be there, NULL
-# for any.
-_PUT = """
-CREATE PROCEDURE @.put(p_session text, p_batch bigint, p_relaxed boolean,
-  p_key text, p_version bigint, p_value bytea,
-  INOUT o_codes bigint[], INOUT o_numbers bigint[]) LANGUAGE plpgsql AS $body$
-DECLARE
-  v_version bigint;
-BEGIN
-  {begin}
-  {safe}
-  o_codes := '{-1}';
-  IF pg_try_advisory_xact_lock(@.lock_id('key', p_key)) THEN
-    UPDATE @.kv SET value = p_value, version = nextval('@.version'), lease = 0
-      WHERE key = p_key AND (p_version IS NULL OR version = p_version) RETURNING version INTO v_version;
-    IF FOUND THEN
-      o_codes := '{0}';
-    ELSIF p_version > 0 OR EXISTS (SELECT FROM @.kv WHERE key = p_key) THEN
-      o_codes := '{1}';
-    ELSIF (SELECT bool_and(pg_try_advisory_xact_lock_shared(@.lock_id('group', name)))
-        FROM unnest(@.groups_of(p_key)) AS g (name)) THEN
-      INSERT INTO @.kv VALUES (p_key, p_value, nextval('@.version'), 0) RETURNING version INTO v_version;
-      o_codes := '{0}';
-    END IF;
-  END IF;
-  IF v_version IS NULL THEN
-    o_numbers := ARRAY[coalesce((SELECT version FROM @.kv WHERE key = p_key), 0)];
+  IF p_wait THEN
+    PERFORM @.take(array_agg(id), array_agg(exclusive)) FROM {locks};
   ELSE
-    o_numbers := ARRAY[v_version];
-    INSERT INTO @.changes (version, key, value) VALUES (v_version, p_key, p_value);
+    FOR v IN SELECT op FROM (SELECT * FROM {locks} OFFSET 0) AS locks WHERE NOT CASE WHEN exclusive
+        THEN pg_try_advisory_xact_lock(id) ELSE pg_try_advisory_xact_lock_shared(id) END LOOP
+      o_codes[v.op] := -1;
+    END LOOP;
   END IF;
-  IF p_relaxed OR v_version IS NULL THEN
+  FOREACH v_end SLICE 1 IN ARRAY p_ends LOOP
+    FOR v IN SELECT * FROM (SELECT at, number, CASE kind
+          WHEN {CHECK} THEN coalesce((SELECT version FROM @.kv WHERE key = c.name), 0)
+          WHEN {FENCE} THEN greatest((SELECT token FROM @.fences f WHERE f.name = c.name), number)
+          WHEN {RANGE} THEN (SELECT count(*) FROM @.kv WHERE key >= c.name
+            AND key < coalesce(c_end[at], {beyond_all}))
+          WHEN {GRANT} THEN number
+          ELSE coalesce((SELECT id FROM @.leases
+            WHERE id = number AND ends > statement_timestamp() AND ends > clock_timestamp()), 0) END AS actual
+        FROM (SELECT at, c_kind[at] kind, c_name[at] AS name, c_number[at] number
+          FROM (SELECT generate_series(v_done[2] + 1, v_end[2]) at) s) c OFFSET 0) c
+        WHERE actual <> number LOOP
+      IF o_codes[c_op[v.at]] = 0 THEN
+        -- A lease may only look expired because the server was away. The second lane calls `resume` first.
+        o_codes[c_op[v.at]] := CASE WHEN c_kind[v.at] = {ALIVE} AND NOT p_wait THEN -1 ELSE v.at END;
+        o_numbers[c_op[v.at]] := v.actual;
+      END IF;
+    END LOOP;
+    FOR op IN v_done[1] + 1 .. v_end[1] LOOP
+      IF o_codes[op] = 0 THEN
+        o_numbers[op] := nextval('@.version');
+      END IF;
+    END LOOP;
+    IF v_end[3] > v_done[3] THEN
+      WITH writes AS (SELECT w_key[at] AS key, w_value[at] AS value, o_numbers[w_op[at]] AS version,
+            w_lease[at] AS lease
+          FROM (SELECT generate_series(v_done[3] + 1, v_end[3]) at) s WHERE o_codes[w_op[at]] = 0),
+        deleted AS (DELETE FROM @.kv WHERE key = ANY (ARRAY(SELECT key FROM writes WHERE value IS NULL))
+          RETURNING key),
+        put AS (INSERT INTO @.kv SELECT * FROM writes WHERE value IS NOT NULL ON CONFLICT (key)
+          DO UPDATE SET value = excluded.value, version = excluded.version, lease = excluded.lease),
+        logged AS (INSERT INTO @.changes (version, key, value) SELECT version, key, value FROM writes
+          WHERE {is_subscribed} AND (value IS NOT NULL OR key IN (SELECT key FROM deleted)) RETURNING key)
+      SELECT o_logged || array_agg(key) INTO o_logged FROM logged;
+    END IF;
+    IF c_kind && '{{FENCE}, {GRANT}, {RENEW}}' THEN
+      FOR at IN v_done[2] + 1 .. v_end[2] LOOP
+        CONTINUE WHEN o_codes[c_op[at]] <> 0;
+        IF c_kind[at] = {FENCE} THEN
+          INSERT INTO @.fences AS f VALUES (c_name[at], c_number[at])
+            ON CONFLICT (name) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token;
+        ELSIF c_kind[at] = {GRANT} THEN
+          o_numbers[c_op[at]] := nextval('@.lease');
+          INSERT INTO @.leases VALUES (o_numbers[c_op[at]], c_number[at],
+            clock_timestamp() + c_number[at] * interval '1 microsecond');
+        ELSIF c_kind[at] = {RENEW} THEN
+          UPDATE @.leases SET ends = clock_timestamp() + ttl_us * interval '1 microsecond'
+            WHERE id = c_number[at] AND ends > statement_timestamp();
+        END IF;
+      END LOOP;
+    END IF;
+    v_done := v_end;
+  END LOOP;
+  IF p_relaxed OR 0 <> ALL (o_codes) THEN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
   {record}
 END $body$;
 """
+_PARAMETERS = """p_wait boolean, p_relaxed boolean, p_ends int[],
+  c_op int[], c_kind int[], c_name text[], c_number bigint[], c_end text[],
+  w_op int[], w_key text[], w_value bytea[], w_lease bigint[]"""
+_IS_SUBSCRIBED = "EXISTS (SELECT FROM @.subscriptions WHERE starts_with(key, prefix))"
+
+# The root lock waits for the commits that have not seen a new subscription, and holds back all others.
+_SUBSCRIBE = """
+CREATE PROCEDURE @.subscribe(p_prefix text, p_seconds float) LANGUAGE plpgsql AS $body$
+BEGIN
+  {begin}
+  {safe}
+  UPDATE @.subscriptions SET ends = now() + p_seconds * interval '1 s' WHERE prefix = p_prefix;
+  IF NOT FOUND THEN
+    PERFORM pg_advisory_xact_lock(@.lock_id('root', ''));
+    INSERT INTO @.subscriptions VALUES (p_prefix, pg_current_xact_id()::text::bigint,
+      now() + p_seconds * interval '1 s') ON CONFLICT DO NOTHING;
+  END IF;
+END $body$;
+"""
 
 # One commit within a transaction of the program: see `hosting.py`. The error releases the locks at once.
 _APPLY_WITHIN = """
-CREATE FUNCTION @.apply_within(p_session text, p_batch bigint, p_wait boolean, p_relaxed boolean,
-  p_ops int[], p_kinds smallint[], p_names text[], p_numbers bigint[], p_data bytea[])
+CREATE FUNCTION @.apply_within(p_session text, p_batch bigint, {parameters})
 RETURNS void LANGUAGE plpgsql AS $body$
 DECLARE
   v_synchronous text := current_setting('synchronous_commit');
   v_codes bigint[];
   v_numbers bigint[];
+  v_logged text[];
 BEGIN
-  CALL @.apply(p_session, p_batch, p_wait, p_relaxed, p_ops, p_kinds, p_names, p_numbers, p_data,
-    v_codes, v_numbers);
+  CALL @.apply(p_session, p_batch, p_wait, p_relaxed, p_ends, c_op, c_kind, c_name, c_number, c_end,
+    w_op, w_key, w_value, w_lease, v_codes, v_numbers, v_logged);
   IF v_codes[1] <> 0 THEN
     RAISE 'the commit is refused' USING ERRCODE = 'CT003', DETAIL = v_codes[1] || ' ' || v_numbers[1];
   END IF;
@@ -314,11 +274,10 @@ BEGIN
   LOOP
     SELECT coalesce(array_agg(key), '{}') INTO v_keys FROM @.kv WHERE lease = p_lease AND lease <> 0;
     BEGIN
-      PERFORM @.take(true, array_agg(0), array_agg(id), array_agg(alone)) FROM (
-        SELECT @.lock_id('lease', p_lease::text) AS id, true AS alone
-        UNION ALL SELECT @.lock_id('key', key), true FROM unnest(v_keys) AS k (key)
-        UNION ALL SELECT @.lock_id('group', name), false
-          FROM unnest(v_keys) AS k (key), unnest(@.groups_of(key)) AS g (name)
+      PERFORM @.take(array_agg(id), array_agg(exclusive)) FROM (
+        SELECT @.lock_id('lease', p_lease::text) AS id, true AS exclusive
+        UNION ALL SELECT unnest(@.locks_of_write(key)), unnest('{true, false, false}'::boolean[])
+          FROM unnest(v_keys) AS k (key)
       ) AS locks;
       IF p_due AND EXISTS (SELECT FROM @.leases WHERE id = p_lease AND ends > clock_timestamp()) THEN
         RETURN;
@@ -327,7 +286,7 @@ BEGIN
         DELETE FROM @.leases WHERE id = p_lease;
         v_version := nextval('@.version');
         WITH gone AS (DELETE FROM @.kv WHERE lease = p_lease AND lease <> 0 RETURNING key)
-        INSERT INTO @.changes (version, key) SELECT v_version, key FROM gone;
+        INSERT INTO @.changes (version, key) SELECT v_version, key FROM gone WHERE {is_subscribed};
         RETURN;
       END IF;
       -- It has got another key, whose lock has to be taken in its turn. The error releases all locks.
@@ -339,5 +298,14 @@ BEGIN
 END $body$;
 """
 
-STORE = f"{_LOCKS}{_RESUME}{_APPLY}{_APPLY_WITHIN}{_PUT}{_END_LEASE}"
+
+def _filled_in(sql: str) -> str:
+    parts = {"locks": _LOCKS_OF_BATCH, "parameters": _PARAMETERS, "is_subscribed": _IS_SUBSCRIBED}
+    kinds = {name: str(value) for name, value in vars(KIND).items() if name.isupper()}
+    for name, text in (parts | kinds | {"beyond_all": BEYOND_ALL}).items():
+        sql = sql.replace(f"{{{name}}}", text)
+    return sql
+
+
+STORE = _filled_in(f"{_LOCKS}{_RESUME}{_APPLY}{_APPLY_WITHIN}{_SUBSCRIBE}{_END_LEASE}")
 """The functions and procedures, with `{begin}`, `{safe}` and `{record}` still to be filled in."""
