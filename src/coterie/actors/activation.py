@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
@@ -28,16 +28,17 @@ from coterie.lowlevel import (
     ABSENT,
     CURRENT,
     EFFECT,
+    STARTED,
     Call,
     Entry,
     Failure,
     Metadata,
     Put,
+    Started,
     StepRecord,
     is_cancelled,
     is_outage,
     is_panic,
-    outlasting,
     read_record,
     resumed_span,
     version_of,
@@ -53,6 +54,9 @@ from .stored import StoredActor
 from .turns import Turn
 
 __all__ = ["Activation"]
+
+_OUTLAST_S = 600.0
+"""How long a method that has failed waits for its threads."""
 
 _HOOK_S = 5.0
 
@@ -129,7 +133,7 @@ class Activation:
             turn.prepare_intent(here)
         try:
             calling = method.call(instance, *turn.arguments)
-            reply = method.spec.result.encode(await (outlasting(calling) if method.awaits else calling))
+            reply = method.spec.result.encode(await (_outlasting(calling) if method.awaits else calling))
             if turn.execution is not None:
                 await turn.execution.end()
             state = codec.encode(instance.state)
@@ -472,3 +476,16 @@ def _join_chain(turn: Turn, here: Call) -> None:
     """Add `turn` to the callers of each call that it makes, so that deadlocks can be found."""
     callers = (*turn.callers, turn.label)
     here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers, caller=None)
+
+
+async def _outlasting(work: Awaitable[object]) -> object:
+    """Return what `work` returns. If it fails or is cancelled, first wait for its threads."""
+    threads, outer = Started(), STARTED.get()
+    STARTED.set(threads)
+    try:
+        return await work
+    except (Exception, asyncio.CancelledError):
+        await threads.outlast(_OUTLAST_S)
+        raise
+    finally:
+        STARTED.set(outer)

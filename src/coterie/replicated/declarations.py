@@ -19,12 +19,13 @@ __all__ = ["CausalMap", "EventualMap", "LargeMap"]
 
 from coterie import App, Item, MapChange
 from coterie.errors import Unsupported
-from coterie.lowlevel import DAY_S, Range, recorded, recorded_scan, recording
+from coterie.lowlevel import DAY_S, Range, recorded, recording
 
 from .crdt import EMPTY, Entries, Mergeable
 from .edge.extension import EdgesBlock
 from .large.block import LargeMapBlock
 from .merged.block import ReplicationBlock
+from .scans import recorded_scan
 
 M = TypeVar("M", bound=Mergeable)
 

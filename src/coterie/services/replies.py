@@ -55,7 +55,6 @@ from coterie.lowlevel import (
     Execution,
     Failure,
     Journal,
-    LeasedClaim,
     Membership,
     NodeLeases,
     PayloadHook,
@@ -69,6 +68,7 @@ from coterie.lowlevel import (
     within,
 )
 
+from .claims import LeasedClaim
 from .outcomes import too_late
 from .resilience.keys import check_key
 from .spec import MethodSpec

@@ -545,6 +545,6 @@ def _check_parameter(parameter: ParameterSpec) -> None:
 
 def _default(value: Any) -> Any:
     # All calls would share a mutable default, so a factory copies it.
-    if is_immutable(type(value)):
+    if is_immutable(value):
         return value
     return msgspec.field(default_factory=lambda: copy.deepcopy(value))

@@ -22,14 +22,12 @@ from rich.text import Text
 
 from ..errors import CoterieError, InvalidArgument, Outcome, RemoteError
 from ..gateway.admin.text import moment, span
-from ..node.app import App
 from .program import ProgramError
 
 __all__ = [
     "Cell",
     "OutputRow",
     "advise",
-    "as_declared",
     "console",
     "echo",
     "fail",
@@ -253,19 +251,6 @@ class Declared(CoterieError):
     """An exception of the program, which it declared with `@app.error`."""
 
     name = ""
-
-
-def as_declared(app: App, error: Exception) -> Declared | None:
-    """Return an exception that the program declares as an error of the command line, or None."""
-    found = app.errors.find(error)
-    if found is None:
-        return None
-    if isinstance(error, CoterieError):
-        told = Declared(error.message, hint=error.hint, outcome=error.outcome)
-    else:
-        told = Declared(str(error))
-    told.name = found[0]
-    return told
 
 
 def usage_error(error: click.ClickException) -> InvalidArgument:

@@ -11,7 +11,7 @@ import logging
 import os
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar
@@ -33,7 +33,6 @@ __all__ = [
     "aside",
     "carrying",
     "end_idle_threads",
-    "outlasting",
     "separate_threads",
 ]
 
@@ -49,7 +48,6 @@ SPARE_THREADS = 8
 _IDLE_S = 60.0
 _OWN_THREADS = 32
 _MAX_WAITING = 100_000
-_OUTLAST_S = 600.0
 _OVERDUE_S = 5.0
 """After this time, a thread that its attempt has to wait for is worth a warning."""
 
@@ -232,19 +230,6 @@ class Started:
 
 STARTED: ContextVar[Started | None] = ContextVar("coterie_threads", default=None)
 """The threads of the attempt that the running code belongs to."""
-
-
-async def outlasting(work: Awaitable[T]) -> T:
-    """Return what `work` returns. If it fails or is cancelled, first wait for its threads."""
-    threads, outer = Started(), STARTED.get()
-    STARTED.set(threads)
-    try:
-        return await work
-    except (Exception, asyncio.CancelledError):
-        await threads.outlast(_OUTLAST_S)
-        raise
-    finally:
-        STARTED.set(outer)
 
 
 _own: dict[int, Threads] = {}

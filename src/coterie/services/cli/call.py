@@ -7,11 +7,11 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from coterie import App
-from coterie.errors import Outcome, Unavailable
+from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie.lowlevel import (
     Cli,
+    Declared,
     Program,
-    as_declared,
     command,
     connected,
     echo,
@@ -62,7 +62,7 @@ def call(
         values = spec.decode_named(text)
         run_async(_call(program, spec, values, timeout_s))
     except Exception as error:
-        told = as_declared(app, error)
+        told = _as_declared(app, error)
         if told is None:
             raise
         raise told from error
@@ -95,3 +95,16 @@ async def _call(program: Program, method: MethodSpec, arguments: Any, timeout_s:
             if error.outcome is Outcome.NOT_APPLIED and not await connection.status():
                 raise no_node(app, config, program.target) from error
             raise
+
+
+def _as_declared(app: App, error: Exception) -> Declared | None:
+    """Return an exception that the program declares as an error of the command line, or None."""
+    found = app.errors.find(error)
+    if found is None:
+        return None
+    if isinstance(error, CoterieError):
+        told = Declared(error.message, hint=error.hint, outcome=error.outcome)
+    else:
+        told = Declared(str(error))
+    told.name = found[0]
+    return told

@@ -40,7 +40,6 @@ from .steps import (
     current_scope,
     keep_reads,
     recorded,
-    recorded_scan,
     recording,
     within_scope,
 )
@@ -95,7 +94,6 @@ __all__ = [
     "read_record",
     "read_tries",
     "recorded",
-    "recorded_scan",
     "recording",
     "remember",
     "revive",

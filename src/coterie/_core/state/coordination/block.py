@@ -11,11 +11,11 @@ from ...ports.background import Background
 from .coordination import NEEDS, Coordination
 from .leaders import LeaderFunction
 
-__all__ = ["CoordinationBlock", "coordination_of"]
+__all__ = ["CoordinationBlock"]
 
 
-def coordination_of(runtime: Runtime) -> Coordination:
-    """Return what locks and schedules need, on the Store of `runtime`."""
+def _coordination_of(runtime: Runtime) -> Coordination:
+    """Return what locks need, on the Store of `runtime`."""
     ports = runtime.ports
     return Coordination(
         ports.store,
@@ -38,7 +38,7 @@ class CoordinationBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         ports = runtime.ports
-        self.coordination: Coordination = coordination_of(runtime)
+        self.coordination: Coordination = _coordination_of(runtime)
         runtime.bindings[Coordination] = self.coordination
         self._functions = Background(ports.entropy.random, longest_pause_s=10.0)
 
