@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import gc
 import os
 import socket
 import sys
@@ -34,6 +35,9 @@ from .reloading import STOP_SIGNALS, run_reloading
 
 __all__ = ["command", "serve"]
 
+_GC_THRESHOLD = 10_000
+"""With Python's default, the garbage collector scans each run several times, and takes 5 % of a busy node."""
+
 
 @generator.command("run", (name_option, node_options, as_json))
 def command(
@@ -63,12 +67,14 @@ def command(
     if reload:
         run_reloading(terminal, target, options, until_eof=until_eof, console=console)
         return
+    gc.set_threshold(_GC_THRESHOLD)  # Before the program is imported, so that it can choose another.
     app, config, settings = load(target, options)
     note_exposed(settings)
     note_unknown_variables(app, only_misspelt=True)
     if console:
         config = dataclasses.replace(config, gateway={"console": True, **config.gateway})
     configure(config.log_level, config.log_format, config.name, own_process=True)
+    gc.freeze()  # What the program has imported will never be garbage.
     run_async(serve(app, config, until_eof=until_eof, as_json=terminal.json))
 
 

@@ -113,23 +113,27 @@ def test_an_instance_that_is_valid_is_returned_as_it_is(tp: Any, value: Any) -> 
     assert codec_for(tp).validate(value) == value
 
 
+@dataclass(frozen=True)
+class Sealed:
+    content: tuple[int, ...]
+
+
 @pytest.mark.parametrize(
-    ("tp", "immutable"),
+    ("value", "immutable"),
     [
-        (int, True),
-        (tuple[int, ...], True),
-        (tuple[list[int], ...], False),
-        (frozenset[str], True),
-        (int | None, True),
-        (list[int] | None, False),
-        (dict[str, int], False),
-        (bytearray, False),
-        (Model, False),
-        (Any, False),
+        (1, True),
+        ((1, None), True),
+        (([1],), False),
+        (frozenset("a"), True),
+        ({"a": 1}, False),
+        (bytearray(), False),
+        (Model(name="a"), False),
+        (Sealed((1,)), True),
+        (Sealed([1]), False),  # type: ignore[arg-type] # the value counts, and not its annotation
     ],
 )
-def test_what_cannot_change_is_known(tp: Any, immutable: bool) -> None:
-    assert is_immutable(tp) is immutable
+def test_what_cannot_change_is_known(value: object, immutable: bool) -> None:
+    assert is_immutable(value) is immutable
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])

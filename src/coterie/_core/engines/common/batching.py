@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
 from typing import Any, Generic, Protocol, TypeVar
 
 from ...errors import Outcome, Overloaded, Unavailable
@@ -143,7 +144,7 @@ class Batcher(Generic[T, R]):
     def _start_worker(self) -> None:
         if self._queue and len(self._workers) < self._max_under_way:
             self._starting = True
-            self._workers.add(self._loop.create_task(self._work(), name=self._name))
+            self._workers.add(self._loop.create_task(self._work(), name=self._name, context=Context()))
 
     async def _work(self) -> None:
         self._starting = False

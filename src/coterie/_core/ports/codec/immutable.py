@@ -1,62 +1,26 @@
-"""Whether values of a type can change, decided once from the type."""
+"""Whether a value can change, so that whoever shares it needs a copy."""
 
 from __future__ import annotations
 
-import dataclasses
-import decimal
 import enum
-import types
-import typing
-import uuid
 from datetime import date, datetime, time, timedelta
-from typing import Any, get_args, get_origin, get_type_hints
+from decimal import Decimal
+from uuid import UUID
 
 import msgspec
 
 __all__ = ["is_immutable"]
 
-_ATOMS = (
-    types.NoneType,
-    bool,
-    int,
-    float,
-    str,
-    bytes,
-    datetime,
-    date,
-    time,
-    timedelta,
-    decimal.Decimal,
-    uuid.UUID,
-)
+_ATOMS = frozenset({type(None), bool, int, float, str, bytes, datetime, date, time, timedelta, Decimal, UUID})
 
 
-def is_immutable(tp: Any) -> bool:
-    """Return whether every value of type `tp` is certainly immutable, all the way down."""
-    return _immutable(tp, frozenset())
-
-
-def _immutable(tp: Any, above: frozenset[int]) -> bool:
-    if tp is None or tp in _ATOMS:
+def is_immutable(value: object) -> bool:
+    """Return whether a value is certainly immutable, including everything that it contains."""
+    if type(value) in _ATOMS or isinstance(value, enum.Enum):
         return True
-    if id(tp) in above:
-        return True  # A recursive type is as immutable as the rest of it.
-    above |= {id(tp)}
-    origin = get_origin(tp)
-    if origin is typing.Annotated:
-        return _immutable(get_args(tp)[0], above)
-    if origin is typing.Literal:
-        return True
-    if origin in {tuple, frozenset, typing.Union, types.UnionType}:
-        return all(part is Ellipsis or _immutable(part, above) for part in get_args(tp))
-    if not isinstance(tp, type):
-        return False
-    if issubclass(tp, enum.Enum):
-        return True
-    frozen = (dataclasses.is_dataclass(tp) and tp.__dataclass_params__.frozen) or (  # type: ignore[attr-defined]
-        issubclass(tp, msgspec.Struct) and tp.__struct_config__.frozen
-    )
-    named_tuple = issubclass(tp, tuple) and hasattr(tp, "_fields")
-    return bool(frozen or named_tuple) and all(
-        _immutable(hint, above) for hint in get_type_hints(tp, include_extras=True).values()
-    )
+    if isinstance(value, tuple | frozenset):
+        return not getattr(value, "__dict__", None) and all(map(is_immutable, value))
+    if isinstance(value, msgspec.Struct):
+        return value.__struct_config__.frozen and all(map(is_immutable, msgspec.structs.astuple(value)))
+    is_frozen = getattr(getattr(type(value), "__dataclass_params__", None), "frozen", False)
+    return is_frozen and hasattr(value, "__dict__") and all(map(is_immutable, vars(value).values()))
