@@ -9,14 +9,12 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from coterie import StrongMap, Tick
+from coterie import StrongMap
 from coterie.actors import ActorSpec
 from coterie.errors import InvalidConfiguration, Unsupported
 from coterie.lowlevel import (
-    OUTAGES,
     Background,
     Block,
-    ClusterClock,
     Coordination,
     Family,
     Inventory,
@@ -24,12 +22,8 @@ from coterie.lowlevel import (
     Runs,
     Runtime,
     Schedule,
-    ScheduleRunner,
-    Startable,
     Transactional,
     TransactionBinding,
-    coordination_of,
-    current,
     gauge,
 )
 from coterie.services import ServiceBlock
@@ -42,6 +36,7 @@ from .calls import CentreRoute
 from .client import Edge
 from .disk import Disk
 from .protocol import Traffic
+from .schedules import run_locally
 from .settings import EdgeSettings
 from .tls import tls_context
 
@@ -62,7 +57,6 @@ class EdgeBlock(Block):
         self._route: CentreRoute | None = None
         self._ticking = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
-        self._schedules = coordination_of(runtime)
 
     async def open(self) -> None:
         runtime, app, bindings = self.runtime, self.runtime.app, self.runtime.bindings
@@ -120,26 +114,19 @@ class EdgeBlock(Block):
 
     async def run(self) -> None:
         for schedule in self.runtime.app.declared(Schedule).values():
-            function: object = schedule.function
-            if not isinstance(function, Startable | Transactional):  # Those run in the centre only.
-                self._ticking.run(
-                    f"the schedule of {schedule.name!r}",
-                    ScheduleRunner(
-                        _at_most_once(schedule), self._schedules, self.runtime.bindings[ClusterClock]
-                    ).run,
-                )
+            is_for_the_centre = schedule.starts_runs or isinstance(schedule.function, Transactional)
+            if not is_for_the_centre:
+                run_locally(schedule, self.runtime, self._ticking)
 
     async def retire(self) -> None:
         await self._ticking.stop()
 
     async def leave(self) -> None:
         await self._ticking.stop()
-        await self._schedules.release()
         if self._opened:
             await self.edge.stop()
 
     async def close(self) -> None:
-        await self._schedules.close()
         await self._ticking.stop()
         await self._background.stop()
         if self._opened:
@@ -174,21 +161,3 @@ class _NoStore(CentreOnly):
 def _refuse_message(*_: object) -> NoReturn:
     """Actors live in the centre, so the edge's own callers cannot reach any here."""
     raise Unsupported("an edge node hosts no actors", hint="call the centre instead")
-
-
-def _at_most_once(schedule: Schedule) -> Schedule:
-    """Return the schedule without retries: they need a journal, which cannot span edge and centre."""
-
-    async def run(tick: Tick) -> object:
-        current().execution = None
-        try:
-            return await schedule.run(tick)
-        except OUTAGES as error:
-            raise RuntimeError(f"an edge node does not repeat a tick: {error}") from error
-
-    return Schedule(
-        schedule.name,
-        run,
-        schedule.timing,
-        msgspec.structs.replace(schedule.policy, tries=1, crashed="leave"),
-    )

@@ -11,8 +11,8 @@ from virtual import FaultyCluster, entries, until, virtual
 from coterie import App, SchedulePolicy, Tick
 from coterie._core.gateway.admin.diagnosis import Facts, diagnose
 from coterie._core.gateway.admin.schedules import schedules, unpark_tick
-from coterie._core.state.coordination import Coordination
-from coterie._core.work.schedules import Run, machine
+from coterie._core.work.schedules import TickRecord
+from coterie._core.work.schedules import policy as deciding
 from coterie._core.work.schedules.inspection import schedule_states
 from coterie.errors import NotFound
 
@@ -38,8 +38,8 @@ class Closing(FaultyCluster):
         self.job = close
         super().__init__(app, nodes)
 
-    async def first_becomes(self, status: str, within_s: float = 120) -> Run:
-        async def found() -> list[Run]:
+    async def first_becomes(self, status: str, within_s: float = 120) -> TickRecord:
+        async def found() -> list[TickRecord]:
             return [run for run in (await self.job.history())[:1] if run.status == status]
 
         await until(found, within_s)
@@ -49,7 +49,7 @@ class Closing(FaultyCluster):
         return await self.counts.get(f"{tick} began", 0), await self.counts.get(f"{tick} ended", 0)
 
     async def journals(self) -> list[str]:
-        return [entry.key for entry in await entries(self.store, self.app) if "/journal/" in entry.key]
+        return [entry.key for entry in await entries(self.store, self.app) if "/log/" in entry.key]
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ async def test_a_parked_tick_stays_until_a_person_settles_it(how: Any, status: s
             now=0,
             members=[],
             engines={},
-            schedules=await schedule_states(runtime.bindings[Coordination], [c.job]),
+            schedules=await schedule_states([c.job]),
         )
         [command] = [each.command for each in diagnose(facts) if each.area == "schedules"]
         assert command == f"coterie schedules unpark TARGET close {parked.tick}"
@@ -84,7 +84,7 @@ async def test_a_parked_tick_stays_until_a_person_settles_it(how: Any, status: s
 
 @virtual
 async def test_a_job_with_too_many_parked_ticks_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "MAX_PARKED", 3)
+    monkeypatch.setattr(deciding, "MAX_PARKED", 3)
     async with Closing(failing=3, missed="skip", grace_s=1) as c:
         await asyncio.sleep(100)
         assert [run.status for run in await c.job.history()] == ["parked"] * 3
@@ -143,4 +143,4 @@ async def test_only_the_tick_that_kills_nodes_gives_up() -> None:
             await c.replace()
         await asyncio.sleep(60)
         assert [(await job.history())[0].status for job in (guilty, innocent)] == ["failed", "done"]
-        assert not [entry for entry in await entries(c.store, app) if "/journal/" in entry.key]
+        assert not [entry for entry in await entries(c.store, app) if "/log/" in entry.key]

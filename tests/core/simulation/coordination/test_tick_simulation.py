@@ -1,25 +1,53 @@
-"""Every tick of a daily job has its effect exactly once, over thousands of days with crashes."""
+"""Every tick has its effect exactly once, while nodes are killed between ticks, at ticks and within runs."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import asyncio
+import random
+from collections import Counter
 
 import pytest
 from seeds import few_or_all
+from virtual import FaultyCluster, increment, simulate
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
-from coterie.testing.simulation.universes.universe import Settings
+from coterie import App, SchedulePolicy, Tick
 
-FILE = Path(__file__).parent / "tick_scenarios.py"
-LONG = Settings(max_time_s=2e9, max_events=50_000_000, timeout_s=240)
+PERIOD_S = 10
+
+
+async def crash_around_ticks(seed: int) -> None:
+    app, chance = App("ticking"), random.Random(seed)
+    effects, attempts = app.map("effects", int), Counter[tuple[float, int]]()
+
+    @app.every(PERIOD_S, policy=SchedulePolicy(missed="all", overlap="queue"))
+    async def work(tick: Tick) -> None:
+        attempts[tick.due, tick.attempt] += 1
+        await asyncio.sleep(chance.choice((0.0, 1.0, 4.0)))
+        await increment(effects, str(round(tick.due)))
+
+    async with FaultyCluster(app, nodes=3) as cluster, cluster.caller(store=cluster.store):
+        clock = cluster.nodes[0].clock
+        for _ in range(15):
+            await asyncio.sleep(
+                PERIOD_S - clock.time() % PERIOD_S + chance.choice((-1, 0, 0.003, 0.15, 0.5, 2))
+            )
+            for _ in range(chance.choice((1, 1, 2, 3))):
+                await cluster.kill(chance.randrange(len(cluster.nodes)))
+            await asyncio.sleep(chance.choice((0.1, 3, 25)))
+            while len(cluster.nodes) < 3:
+                await cluster.add()
+        await asyncio.sleep(6 * PERIOD_S)
+        await work.pause()
+        await asyncio.sleep(PERIOD_S)
+        counts = {int(item.key): item.value async for item in effects.scan()}
+    assert counts == dict.fromkeys(range(min(counts), max(counts) + 1, PERIOD_S), 1)
+    assert len(counts) > 15
+    assert set(attempts.values()) == {1}, "one node makes each attempt"
+    assert len(attempts) > len(counts), "runs were cut off and run again"
 
 
 @pytest.mark.slow
-@few_or_all("days", 2_000, 10_000)
-def test_every_tick_of_many_years_has_its_effect_once(days: int) -> None:
-    (result,) = explore_pinned(Target(f"{FILE}:many_days", (days,)), [Request(seed=1)], LONG)
-    assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
-    assert result.value["days"] >= days
-    assert result.value["ticks"] >= result.value["days"]
-    assert result.value["crashes"] > 0.15 * days
-    assert result.value["again"] > days / 500, "runs were cut off and run again"
+@few_or_all("seeds", range(2), range(2, 30))
+def test_every_tick_has_its_effect_once_whenever_nodes_die(seeds: range) -> None:
+    for seed in seeds:
+        simulate(lambda seed=seed: crash_around_ticks(seed), seed)  # type: ignore[misc]

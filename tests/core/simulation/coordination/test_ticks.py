@@ -183,7 +183,8 @@ async def awaits_what_is_cancelled() -> None:
 
 
 @pytest.mark.parametrize(
-    ("function", "error"), [(raises, "ValueError: not today"), (awaits_what_is_cancelled, "CancelledError")]
+    ("function", "error"),
+    [(raises, "ValueError: not today"), (awaits_what_is_cancelled, "asyncio.exceptions.CancelledError")],
 )
 @virtual
 async def test_a_failure_is_recorded_and_the_next_tick_runs(function: Any, error: str) -> None:

@@ -8,11 +8,10 @@ import msgspec
 
 from ...errors import NotFound, most_similar
 from ...kernel import Runtime
-from ...state.coordination import Coordination
-from ...work.schedules import Run, Schedule, Schedules, StoredSchedule, TickStatus
+from ...work.schedules import Schedule, Schedules, StoredSchedule, TickRecord, TickStatus
 from ...work.schedules.cron import Cron, Every
 from ...work.schedules.inspection import ScheduleState, schedule_states
-from ...work.schedules.machine import SchedulePolicy, Unparking
+from ...work.schedules.policy import SchedulePolicy, Unparking
 from ...work.schedules.words import in_words
 from .registry import action, query
 
@@ -92,7 +91,7 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
 async def schedules(runtime: Runtime, name: str | None = None) -> ScheduleList:
     """Return all schedules, or the one called `name`."""
     chosen = await _listed(runtime) if name is None else [await find_schedule(runtime, name)]
-    states = await schedule_states(runtime.bindings[Coordination], chosen)
+    states = await schedule_states(chosen)
     return ScheduleList(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
 
 
@@ -126,7 +125,7 @@ def _summary(state: ScheduleState) -> ScheduleSummary:
     )
 
 
-def _tick(state: ScheduleState, run: Run) -> TickSummary:
+def _tick(state: ScheduleState, run: TickRecord) -> TickSummary:
     return TickSummary(
         tick=run.tick,
         outcome=run.status,

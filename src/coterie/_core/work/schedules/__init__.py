@@ -2,19 +2,20 @@
 
 from .block import ScheduleBlock
 from .cron import Cron, Every
-from .machine import Run, SchedulePolicy, TickStatus
-from .schedule import Schedule, Tick
+from .functions import Tick
+from .policy import SchedulePolicy, TickRecord, TickStatus
+from .schedule import Schedule
 from .stored import Schedules, StoredSchedule
 
 __all__ = [
     "Cron",
     "Every",
-    "Run",
     "Schedule",
     "ScheduleBlock",
     "SchedulePolicy",
     "Schedules",
     "StoredSchedule",
     "Tick",
+    "TickRecord",
     "TickStatus",
 ]

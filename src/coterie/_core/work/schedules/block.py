@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ...kernel import Block, Declarations, Requirement, Runtime
-from ...kernel.clock import ClusterClock
 from ...ports.background import Background
-from ...state.coordination.coordination import NEEDS, Coordination
+from ...state.coordination.coordination import NEEDS
 from .runner import ScheduleRunner
 from .schedule import Schedule
 from .stored import Schedules, StoredRunners
@@ -16,7 +15,7 @@ __all__ = ["ScheduleBlock"]
 
 
 class ScheduleBlock(Block):
-    """Runs the ticks of all schedules, under the lease that the node holds for its locks."""
+    """Starts the runs of all schedules."""
 
     name = "schedules"
     order = 20
@@ -24,7 +23,6 @@ class ScheduleBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
-        self._runners: list[ScheduleRunner] = []
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
@@ -32,16 +30,14 @@ class ScheduleBlock(Block):
             yield NEEDS
 
     async def run(self) -> None:
-        here, clock = self.runtime.bindings[Coordination], self.runtime.bindings[ClusterClock]
         for schedule in self.runtime.app.declared(Schedule).values():
-            self._runners.append(runner := ScheduleRunner(schedule, here, clock))
-            self._background.run(f"the schedule of {schedule.name!r}", runner.run)
+            self._background.run(
+                f"the schedule of {schedule.name!r}", ScheduleRunner(schedule, self.runtime).run
+            )
         for stored in self.runtime.app.declared(Schedules).values():
-            self._background.run(repr(stored), StoredRunners(stored.workflow, here, clock).run)
+            self._background.run(repr(stored), StoredRunners(stored.workflow, self.runtime).run)
 
     async def retire(self) -> None:
-        for runner in self._runners:
-            runner.retire()
         await self._background.stop()
 
     async def leave(self) -> None:

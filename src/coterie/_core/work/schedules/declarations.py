@@ -9,8 +9,9 @@ from ...errors import InvalidConfiguration
 from ...kernel.declarations import Declarations, checked_function
 from ...kernel.synchronous import as_async
 from ..workflows import Workflow
+from ..workflows.queues import OwnDeclarations
 from .cron import Cron, Every, Timing
-from .machine import SchedulePolicy, default_policy
+from .policy import SchedulePolicy, default_policy
 from .schedule import Schedule
 from .stored import Schedules
 
@@ -76,6 +77,9 @@ class ScheduleDeclarations(Declarations):
             checked_function("what runs on a schedule", function)
             called = name or str(getattr(function, "__name__", ""))
             schedule = Schedule(called, function, timing, policy or default_policy(timing))
-            return self.declare("scheduled function", schedule)
+            self.declare("scheduled function", schedule)
+            if not schedule.starts_runs:
+                self.state(OwnDeclarations)[schedule.workflow.name] = self.presence.adopt(schedule.workflow)
+            return schedule
 
         return declare

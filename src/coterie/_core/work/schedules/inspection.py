@@ -6,9 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ...kernel import read_all
-from ...state.coordination.coordination import Coordination
-from .machine import Run, ScheduleRecord, TickStatus, read_record
+from .policy import ScheduleRecord, TickRecord, TickStatus
 from .schedule import Schedule
 
 __all__ = ["ScheduleState", "schedule_states"]
@@ -20,13 +18,13 @@ class ScheduleState(msgspec.Struct, frozen=True):
     schedule: Schedule
     record: ScheduleRecord | None
     """None if no node of the app has run yet."""
-    alive: frozenset[float]
-    """The ticks that a live node is running."""
+    nodes: frozenset[str]
+    """The names of the nodes of the cluster."""
     next_tick: float
     """The first tick that is not decided yet. It lies in the past if no node is up, or if it is queued."""
 
     @property
-    def history(self) -> tuple[Run, ...]:
+    def history(self) -> tuple[TickRecord, ...]:
         """The latest ticks, the newest last."""
         return () if self.record is None else self.record.runs
 
@@ -36,12 +34,12 @@ class ScheduleState(msgspec.Struct, frozen=True):
         return self.record is not None and self.record.paused
 
     @property
-    def running(self) -> list[Run]:
+    def running(self) -> list[TickRecord]:
         """The runs under way."""
         return [run for run in self.history if run.status is TickStatus.RUNNING]
 
     @property
-    def parked(self) -> list[Run]:
+    def parked(self) -> list[TickRecord]:
         """The ticks that wait for a person, the oldest first."""
         return [] if self.record is None else self.record.parked
 
@@ -53,26 +51,18 @@ class ScheduleState(msgspec.Struct, frozen=True):
             found[run.status.value] = found.get(run.status.value, 0) + run.count
         return found
 
-    def orphaned(self, run: Run) -> bool:
+    def orphaned(self, run: TickRecord) -> bool:
         """Whether the node that was running this tick has died, so that another one will take it over."""
-        return run.status is TickStatus.RUNNING and run.tick not in self.alive
+        return run.status is TickStatus.RUNNING and run.node not in self.nodes
 
 
-async def schedule_states(here: Coordination, schedules: Iterable[Schedule]) -> list[ScheduleState]:
+async def schedule_states(schedules: Iterable[Schedule]) -> list[ScheduleState]:
     """Read the state of each of `schedules`. Raises `Unavailable` when the Store cannot be read."""
-    now = here.clock.time()
-    return [await _state(here, schedule, now) for schedule in schedules]
+    return [await _state(schedule) for schedule in schedules]
 
 
-async def _state(here: Coordination, schedule: Schedule, now: float) -> ScheduleState:
-    record: ScheduleRecord | None = None
-    alive: set[float] = set()
-    prefix = schedule.prefix(here)
-    for entry in await read_all(here.store, prefix):
-        kind, _, text = entry.key[len(prefix) :].partition("/")
-        if kind == "record":
-            record = read_record(entry.value)
-        elif kind == "alive":
-            alive.add(float(text))
-    decided = now if record is None or record.paused else record.tick
-    return ScheduleState(schedule, record, frozenset(alive), schedule.timing.next_after(decided))
+async def _state(schedule: Schedule) -> ScheduleState:
+    runs, record = schedule.workflow.runs(), await schedule.read()
+    decided = runs.clock.time() if record is None or record.paused else record.tick
+    nodes = frozenset(node.name for node in runs.nodes)
+    return ScheduleState(schedule, record, nodes, schedule.timing.next_after(decided))

@@ -3,77 +3,90 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Awaitable, Callable
-from datetime import datetime
-from functools import partial
+from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, get_args
 
-import msgspec
+from msgspec.structs import replace
 
-from ...errors import Conflict, InvalidArgument, InvalidConfiguration
-from ...kernel import Startable
-from ...kernel.claims import LeasedClaim
-from ...kernel.clock import ClusterClock
-from ...kernel.declarations import Started
-from ...kernel.executions import Step, begin_step, is_outage, recorded
+from ...errors import (
+    Conflict,
+    InvalidArgument,
+    InvalidConfiguration,
+    KeyReused,
+    NodeLost,
+    NotFound,
+    PermissionDenied,
+)
+from ...kernel import Attempts, Operations
+from ...kernel.authorization import acting_as
+from ...kernel.executions import begin_step, recorded
 from ...kernel.names import quoted
 from ...kernel.synchronous import Synchronous, forms
-from ...kernel.table import Table
+from ...kernel.telemetry.logs import redact
+from ...kernel.telemetry.tracing import resumed_span
 from ...ports.annotations import signature_of
-from ...ports.context import acting, current
-from ...ports.store import Commit
-from ...state.coordination.coordination import Coordination, bound
-from ...state.coordination.lease import Lease
+from ...ports.codec import ENCODER
+from ...ports.context import Principal, current
 from ...state.coordination.names import checked_name
+from ...state.strong.draft import Draft
+from ..workflows import Head, Runs, Starter, Status, Workflow
+from ..workflows.history import restart, terminate
+from ..workflows.workflow import in_several_commits
 from .cron import Timing, due
-from .machine import Run, SchedulePolicy, ScheduleRecord, TickStatus, Unparking, unparked
+from .functions import Tick, TickTask
+from .policy import SchedulePolicy, ScheduleRecord, TickRecord, TickStatus, Unparking, read_record
 
-__all__ = ["Schedule", "Tick", "send_with"]
+__all__ = ["Schedule", "time_of"]
 
 _MAX_BACKFILLED = 10_000
 _AT_ONCE = 100
 """How many runs `backfill` starts at the same time."""
-
-
-class Tick(Lease):
-    """The lease of a run of a scheduled function: `put(..., fence=tick)` fails once another node runs it."""
-
-    def __init__(self, name: str, claim: LeasedClaim, *, fence: str | None, run: Run) -> None:
-        super().__init__(name, claim.lease, claim.key, claim.version, fence=fence)
-        self.due: float = run.tick
-        """When the tick was due, in seconds since 1970."""
-        self.attempt: int = run.attempt
-        """Greater than 1 if a node has died or stopped while it ran this tick, or if it was parked."""
+_MAX_ERROR = 500
 
 
 class Schedule(Synchronous):
     """A function or a workflow with a schedule, from `app.every` or `app.cron`. Calling it runs the function.
 
-    Of a workflow, each tick starts a run whose id is the time of the tick, and waits for its result. So there
-    is one run for each tick, whichever node dies.
+    Each tick starts a run whose id is the time of the tick. So there is one run for each tick, whichever node
+    dies. The runs of a function belong to the task `schedule.NAME`.
     """
 
+    owner: Principal | None = None
+    """Whom its runs act for. None for the app itself."""
+
     def __init__(
-        self,
-        name: str,
-        function: Callable[..., Awaitable[object]],
-        timing: Timing,
-        policy: SchedulePolicy,
-        *,
-        start: Callable[[float], Awaitable[Started]] | None = None,
+        self, name: str, function: Callable[..., Awaitable[object]], timing: Timing, policy: SchedulePolicy
     ) -> None:
         self.name: str = checked_name("a scheduled function", name)
         self.function: Callable[..., Awaitable[object]] = function
         self.timing: Timing = timing
         self.policy: SchedulePolicy = policy
-        parameters = len(signature_of(function).parameters) if start is None else 0
-        if parameters > 1:
+        self.workflow: Workflow[..., Any] = (
+            function if isinstance(function, Workflow) else TickTask(name, self.run, policy)
+        )
+        """What its ticks start runs of."""
+        self._takes_tick = self._check_parameters()
+
+    def _check_parameters(self) -> bool:
+        """Return whether the function takes the tick. Raises `InvalidConfiguration` if it takes more."""
+        parameters = len(signature_of(self.function).parameters)
+        if self.starts_runs:
+            try:
+                self.workflow.encode_call((datetime.fromtimestamp(0, UTC),) if parameters else (), {})
+            except InvalidArgument as error:
+                raise InvalidConfiguration(
+                    f"on a schedule, a workflow takes no arguments, or the time of the tick: {error.message}",
+                    hint=f"async def {self.workflow.base}(tick: datetime)",
+                ) from error
+        elif parameters > 1:
             raise InvalidConfiguration(
-                f"{name} is run on a schedule, so it takes no parameters, or one: the tick; not {parameters}"
+                f"{self.name} is run on a schedule, so it takes no parameters, or one: the tick; "
+                f"not {parameters}"
             )
-        self._takes_tick = parameters == 1
-        workflow: object = function
-        self._start = start or (workflow.on_schedule(name) if isinstance(workflow, Startable) else None)
+        return parameters > 0
 
     if TYPE_CHECKING:
 
@@ -86,11 +99,10 @@ class Schedule(Synchronous):
     async def __call__(self, *args: Any) -> object:
         return await self.function(*args)
 
-    async def run(self, tick: Tick) -> object:
-        """Run the function for a tick."""
-        if self._start is not None:
-            return await (await self._start(tick.due)).result()
-        return await (self.function(tick) if self._takes_tick else self.function())
+    async def run(self, tick: Tick) -> None:
+        """Call the function for a tick."""
+        with current().bindings[Operations].begin("run", self.name, (self, tick)) as operation:
+            operation.result = await (self.function(tick) if self._takes_tick else self.function())
 
     @property
     def label(self) -> str:
@@ -99,26 +111,17 @@ class Schedule(Synchronous):
 
     @property
     def starts_runs(self) -> bool:
-        """Whether each tick starts a run of a workflow."""
-        return self._start is not None
+        """Whether it starts runs of one of the app's own workflows or tasks."""
+        return self.workflow is self.function
 
-    @property
-    def is_repeatable(self) -> bool:
-        """Whether a tick needs no journal. The run of a workflow has its own."""
-        return self.policy.repeatable or self.starts_runs
-
-    def is_final(self, error: BaseException) -> bool:
-        """Return whether no further try can end otherwise: a run of a workflow has ended with `error`."""
-        return self.starts_runs and not is_outage(error)
-
-    async def history(self) -> list[Run]:
+    async def history(self) -> list[TickRecord]:
         """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
 
-        async def read() -> list[Run]:
-            row = await self._table().get("record")
-            return [] if row is None else list(row.value.runs)
+        async def read() -> list[TickRecord]:
+            record = await self.read()
+            return [] if record is None else list(record.runs)
 
-        return await recorded(f"the history of {self.name}", read, list[Run])
+        return await recorded(f"the history of {self.name}", read, list[TickRecord])
 
     async def pause(self) -> None:
         """Begin no further tick, on any node, until `resume`. Runs under way continue."""
@@ -129,19 +132,18 @@ class Schedule(Synchronous):
         await self._pause(paused=False)
 
     async def trigger(self) -> None:
-        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it.
+        """Start one extra run now, even while the schedule is paused. Does not wait for it.
 
         Raises `Conflict` if a run is under way, unless the policy allows overlaps.
         """
 
-        def request(record: ScheduleRecord, now: float) -> ScheduleRecord:
-            if self.policy.overlap != "allow" and any(
-                run.status is TickStatus.RUNNING for run in record.runs
-            ):
+        async def start(draft: Draft, record: ScheduleRecord, now: float) -> ScheduleRecord:
+            record = await self.refreshed(record)
+            if self.policy.overlap != "allow" and any(run.is_active for run in record.runs):
                 raise Conflict(f"{self.name!r} is running now", hint="try again when that run has ended")
-            return msgspec.structs.replace(record, requested=round(now, 6))  # As exact as the key of a run.
+            return record.with_ticks(await self.draft_tick(draft, round(now, 6)))  # As exact as an id.
 
-        await self._change("trigger", request)
+        await self._change("trigger", start)
 
     async def unpark(self, tick: float, how: Unparking = "resume") -> None:
         """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it.
@@ -151,34 +153,43 @@ class Schedule(Synchronous):
         """
         if how not in get_args(Unparking):
             raise InvalidArgument(f"a parked tick can resume, restart or end, but not {how!r}")
-        await self._change(f"{how} the tick {tick:.6f} of", lambda record, _: unparked(record, tick, how))
+
+        async def settle(_key: str, resent: bool) -> None:
+            parked = [] if (record := await self.read()) is None else record.parked
+            if paths := [run.run for run in parked if round(run.tick, 6) == round(tick, 6)]:
+                change = terminate if how == "end" else restart if how == "restart" else Runs.resume
+                await change(self._runs, paths[0])
+            elif not resent:
+                ticks = ", ".join(str(run.tick) for run in parked)
+                raise NotFound(f"the tick {tick} is not parked", hint=f"parked are: {ticks or 'none'}")
+
+        await in_several_commits(f"{how} the tick {tick:.6f} of the schedule {self.name}", settle)
 
     async def _pause(self, *, paused: bool) -> None:
-        def switch(record: ScheduleRecord, now: float) -> ScheduleRecord:
-            if record.paused == paused:
-                return record
-            return msgspec.structs.replace(record, paused=paused, tick=max(record.tick, now))
+        async def switch(_draft: Draft, record: ScheduleRecord, now: float) -> ScheduleRecord:
+            return (
+                record
+                if record.paused == paused
+                else replace(record, paused=paused, tick=max(record.tick, now))
+            )
 
         await self._change("pause" if paused else "resume", switch)
 
-    async def _change(self, verb: str, change: Callable[[ScheduleRecord, float], ScheduleRecord]) -> None:
-        table = self._table()
+    async def _change(
+        self, verb: str, change: Callable[[Draft, ScheduleRecord, float], Awaitable[ScheduleRecord]]
+    ) -> None:
+        runs = self._runs
+        key = self.key(runs.runtime.app.name)
         async with begin_step(f"{verb} the schedule {self.name}") as step:
-            if step.record is None:
-                now = await current().bindings[ClusterClock].after(0)
-                await table.update(
-                    "record",
-                    lambda record: change(record or self.first_record(now), now),
-                    bound().entropy,
-                    send=partial(send_with, step),
-                )
-
-    def first_record(self, now: float) -> ScheduleRecord:
-        """Return the record to change if the Store has none."""
-        return ScheduleRecord(tick=now)
-
-    def _table(self) -> Table[ScheduleRecord]:
-        return Table(bound().store, self.prefix(bound()), ScheduleRecord, "a schedule")
+            if step.record is not None:
+                return
+            async for _ in Attempts(runs.entropy):
+                draft, now = Draft(runs.store), await runs.clock.after(0)
+                record = read_record(found) if (found := await draft.read(key)) else self.first_record(now)
+                draft.put(key, ENCODER.encode(await change(draft, record, now)))
+                if await runs.commit(draft, step) is not None:
+                    return
+            raise Conflict(f"the schedule {self.name!r} changed during each attempt to {verb} it")
 
     async def backfill(self, since: datetime, until: datetime) -> int:
         """Start the runs of a workflow for the ticks from `since` to before `until` that have none.
@@ -187,13 +198,12 @@ class Schedule(Synchronous):
         again. Raises `InvalidArgument` for a function that is no workflow, times without a time zone or in
         the future, and more than 10,000 ticks.
         """
-        start = self._start
-        if start is None:
+        if not self.starts_runs:
             raise InvalidArgument(
                 f"{self.name!r} runs a function, and only the runs of a workflow can be started later",
                 hint="declare the function with @app.workflow, too",
             )
-        now = bound().clock.time()
+        now = self._runs.clock.time()
         if since.tzinfo is None or until.tzinfo is None or until.timestamp() > now:
             raise InvalidArgument(f"from {since} to {until} is not a past time with a time zone")
         first, last = since.timestamp() - 1e-6, until.timestamp() - 1e-6
@@ -203,15 +213,97 @@ class Schedule(Synchronous):
                 f"{self.name!r} has more than {_MAX_BACKFILLED:,} ticks from {since} to {until}",
                 hint="do it in parts",
             )
+
+        async def start(tick: float) -> None:
+            starter, args, kwargs = self.call_for(tick)
+            with acting_as(self.owner):
+                await starter.start(*args, **kwargs)
+
         for part in range(0, len(ticks), _AT_ONCE):
             await asyncio.gather(*map(start, ticks[part : part + _AT_ONCE]))
         return len(ticks)
 
-    def prefix(self, here: Coordination) -> str:
-        """Return what the keys of this schedule begin with."""
-        return f"{here.app}/schedule/{quoted(self.name)}/"
+    # For Coterie's own use.
+
+    @property
+    def _runs(self) -> Runs:
+        return self.workflow.runs()
+
+    def key(self, app: str) -> str:
+        """Return the key of the schedule's record."""
+        return f"{app}/schedule/{quoted(self.name)}/record"
+
+    def first_record(self, now: float) -> ScheduleRecord:
+        """Return the record to change if the Store has none."""
+        return ScheduleRecord(tick=now)
+
+    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
+        """Return how to start the run of a tick, with its positional and its keyword arguments."""
+        workflow, time = self.workflow, time_of(tick)
+        if not self.starts_runs:
+            key = hashlib.blake2b(self.name.encode(), digest_size=8).hexdigest() if workflow.queue else ""
+            return workflow.options(id=time, key=key), (tick,), {}
+        starter = workflow.options(id=time if self.name == workflow.base else f"{self.name}:{time}")
+        return starter, (datetime.fromtimestamp(tick, UTC),) if self._takes_tick else (), {}
+
+    async def draft_tick(self, draft: Draft, tick: float) -> TickRecord:
+        """Add the start of a tick's run to `draft`. If that is refused, the tick has failed."""
+        runs = self._runs
+        try:
+            with acting_as(self.owner), resumed_span(None, f"schedule {self.label}", "internal", {}):
+                starter, args, kwargs = self.call_for(tick)
+                start = self.workflow.to_start(args, kwargs, starter.chosen, None, starter.chosen.id)
+                return _outcome(tick, await runs.draft_start(draft, start))
+        except (InvalidArgument, KeyReused, PermissionDenied) as error:
+            now, text = runs.clock.time(), f"{type(error).__name__}: {error}"[:_MAX_ERROR]
+            return TickRecord(tick=tick, status=TickStatus.FAILED, started=now, ended=now, error=redact(text))
+
+    async def read(self) -> ScheduleRecord | None:
+        """Return the record, with the present state of its runs; None if no node of the app has run yet."""
+        entry = await self._runs.store.get(self.key(self._runs.runtime.app.name))
+        return None if entry is None else await self.refreshed(read_record(entry.value))
+
+    async def refreshed(self, record: ScheduleRecord) -> ScheduleRecord:
+        """Return a record with the present state of the runs that it knows as open."""
+        return replace(
+            record, runs=tuple([await self._present(run) if run.is_open else run for run in record.runs])
+        )
+
+    async def _present(self, run: TickRecord) -> TickRecord:
+        try:
+            return _outcome(run.tick, await self._runs.read(run.run))
+        except NotFound:  # Only a run that has succeeded is deleted soon.
+            return replace(
+                run, status=TickStatus.DONE, started=run.started or run.tick, ended=run.started or run.tick
+            )
+
+    async def wait_for(self, run: TickRecord) -> None:
+        """Return when the run of a tick has ended or is parked."""
+        with suppress(NotFound):
+            await self._runs.wait(run.run)
 
 
-async def send_with(step: Step, commit: Commit) -> int:
-    """Make a commit as the effect of `step`, and note that the running code has acted."""
-    return await acting(step.commit(commit, bound().store.commit))
+def time_of(tick: float) -> str:
+    """Return a tick, in seconds since 1970, as the ids of runs have it."""
+    return datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
+
+
+def _outcome(tick: float, head: Head) -> TickRecord:
+    """Return what the head of its run says about a tick."""
+    if head.status in {Status.FAILED, Status.CANCELLED}:
+        status = TickStatus.CRASHED if head.cause and head.cause.code == NodeLost.code else TickStatus.FAILED
+    elif head.status is Status.DUE:
+        status = TickStatus.WAITING if head.ready else TickStatus.RUNNING
+    else:
+        status = TickStatus(head.status)
+    return TickRecord(
+        tick=tick,
+        status=status,
+        node=head.node,
+        started=head.began or head.created,
+        ended=head.ended,
+        attempt=max(1, head.claims),
+        tries=head.attempts,
+        error=redact(head.error or str(head.cause or ""))[:_MAX_ERROR],
+        run=head.path,
+    )

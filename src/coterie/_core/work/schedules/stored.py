@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVarTuple, cast
 from zlib import crc32
@@ -26,8 +25,7 @@ from ...errors import (
     NotFound,
     TooLarge,
 )
-from ...kernel import Attempts, follow
-from ...kernel.authorization import acting_as
+from ...kernel import Attempts, Runtime, follow
 from ...kernel.clock import ClusterClock
 from ...kernel.commits import joined
 from ...kernel.executions import Step, begin_step, recorded
@@ -37,15 +35,15 @@ from ...kernel.synchronous import Presence, Synchronous, forms
 from ...kernel.table import Table
 from ...ports.background import Background
 from ...ports.codec import ENCODER, record_decoder
-from ...ports.context import Principal, current
+from ...ports.context import Principal, acting, current
 from ...ports.store import ABSENT, Change, ChangeBatch, Commit
-from ...state.coordination.coordination import Coordination, bound
-from ..workflows import Handle, Workflow
+from ...state.coordination.coordination import bound
+from ..workflows import Starter, Workflow
 from ..workflows.options import Options
 from .cron import Cron, Every
-from .machine import SchedulePolicy, ScheduleRecord, default_policy, read_record
+from .policy import SchedulePolicy, ScheduleRecord, default_policy, read_record
 from .runner import ScheduleRunner
-from .schedule import Schedule, Tick, send_with
+from .schedule import Schedule, time_of
 
 __all__ = ["Schedules", "StoredRunners", "StoredSchedule"]
 
@@ -82,12 +80,11 @@ class StoredSchedule(Schedule):
     def __init__(self, workflow: Workflow[..., Any], id_: str, definition: bytes) -> None:
         stored = _read_definition(definition)
         schedule = Cron(*stored.when) if isinstance(stored.when, tuple) else Every(stored.when)
-        super().__init__(f"{workflow.base}:{id_}", workflow, schedule, stored.policy, start=self._start_at)
+        super().__init__(f"{workflow.base}:{id_}", workflow, schedule, stored.policy)
         self.id: str = id_
         self.owner: Principal | None = stored.owner
         """Who has added it, and whom its runs act for. None for the app itself."""
         self.presence: Presence = workflow.presence
-        self._workflow = workflow
         self._arguments = stored.arguments
 
     if TYPE_CHECKING:
@@ -98,32 +95,29 @@ class StoredSchedule(Schedule):
     @property
     def arguments(self) -> dict[str, Any]:
         """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
-        self._workflow.check(self._encoded)
-        return msgspec.structs.asdict(self._workflow.arguments.decode(self._encoded))
+        self.workflow.check(self._encoded)
+        return msgspec.structs.asdict(self.workflow.arguments.decode(self._encoded))
 
     @cached_property
     def _encoded(self) -> bytes:
         """The arguments, decoded only once."""
-        return self._workflow.payload_hook.decode(self._arguments)
+        return self.workflow.payload_hook.decode(self._arguments)
 
     @property
     def label(self) -> str:
-        return self._workflow.base
+        return self.workflow.base
 
-    async def run(self, tick: Tick) -> object:
-        with acting_as(self.owner):
-            return await super().run(tick)
-
-    def prefix(self, here: Coordination) -> str:
-        return f"{_prefix_of(self._workflow, here.app)}{quoted(self.id)}/"
+    def key(self, app: str) -> str:
+        return _prefix_of(self.workflow, app) + _record_key(self.id)
 
     def first_record(self, now: float) -> ScheduleRecord:
         raise NotFound(f"the schedule {self.name!r} was removed")
 
-    async def _start_at(self, tick: float) -> Handle[Any]:
-        time = datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
-        with acting_as(self.owner):
-            return await self._workflow.options(id=f"{self.id}@{time}").start(**self.arguments)
+    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
+        return self.workflow.options(id=f"{self.id}@{time_of(tick)}"), (), self.arguments
+
+    def _check_parameters(self) -> bool:
+        return False
 
 
 class Schedules(Synchronous, Generic[*Ts]):
@@ -212,7 +206,7 @@ class Schedules(Synchronous, Generic[*Ts]):
                     await step.saw(b"")
                     return
                 with suppress(Conflict):
-                    await send_with(
+                    await _send_with(
                         step,
                         joined(table.delete(row.key, expect=row.version), await self._count(schedule, -1)),
                     )
@@ -235,9 +229,13 @@ class Schedules(Synchronous, Generic[*Ts]):
 
     async def failing(self, limit: int) -> Sequence[StoredSchedule]:
         """Return up to `limit` schedules: those with a parked tick, then those whose last run has failed."""
-        found = [(id_, record) async for id_, record in self.records() if record.parked or record.failed]
-        found.sort(key=lambda each: not each[1].parked)
-        return [StoredSchedule(self.workflow, id_, record.definition) for id_, record in found[:limit]]
+        found: list[tuple[StoredSchedule, ScheduleRecord]] = []
+        async for id_, stored in self.records():
+            if stored.failed or any(run.is_open for run in stored.runs):
+                schedule = StoredSchedule(self.workflow, id_, stored.definition)
+                if (record := await schedule.refreshed(stored)).parked or record.failed:
+                    found.append((schedule, record))
+        return [schedule for schedule, _ in sorted(found, key=lambda each: not each[1].parked)[:limit]]
 
     async def _insert(self, schedule: StoredSchedule, record: ScheduleRecord, step: Step) -> None:
         put = self._table().put(_record_key(schedule.id), record, expect=ABSENT)
@@ -258,7 +256,7 @@ class Schedules(Synchronous, Generic[*Ts]):
                     "each takes some kilobytes of memory on every node",
                 )
             with suppress(Conflict):
-                await send_with(step, joined(put, await self._count(schedule, 1)))
+                await _send_with(step, joined(put, await self._count(schedule, 1)))
                 return
         raise Conflict(
             f"other schedules changed during each attempt to add {schedule.id!r}", hint="try again"
@@ -293,20 +291,18 @@ class _Running(NamedTuple):
 class StoredRunners:
     """Keeps a `ScheduleRunner` for each stored schedule of a workflow, and feeds all from one watch."""
 
-    def __init__(self, workflow: Workflow[..., Any], here: Coordination, clock: ClusterClock) -> None:
+    def __init__(self, workflow: Workflow[..., Any], runtime: Runtime) -> None:
         self._workflow = workflow
-        self._here = here
-        self._prefix = _prefix_of(workflow, here.app)
+        self._store = runtime.ports.store
+        self._prefix = _prefix_of(workflow, runtime.app.name)
         turn = asyncio.Semaphore(_AT_ONCE)
-        self._runner = partial(
-            ScheduleRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn
-        )
+        self._runner = partial(ScheduleRunner, runtime=runtime, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
         self._running: dict[str, _Running] = {}
-        self._background = Background(here.entropy.random, longest_pause_s=10.0)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
 
     async def run(self) -> None:
         """Run the schedules until it is cancelled."""
-        watch = partial(follow, self._here.store, self._prefix, self._apply)
+        watch = partial(follow, self._store, self._prefix, self._apply)
         try:
             await self._background.run(f"the schedules of {self._workflow.base}", watch)
         finally:
@@ -341,6 +337,11 @@ class StoredRunners:
             _log.error("this node cannot run the schedule %r of %s: %s", id_, self._workflow.base, error)
         if running is not None:
             running.task.cancel()
+
+
+async def _send_with(step: Step, commit: Commit) -> int:
+    """Make a commit as the effect of `step`, and note that the running code has acted."""
+    return await acting(step.commit(commit, bound().store.commit))
 
 
 def _timing(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:

@@ -1,0 +1,70 @@
+"""Scheduled functions on an edge, which has no runs: a journal cannot span edge and centre."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+
+from msgspec.structs import replace
+
+from coterie import Tick
+from coterie.lowlevel import (
+    CURRENT,
+    Background,
+    Call,
+    Draft,
+    Runtime,
+    Schedule,
+    ScheduleRecord,
+    ScheduleRunner,
+    TickRecord,
+    TickStatus,
+    is_cancelled,
+)
+
+__all__ = ["run_locally"]
+
+_log = logging.getLogger("coterie.schedules")
+
+
+def run_locally(schedule: Schedule, runtime: Runtime, background: Background) -> None:
+    """Call a scheduled function on this edge at each tick, until `background` is stopped."""
+    runner = ScheduleRunner(_LocalSchedule(schedule, runtime, background), runtime)
+    background.run(f"the schedule of {schedule.name!r}", runner.run)
+
+
+class _LocalSchedule(Schedule):
+    """Calls a scheduled function at most once for each tick, in a task of `background`."""
+
+    def __init__(self, schedule: Schedule, runtime: Runtime, background: Background) -> None:
+        super().__init__(schedule.name, schedule.function, schedule.timing, schedule.policy)
+        self._runtime = runtime
+        self._background = background
+        self._running: dict[float, asyncio.Task[None]] = {}
+
+    async def draft_tick(self, draft: Draft, tick: float) -> TickRecord:
+        def begin() -> None:
+            self._running[tick] = self._background.run(f"a tick of {self.name!r}", partial(self._call, tick))
+
+        draft.callbacks.append(begin)
+        return TickRecord(tick=tick, status=TickStatus.RUNNING)
+
+    async def _call(self, tick: float) -> None:
+        CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
+        try:
+            await self.run(Tick(self.name, tick))
+        except (Exception, SystemExit, asyncio.CancelledError):
+            if is_cancelled():
+                raise
+            _log.exception("%r failed, and an edge node does not repeat a tick", self.name)
+        finally:
+            del self._running[tick]
+
+    async def refreshed(self, record: ScheduleRecord) -> ScheduleRecord:
+        """Forget the ticks that are over: nobody can ask an edge for its history."""
+        return replace(record, runs=tuple(run for run in record.runs if run.tick in self._running))
+
+    async def wait_for(self, run: TickRecord) -> None:
+        if (task := self._running.get(run.tick)) is not None:
+            await asyncio.wait([task])
