@@ -22,6 +22,7 @@ import coterie
 from coterie import App
 from coterie._core.kernel.synchronous import Synchronous
 from coterie._core.node import Connection
+from coterie._core.work.schedules.functions import TickTask
 from coterie.testing import Cluster
 
 __all__ = ["stubs"]
@@ -41,14 +42,14 @@ LEFT_OUT = {
     "Batch": "submit",
     "Cluster": "__aenter__ __aexit__",
     "Handle": "staged",
-    "Schedule": "label run starts_runs is_repeatable is_final prefix first_record",
+    "Schedule": "label run starts_runs key first_record call_for draft_tick read refreshed wait_for",
     "BaseLedger": "tile signer policy",
     "MergedMap": "description",
     "Query": "set",
     "Schedules": "definition_of records failing prefix_for",
     "SqlStep": "attempt settle",
     "Starter": "staged check_staged",
-    "StoredSchedule": "label run prefix first_record",
+    "StoredSchedule": "label run key first_record call_for",
     "StrongMap": "description after_edit",
     "Subscription": "make_internal",
     "Task": "check_awaited delay of as_step call inputs",
@@ -111,7 +112,7 @@ def descendants(cls: type) -> Iterator[type]:
             yield each
 
 
-HANDLES = [*descendants(Synchronous)]
+HANDLES = [each for each in descendants(Synchronous) if each is not TickTask]  # Users never hold that one.
 CLASSES = [*HANDLES, App, Cluster, Connection]
 
 

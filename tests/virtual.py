@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -95,6 +96,12 @@ async def entries(store: Store, app: App) -> list[Entry]:
     while page := (await store.scan(f"{app.name}/", after=found[-1].key if found else "")).entries:
         found += page
     return found
+
+
+def stores_records(write: str) -> bool:
+    """Return whether a write of a `FaultyCluster` adds to the journal of a run that goes on."""
+    is_record = re.search(r"/(run|runs/log)/\w[^/]*/[^/]+/(?!answers)[^/ ]*( |$)", write)
+    return is_record is not None and not re.search("/runs/(ready|done|failed|cancelled|parked)/", write)
 
 
 async def until(met: Callable[[], Any], within_s: float = 120.0) -> None:

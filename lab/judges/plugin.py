@@ -19,7 +19,7 @@ from .rates import not_judged
 from .topics import judge_topics
 from .watches import Journal, Schedules
 
-_JOURNALS = ("reply/~", "journal/", "workflow/log/", "topic/done/", "actor/step/")
+_JOURNALS = ("reply/~", "journal/", "runs/log/", "topic/done/", "actor/step/")
 
 
 class Judges(Plugin):

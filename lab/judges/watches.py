@@ -8,7 +8,7 @@ from coterie._core.kernel.executions import TRIES
 from coterie._core.kernel.names import unquoted
 from coterie._core.ports.store import ChangeBatch
 from coterie._core.work.schedules import TickStatus
-from coterie._core.work.schedules.machine import read_record
+from coterie._core.work.schedules.policy import read_record
 from coterie.events.parked import BATCH, PARKED
 from coterie.testing.simulation.program.notebook import Notebook
 

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING
 # isort: off
 
 # Blocks, settings and the cluster
+from ._core.cli.output import Declared
+from ._core.kernel.node_lease import NodeLease
 from ._core.errors import most_similar
 from ._core.gateway.extension import Extension, OpenEngines, Opened
 from ._core.kernel.authorization import Authorize, OBSERVER, OPERATOR, VIEWER
 from ._core.kernel.channels import Channels
 from ._core.kernel.clock import ClusterClock
-from ._core.kernel.declarations import Declarations, Inventory, Startable, checked_function, checked_name
+from ._core.kernel.declarations import Declarations, Inventory, checked_function, checked_name
 from ._core.kernel.error_registry import ErrorRegistry, mark_confidential
 from ._core.kernel.members import Announcement, Event, EventKind, Member, MemberState, members_of
 from ._core.kernel.membership.block import MembershipBlock
@@ -37,7 +39,7 @@ from ._core.security.pki.credentials import NodeCredentials
 
 # Journals, leases, timers and other building blocks on the Store
 from ._core.kernel.chores import Chore
-from ._core.kernel.claims import Claim, LeasedClaim, Lost
+from ._core.kernel.claims import Claim, Lost
 from ._core.kernel.commits import EXECUTION_KEYS, erase, fitting, in_parts, joined, piece_bytes
 from ._core.kernel.contention import Attempts
 from ._core.kernel.executions.execution import Execution
@@ -65,7 +67,6 @@ from ._core.kernel.executions.steps import (
     current_scope,
     keep_reads,
     recorded,
-    recorded_scan,
     recording,
     within_scope,
 )
@@ -114,7 +115,6 @@ from ._core.kernel.telemetry.tracing import (
 )
 
 # Maps, transactions, runs and own tables
-from ._core.state.coordination.block import coordination_of
 from ._core.state.coordination.coordination import Coordination
 from ._core.state.maps import Map, declare_map, maps_of
 from ._core.state.strong.batches import in_batches, read_many
@@ -127,6 +127,7 @@ from ._core.state.strong.groups import MemberDraft, NeedsOwnCommit, TransactionG
 from ._core.state.strong.prefixes import declarations_prefix, entries_prefix, other_consistency
 from ._core.state.strong.staged import Destination, Serialized, Staged
 from ._core.state.strong.transactions import TransactionBinding, Transactional, no_effects
+from ._core.work.schedules.policy import ScheduleRecord, TickRecord, TickStatus
 from ._core.work.schedules.runner import ScheduleRunner
 from ._core.work.schedules.schedule import Schedule
 from ._core.work.tables.connector import (
@@ -303,7 +304,7 @@ from ._core.ports.store import (
 )
 from ._core.ports.system.clock import SystemClock
 from ._core.ports.system.entropy import SystemEntropy
-from ._core.ports.threads import STARTED, Started, Threads, aside, outlasting
+from ._core.ports.threads import STARTED, Started, Threads, aside
 from ._core.ports.tls import strict_tls
 from ._core.ports.usage import Usage, queues_of
 from ._core.ports.wire import Channel, Failure, Handlers, Link, Request
@@ -329,7 +330,6 @@ if TYPE_CHECKING:
     from ._core.cli.output import (
         Cell,
         OutputRow,
-        as_declared,
         echo,
         json_line,
         note,
@@ -431,6 +431,7 @@ __all__ = [
     "Count",
     "Counter",
     "Declarations",
+    "Declared",
     "Destination",
     "Dialect",
     "Disconnected",
@@ -482,7 +483,6 @@ __all__ = [
     "Json",
     "Key",
     "KeyRange",
-    "LeasedClaim",
     "Limit",
     "Link",
     "Listed",
@@ -504,6 +504,7 @@ __all__ = [
     "NeedsOwnCommit",
     "NoEffects",
     "NodeCredentials",
+    "NodeLease",
     "NodeLeases",
     "OpenEngines",
     "Opened",
@@ -546,6 +547,7 @@ __all__ = [
     "Runs",
     "Runtime",
     "Schedule",
+    "ScheduleRecord",
     "ScheduleRunner",
     "Scope",
     "Segment",
@@ -556,7 +558,6 @@ __all__ = [
     "SqlConnection",
     "SqlStep",
     "Staged",
-    "Startable",
     "Started",
     "Status",
     "Step",
@@ -574,6 +575,8 @@ __all__ = [
     "Template",
     "Terminal",
     "Threads",
+    "TickRecord",
+    "TickStatus",
     "Timeout",
     "Timers",
     "TransactionBinding",
@@ -596,7 +599,6 @@ __all__ = [
     "arguments_in",
     "as_async",
     "as_bytes",
-    "as_declared",
     "as_fields",
     "as_json",
     "as_text",
@@ -631,7 +633,6 @@ __all__ = [
     "connect",
     "connected",
     "context_of",
-    "coordination_of",
     "correct_outcome",
     "coterie_problem",
     "counted",
@@ -718,7 +719,6 @@ __all__ = [
     "options_of",
     "other_consistency",
     "outage_pause_s",
-    "outlasting",
     "pages",
     "parts",
     "patiently",
@@ -741,7 +741,6 @@ __all__ = [
     "received_hook",
     "record_decoder",
     "recorded",
-    "recorded_scan",
     "recording",
     "redact",
     "refuse_loss",

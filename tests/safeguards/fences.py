@@ -8,14 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel.claims import Claim
 from coterie._core.kernel.partitions.groups import Ownership
 from coterie._core.ports.store import Check, Commit
 from coterie._core.state.coordination import Lease, queueing
 from coterie._core.state.coordination.lock_machine import Granted, Removed, Waiting
 from coterie._core.state.strong.draft import Draft
 from coterie._core.work.schedules import runner
-from coterie._core.work.workflows import ownership
 
 from .switches import safeguard
 from .wrapping import around
@@ -24,7 +22,12 @@ from .wrapping import around
 @safeguard("workflows: fence")
 def write_without_a_fence(patch: pytest.MonkeyPatch) -> None:
     """A node that was replaced, or whose run was cancelled, may still write."""
-    patch.setattr(ownership, "Claim", type("Unfenced", (Claim,), {"checks": ()}))
+
+    @around(patch, MemoryStore, "commit")
+    def _(commit: Any, store: MemoryStore, sent: Commit) -> Any:
+        if not any(put.key.split("/")[1:3] == ["runs", "own"] for put in sent.puts):  # Claims stay exclusive.
+            sent = replace(sent, checks=tuple(each for each in sent.checks if "/run/" not in each.key))
+        return commit(store, sent)
 
 
 @safeguard("events: fence")
@@ -107,4 +110,4 @@ def ignore_versions(patch: pytest.MonkeyPatch) -> None:
 @safeguard("ticks: one node decides")
 def decide_ticks_unchecked(patch: pytest.MonkeyPatch) -> None:
     """A node writes the record of a schedule whatever it has become, so several nodes run one tick."""
-    patch.setattr(runner, "Commit", lambda puts, deletes, _checks=(): Commit(puts, deletes))
+    patch.setattr(runner, "Draft", type("Unchecked", (Draft,), {"checks": lambda _: ()}))

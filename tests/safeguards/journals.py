@@ -15,6 +15,8 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit
 from coterie._core.work.tables import SqlStep
 from coterie._core.work.tables.relay import Relay
+from coterie._core.work.workflows import ownership
+from coterie._core.work.workflows.ownership import read_records
 
 from .switches import safeguard
 from .wrapping import await_nothing
@@ -37,6 +39,10 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
         pages.records.clear()
         pages._stored = pages._number = 0
 
+    async def no_records(*given: Any) -> tuple[dict[str, Any], list[Any]]:
+        return {}, (await read_records(*given))[1]
+
+    patch.setattr(ownership, "read_records", no_records)
     patch.setattr(Journal, "read", nothing)
     patch.setattr(Journal, "records", property(lambda _: {}))
     patch.setattr(Journal, "conditions", only_the_owner)

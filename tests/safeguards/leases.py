@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from coterie._core.kernel import StoreLease, claims
 from coterie._core.ports.store import Put
-from coterie._core.work.schedules import runner
 from coterie._core.work.workflows.ownership import OwnedRun
+from coterie._core.work.workflows.requeuer import Requeuer
 
 from .switches import safeguard
 from .wrapping import await_nothing
@@ -23,23 +21,16 @@ def believe_for_ever(patch: pytest.MonkeyPatch) -> None:
 
 @safeguard("takeover")
 def never_take_over(patch: pytest.MonkeyPatch) -> None:
-    """The ticks of a dead node stay its own."""
-    decide = runner.decide
-
-    def as_if_alive(plan: Any, policy: Any, record: Any, _alive: Any, **others: Any) -> Any:
-        running = {run.tick for run in (record.runs if record else ()) if run.status == "running"}
-        return decide(plan, policy, record, running, **others)
-
-    patch.setattr(claims, "Put", lambda key, value, _lease: Put(key, value))
-    patch.setattr(runner, "decide", as_if_alive)
+    """The runs of a dead node stay its own."""
+    patch.setattr(Requeuer, "_release_all_of", await_nothing)
 
 
 @safeguard("takeover of calls")
 def never_take_over_calls(patch: pytest.MonkeyPatch) -> None:
-    """The calls of a dead node stay its own, too."""
+    """The calls of a dead node stay its own."""
     from coterie.services.replies import Replies
 
-    never_take_over(patch)
+    patch.setattr(claims, "Put", lambda key, value, _lease: Put(key, value))
     patch.setattr(Replies, "_free_when_gone", await_nothing)
 
 

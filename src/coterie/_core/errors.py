@@ -28,6 +28,7 @@ __all__ = [
     "InvalidConfiguration",
     "KeyReused",
     "LeaseLost",
+    "NodeLost",
     "NotFound",
     "NotHereYet",
     "NotRunning",
@@ -176,6 +177,12 @@ class Cancelled(CoterieError):
     """The workflow was cancelled, and what it had done was undone."""
 
     code = "cancelled"
+
+
+class NodeLost(CoterieError):
+    """The node that ran a task has died or stopped, and the task is declared not to run again then."""
+
+    code = "node_lost"
 
 
 class Parked(CoterieError):

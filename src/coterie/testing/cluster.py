@@ -60,7 +60,7 @@ class _LinkedLog:
 async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]]:
     # A search by status could miss a run that changes its status meanwhile, so this reads all heads.
     runs, found = task.runs(), []
-    entries = await read_all(runs.store, f"{runs.keys.runs}{task.base}/")
+    entries = await read_all(runs.store, f"{runs.keys.heads}{task.base}/")
     heads = [read_head(each.value) for each in entries if each.key.endswith("/")]
     for head in sorted(heads, key=attrgetter("created")):
         if head.chunk is None:

@@ -153,7 +153,7 @@ class _Trial(Cluster):
     def _store_of(self, name: str, store: Store) -> Store:
         if self._mortal is not None:
             return store
-        prefixes = (f"{self.app.name}/workflow/", f"{self.app.name}/two-phase/")
+        prefixes = (f"{self.app.name}/run", f"{self.app.name}/two-phase/")
         self._mortal = _MortalStore(store, prefixes, self._last, before=self._before)
         return self._mortal
 

@@ -23,6 +23,7 @@ from ..errors import (
     InvalidArgument,
     KeyReused,
     LeaseLost,
+    NodeLost,
     NotFound,
     NotRunning,
     Outcome,
@@ -71,6 +72,7 @@ STATUSES: dict[type[CoterieError], int] = {
     Overloaded: 503,
     Parked: 503,
     HeuristicOutcome: 500,
+    NodeLost: 500,
     Unavailable: 503,
     DeadlineExceeded: 504,
 }

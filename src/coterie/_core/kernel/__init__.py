@@ -2,7 +2,7 @@
 
 from .channels import Channels
 from .contention import Attempts
-from .declarations import Declarations, Startable, checked_function, checked_name
+from .declarations import Declarations, checked_function, checked_name
 from .executions import (
     Execution,
     Journal,
@@ -40,7 +40,6 @@ __all__ = [
     "Retention",
     "Runtime",
     "SelfRecording",
-    "Startable",
     "Step",
     "StepRecord",
     "StoreLease",

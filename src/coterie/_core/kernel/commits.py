@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from ..ports.store import Check, Commit, Store
+from ..ports.store import Check, Commit, Fence, KeyRange, Put, Store
 
 __all__ = ["EXECUTION_KEYS", "erase", "fitting", "in_parts", "joined", "piece_bytes", "size_of"]
 
@@ -34,13 +34,19 @@ def piece_bytes(store: Store) -> int:
 
 def joined(*commits: Commit) -> Commit:
     """Return the commit that does what all of these do, or nothing. No two of them may write the same key."""
-    return Commit(
-        tuple([put for commit in commits for put in commit.puts]),
-        tuple([key for commit in commits for key in commit.deletes]),
-        tuple({check: None for commit in commits for check in commit.checks}),
-        tuple({fence: None for commit in commits for fence in commit.fences}),
-        tuple({read: None for commit in commits for read in commit.ranges}),
-    )
+    puts: list[Put] = []
+    deletes: list[str] = []
+    checks: list[Check] = []
+    fences: list[Fence] = []
+    ranges: list[KeyRange] = []
+    for commit in commits:
+        puts += commit.puts
+        deletes += commit.deletes
+        checks += commit.checks
+        fences += commit.fences
+        ranges += commit.ranges
+    once = dict.fromkeys
+    return Commit(tuple(puts), tuple(deletes), tuple(once(checks)), tuple(once(fences)), tuple(once(ranges)))
 
 
 def in_parts(store: Store, commit: Commit, *, reserve: int = 0) -> Iterator[Commit]:

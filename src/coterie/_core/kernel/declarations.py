@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol, TypeVar, cast, overload, runtime_checkable
+from typing import Any, Protocol, TypeVar, cast, overload
 
 from ..errors import InvalidConfiguration
 from ..ports.annotations import signature_of
@@ -15,7 +15,7 @@ from .authorization import Authorizer, default_authorizer
 from .error_registry import ErrorRegistry
 from .synchronous import Presence, is_async
 
-__all__ = ["Declarations", "Inventory", "Startable", "Started", "checked_function", "checked_name"]
+__all__ = ["Declarations", "Inventory", "checked_function", "checked_name"]
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
@@ -23,22 +23,6 @@ _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 class _Named(Protocol):
     @property
     def name(self) -> str: ...
-
-
-class Started(Protocol):
-    async def result(self) -> object: ...
-
-
-@runtime_checkable
-class Startable(Protocol):
-    """What a schedule starts once for each tick, and what then continues by itself: a workflow."""
-
-    def on_schedule(self, name: str) -> Callable[[float], Awaitable[Started]]:
-        """Return what starts the run of the schedule `name` for a tick, unless there is one.
-
-        A tick is a time in seconds since 1970. Raises `InvalidConfiguration` if this takes other arguments.
-        """
-        ...
 
 
 D = TypeVar("D", bound=_Named)

@@ -31,12 +31,18 @@ class Retention:
 
     async def lease(self) -> int:
         """Return the lease for an entry that is written now."""
-        while self._time() >= self._until or self._uses >= _MAX_USES:
+        while not (lease := self.at_hand()):
             stale = self._lease
             async with self._granting:
                 if self._lease == stale:
                     self._lease = await self._store.grant(self._seconds + self._share_s)
                     self._until, self._uses = self._time() + self._share_s, 0
+        return lease
+
+    def at_hand(self) -> int:
+        """Do as `lease` if that need not wait, and otherwise return 0."""
+        if self._time() >= self._until or self._uses >= _MAX_USES:
+            return 0
         self._uses += 1
         return self._lease
 

@@ -15,12 +15,9 @@ from .clock import ClusterClock
 __all__ = ["Due", "Timers", "timer_key"]
 
 
-def timer_key(prefix: str, due: float, subject: str, *, ready: bool = False) -> str:
-    """Return the key of a timer for `due`, in seconds since 1970.
-
-    One that is `ready` is due whatever any clock says. It comes before all others, and `due` only orders it.
-    """
-    return f"{prefix}{'-' * ready}{due:017.6f}/{subject}"
+def timer_key(prefix: str, due: float, subject: str) -> str:
+    """Return the key of a timer for `due`, in seconds since 1970."""
+    return f"{prefix}{due:017.6f}/{subject}"
 
 
 class Due(NamedTuple):
@@ -45,7 +42,7 @@ class Timers:
         self._clock = clock
 
     def read(self, key: str) -> tuple[float, str]:
-        """Return when a timer is due, and its subject. The time of one that is ready is negative."""
+        """Return when a timer is due, and its subject."""
         due, _, subject = key.removeprefix(self.prefix).partition("/")
         return float(due), subject
 
@@ -60,7 +57,7 @@ class Timers:
     async def _due(self, limit: int, after: str) -> Due:
         page = await self._store.scan(self.prefix, after=after, limit=limit)
         times = [self.read(entry.key)[0] for entry in page.entries]
-        now = await self._clock.now() if times and times[-1] > 0 else 0.0  # That may have to ask the nodes.
+        now = await self._clock.now() if times else 0.0  # That may have to ask the nodes.
         for count, time in enumerate(times):
             if time > now:
                 return Due(list(page.entries[:count]), time)

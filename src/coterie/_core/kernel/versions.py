@@ -7,7 +7,7 @@ from ..ports.store import Commit, Put, Store
 
 __all__ = ["check_format", "format_key", "move_key"]
 
-FORMAT = 3
+FORMAT = 4
 """Raise this with each change to what Coterie stores that an earlier version's data does not survive."""
 
 

@@ -18,8 +18,7 @@ from ..state.strong.block import StateBlock
 from ..work.schedules.block import ScheduleBlock
 from ..work.tables.block import TablesBlock
 from ..work.tables.tables import BaseTables
-from ..work.workflows.block import WorkflowBlock
-from ..work.workflows.workflow import Workflow
+from ..work.workflows.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
 from .tls import TlsBlock
@@ -36,7 +35,7 @@ def blocks_of(app: Extensible) -> list[type[Block]]:
         CoordinationBlock,
         ScheduleBlock,
     ]
-    if app.declared(Workflow):
+    if definitions_of(app):
         blocks.append(WorkflowBlock)
     if app.declared(BaseTables):
         blocks.append(TablesBlock)

@@ -272,6 +272,10 @@ class Isolated(Generator[Any, Any, T]):
     def __await__(self) -> Generator[Any, Any, T]:
         return self
 
+    def __next__(self) -> object:
+        # The inherited one would add a foreign frame to tracebacks, which `came_through_a_handle` reads.
+        return self._context.run(self.work.send, None)
+
     def send(self, value: object, /) -> object:
         """Continue `work` until it waits or ends."""
         return self._context.run(self.work.send, value)

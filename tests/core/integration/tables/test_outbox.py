@@ -199,3 +199,13 @@ async def test_bad_input_is_refused_before_any_sql(urls: Urls) -> None:
         with pytest.raises(InvalidArgument, match="belongs to sqlite"):
             await (shop.db.start(Session(sa.create_engine("sqlite://")), shop.note, "") or None)
     assert shop.seen == []
+
+
+@pytest.mark.slow
+async def test_the_handle_of_a_unique_start_refers_to_its_own_run(urls: Urls) -> None:
+    shop = Orders(urls)
+    async with shop.running(1), shop.session() as call:
+        for text in "abc":
+            run = await call("start", shop.note.options(id="x", unique=True), text)
+            await call("commit")
+            assert await run.result() == text

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -464,15 +465,19 @@ async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str)
     async def count() -> None:
         await increment(counts, "times")
         for entry in await entries(cluster.store, app):
-            if "/workflow/log/" in entry.key and entry.key.endswith("-until") == start:
-                await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
+            if "/runs/log/" in entry.key:
+                key = entry.key.rsplit("/", 2)[0] + "/page" if start else entry.key
+                await cluster.store.commit(Commit((Put(key, b"damaged"),)))
+        if start:  # Only a node that takes the run over reads the records of its body.
+            cluster.tasks.append(asyncio.create_task(cluster.replace(), context=Context()))
+            await asyncio.sleep(10)
         raise ConnectionError
 
     @app.workflow
     async def work() -> None:
         await step(count, key="only")
 
-    async with FaultyCluster(app) as cluster:
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
         with pytest.raises(Parked, match=said):
             await work()
         assert await counts.get("times") == 1

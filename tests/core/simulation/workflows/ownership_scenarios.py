@@ -198,7 +198,7 @@ async def a_replaced_owner_does_not_retry(world: World, program: Program, show: 
 @on_nodes(2)
 async def a_replaced_owner_starts_no_other_step(world: World, program: Program, show: Show) -> None:
     # The interruption of a lost run may come too late, so the fence must do it alone.
-    pytest.MonkeyPatch().setattr("coterie._core.work.workflows.Runner._stop_if_replaced", await_nothing)
+    pytest.MonkeyPatch().setattr("coterie._core.work.workflows.Runner.refresh", await_nothing)
     assert await replace_the_owner(world, program, show, "naps") == []
 
 

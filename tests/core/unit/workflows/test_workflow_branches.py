@@ -139,7 +139,7 @@ async def photo_finish() -> list[int | None]:
 @virtual
 async def test_a_signal_that_comes_while_the_winner_commits_is_not_lost() -> None:
     async with FaultyCluster(app) as cluster:
-        cluster.fault = lambda write: ("slow", 5) if "/log/" in write and "-until" not in write else None
+        cluster.fault = lambda write: ("slow", 5) if "/log/" in write else None
         run = await photo_finish.start()
         await asyncio.sleep(0.5)
         await run.signal(yes, 7)

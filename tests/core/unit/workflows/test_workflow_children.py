@@ -150,7 +150,7 @@ def test_a_parked_parent_finds_the_result_of_a_child_that_was_deleted(size: int,
                 assert told == ["report", f"undo {size}"]
             await asyncio.sleep(4000)
             assert not [
-                each.key for each in await entries(node.runtime.ports.store, app) if "/workflow/" in each.key
+                each.key for each in await entries(node.runtime.ports.store, app) if "/run" in each.key
             ]
 
     simulate(scenario)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+from collections import Counter
+from types import FrameType
 
 import pytest
-from virtual import FaultyCluster, on_cluster, virtual
+from virtual import FaultyCluster, entries, on_cluster, virtual
 
 from coterie import App, Transaction, receive, sleep, step
 from coterie._core.work.workflows import Queue, Workflow
@@ -57,12 +60,12 @@ async def patient() -> int | None:
     return await receive(added, timeout_s=600)
 
 
-@pytest.mark.parametrize("steps", [1, 5])
+@pytest.mark.parametrize("steps", [1, 5, 40])
 @virtual
-async def test_a_run_takes_a_commit_for_its_start_one_to_begin_and_one_for_each_step(steps: int) -> None:
+async def test_a_run_takes_a_commit_before_each_step_and_one_at_its_end(steps: int) -> None:
     async with FaultyCluster(app) as cluster:
         assert await count(steps) == list(range(steps))
-        assert sum("/workflow/" in write for write in cluster.writes) == steps + 2
+        assert sum("/run" in write for write in cluster.writes) == steps + 1
 
 
 @app.transactional
@@ -79,12 +82,47 @@ async def check_twice() -> None:
 async def job() -> None: ...
 
 
-@pytest.mark.parametrize(("work", "commits"), [(job, 2), (check_twice, 4)], ids=["task", "transactions"])
+@pytest.mark.parametrize(("work", "commits"), [(job, 2), (check_twice, 3)], ids=["task", "transactions"])
 @virtual
 async def test_tasks_and_transactions_need_no_commit_to_begin(work: Workflow[[], None], commits: int) -> None:
     async with FaultyCluster(app) as cluster:
         await work()
-        assert sum("/workflow/" in write for write in cluster.writes) == commits
+        assert sum("/run" in write for write in cluster.writes) == commits
+
+
+@app.workflow
+async def checkout() -> None:
+    await step(check)
+    await step(note, 0)
+    await step(check, pivot=True)
+
+
+@virtual
+async def test_a_short_run_is_one_entry_and_one_index_entry() -> None:
+    async with FaultyCluster(app) as cluster:
+        await checkout.options(id="c").run()
+        writes = [write.split() for write in cluster.writes if "/run" in write]
+        assert [len(keys) for keys in writes] == [2, 1, 1, 3]
+        assert len([each for each in await entries(cluster.store, app) if "/run" in each.key]) == 2
+
+
+@pytest.mark.parametrize(("work", "budget"), [(job, 370), (checkout, 1100)], ids=["task", "checkout"])
+async def test_a_run_stays_within_its_budget_of_python_calls(work: Workflow[[], None], budget: int) -> None:
+    """Unlike CPU time, the count does not depend on the machine. It includes the memory engine."""
+    counted = Counter[str]()
+
+    def count_call(frame: FrameType, event: str, _argument: object) -> None:
+        counted[frame.f_code.co_qualname] += event == "call" and "/coterie/" in frame.f_code.co_filename
+
+    async with Cluster(app, nodes=1):
+        await work()
+        sys.setprofile(count_call)
+        try:
+            for _ in range(20):
+                await work()
+        finally:
+            sys.setprofile(None)
+    assert counted.total() / 20 <= budget, counted.most_common(20)
 
 
 @pytest.mark.parametrize("queue", [None, line])
@@ -114,7 +152,7 @@ async def test_the_last_step_is_recorded_if_the_run_cannot_end(how: str) -> None
 @virtual
 async def test_a_node_that_shuts_down_records_the_step_that_has_just_ended() -> None:
     async with FaultyCluster(app) as cluster:
-        cluster.once("/log/", ("slow", 1.0))
+        cluster.fault = lambda _: ("slow", 1.0) if calls == [0] else None
         await count.options(id="c").start(2)
         await asyncio.sleep(0.5)
         cluster.fault = lambda _: None

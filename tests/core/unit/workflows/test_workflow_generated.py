@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 from contextlib import suppress
 from itertools import pairwise
 
 import pytest
 from generated_bodies import app, body, held, number, world
 from seeds import few_or_all
-from virtual import Fault, FaultyCluster, simulate
+from virtual import Fault, FaultyCluster, simulate, stores_records
 
 from coterie import Handle
 from coterie.errors import Cancelled, Conflict, Parked
-
-_RECORD = re.compile(r"/log/body/[^/]+/[^/ ]+( |$)")
 
 
 async def outcome(run: Handle[list[str]]) -> list[str]:
@@ -40,7 +37,7 @@ async def check(seed: int) -> None:
     chance, cancels = random.Random(seed), seed % 3 == 0
 
     def fault(write: str) -> Fault | None:
-        if not _RECORD.search(write) or "/past/" in write or (seed % 2 and chance.random() < 0.7):
+        if not stores_records(write) or (seed % 2 and chance.random() < 0.7):
             return "slow", chance.choice([0.001, 0.002, 0.01])
         return chance.choice(["killed", "killed", "killed", "late"]), chance.choice([0, 0, 0.005])
 

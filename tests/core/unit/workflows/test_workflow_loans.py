@@ -62,7 +62,7 @@ async def test_parents_do_not_lock_their_children_out(cluster: Cluster, *, direc
     assert await asyncio.gather(*(crawl(2, direct=direct) for _ in range(3))) == [4, 4, 4]
     assert max(map(len, together)) == 2
     stored = await entries(cluster.nodes[0].runtime.ports.store, app)
-    assert not [each for each in stored if "/place/" in each.key]
+    assert not [each for each in stored if "/slot/" in each.key]
 
 
 @on_cluster(app)

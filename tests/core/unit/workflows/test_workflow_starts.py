@@ -45,7 +45,8 @@ async def collect(count: int) -> list[int]:
 
 
 @app.workflow
-async def instant() -> None: ...
+async def instant() -> None:
+    await step(send, "soon")
 
 
 @on_cluster(app)
@@ -156,7 +157,7 @@ async def test_a_start_with_a_signal_is_one_commit_whether_or_not_the_run_exists
             starter.with_signal(added, -1)
         runs = await asyncio.gather(*(starter.with_signal(added, number).start(5) for number in range(5)))
         assert sorted(await runs[0].result()) == [0, 1, 2, 3, 4]
-        assert "/signal/" in next(write for write in cluster.writes if "/run/collect/" in write)
+        assert "/~mail/" in next(write for write in cluster.writes if "/run/collect/" in write)
         with pytest.raises(Conflict, match="has ended"):
             await starter.with_signal(added, 5).start(5)
 
@@ -167,7 +168,7 @@ async def test_a_signal_that_races_with_the_end_is_refused_or_reported(
     delay_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with FaultyCluster(app) as cluster:
-        cluster.once("/past/", ("slow", delay_s))
+        cluster.once("/done/", ("slow", delay_s))
         run, accepted = await instant.options(id="i").start(), False
         await asyncio.sleep(0.1)
         with suppress(Conflict):
@@ -178,4 +179,4 @@ async def test_a_signal_that_races_with_the_end_is_refused_or_reported(
         report = "has ended without taking the signals 'added' (1)"
         assert (f"the run instant/i {report}" in caplog.text) == accepted
         assert (await show_run(cluster.nodes[0].runtime, run.path)).note == (report if accepted else None)
-        assert not [each for each in await entries(cluster.store, app) if "/signal/" in each.key]
+        assert not [each for each in await entries(cluster.store, app) if "/~mail/" in each.key]

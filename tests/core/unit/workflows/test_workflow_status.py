@@ -82,7 +82,7 @@ async def test_a_run_that_has_timed_out_during_an_outage_begins_no_step() -> Non
         await asyncio.sleep(1)
         await cluster.kill(0)
         await asyncio.sleep(80)
-        cluster.block = "/workflow/"
+        cluster.block = "/run"
         cluster.once("/timeout/", ("slow", 1.0))  # So that the end of the sleep comes first.
         await cluster.add()
         with pytest.raises(DeadlineExceeded):
@@ -95,7 +95,7 @@ async def test_a_run_that_has_timed_out_during_an_outage_begins_no_step() -> Non
 async def test_the_end_or_the_pivot_of_a_run_removes_its_timeout(cluster: Cluster, delay: str) -> None:
     assert await errand.options(timeout_s=2).run(delay) == delay
     assert not [
-        each for each in await entries(cluster.nodes[0].runtime.ports.store, app) if "/due/" in each.key
+        each for each in await entries(cluster.nodes[0].runtime.ports.store, app) if "/timer/" in each.key
     ]
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 
 import pytest
-from virtual import FaultyCluster, virtual
+from virtual import FaultyCluster, stores_records, virtual
 
 from coterie import App, first, gather, sleep, step
 from coterie.errors import Cancelled, InvalidArgument
@@ -132,7 +132,9 @@ async def rent(helper: str) -> None:
 async def test_a_body_sees_no_error_and_cleans_up_once(helper: str, killed: bool) -> None:
     async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
         if killed:
-            cluster.once("/log/rent/", ("killed", 0))
+            cluster.fault = lambda write: (
+                ("killed", 0) if len(cluster.started) == 1 and stores_records(write) else None
+            )
         run = await rent.start(helper)
         await asyncio.sleep(RENTAL_S / 2)
         assert effects == []

@@ -310,7 +310,7 @@ async def test_a_note_says_what_keeps_a_run() -> None:
             == "waits for a node with buy version 2: deploy that version, or terminate the run"
         )
         assert (
-            await note(Status.DUE, queue="mails", queued=True)
+            await note(Status.DUE, queue="mails", ready=True)
             == "waits in the queue 'mails', which is not declared: declare it, or cancel the run"
         )
 

@@ -73,7 +73,7 @@ async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of
     async with FaultyCluster(app) as cluster:
         await topic.publish(10)
         await asyncio.sleep(100)
-        runs = [each.key for each in await entries(cluster.store, app) if "/workflow/" in each.key]
+        runs = [each.key for each in await entries(cluster.store, app) if "/run" in each.key]
         await erase(cluster.store, runs)  # As a week later.
         bugs.clear()
         assert await replay_letters(cluster, topic) == []

@@ -41,7 +41,7 @@ async def on_placed(number: int, txn: Transaction) -> None:
 @virtual
 async def test_handlers_that_share_commits_start_and_signal_once() -> None:
     async with FaultyCluster(app) as cluster:
-        cluster.once("/signal/", ("lost", 0.0))
+        cluster.once("/~mail/", ("lost", 0.0))
         await asyncio.gather(*map(placed.publish, range(30)))
         await until(lambda: len(shipped) >= 30)
         assert sorted(await collect.handle("all").result()) == list(range(30))

@@ -9,7 +9,7 @@ import pytest
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, SchedulePolicy
-from coterie._core.work.schedules import Run
+from coterie._core.work.schedules import TickRecord
 from coterie.errors import RateLimited, RemoteError
 from coterie.services import RateLimit, client, quorum, service
 
@@ -60,11 +60,11 @@ class Office(FaultyCluster):
         if self.attempts == 1:
             raise ValueError("once")
 
-    async def tick(self, function: Callable[[], Awaitable[object]]) -> Run:
+    async def tick(self, function: Callable[[], Awaitable[object]]) -> TickRecord:
         """Run `function` as an execution, and return how it has ended."""
 
-        async def ended() -> list[Run]:
-            return [run for run in await self.job.history() if run.ended]
+        async def ended() -> list[TickRecord]:
+            return [run for run in await self.job.history() if run.ended or run.status == "parked"]
 
         self.function = function
         await self.job.trigger()
@@ -100,7 +100,7 @@ async def test_an_interrupted_stream_continues_only_if_it_begins_as_before(then:
                 c.open[:] = then
                 c.fail_once()
 
-        assert (await c.tick(pay_each)).error.startswith("Diverged") == (paid == "a")
+        assert ("Diverged" in (await c.tick(pay_each)).error) == (paid == "a")
         assert await c.payments() == dict.fromkeys(paid, 1)
 
 

@@ -233,7 +233,7 @@ def scans_for_orphans(nodes: int) -> float:
             cluster.store.scan = counting  # type: ignore[assignment, method-assign]
             await cluster.replace()
             await asyncio.sleep(30)
-            return seen["shop/workflow/own/"] / nodes
+            return seen["shop/runs/own/"] / nodes
 
     return float(simulate(scenario))
 

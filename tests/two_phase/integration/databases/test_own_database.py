@@ -116,12 +116,13 @@ async def own(server: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Sho
 
 async def test_tables_maps_and_the_record_of_a_step_are_one_transaction(own: Shop) -> None:
     async with own.cluster(), aclosing(sold.watch()) as changes:
+        await own.sql.execute("CALL coterie.subscribe('', 60)")  # So that all changes are logged.
         await sold.put("coffee", 0)
         assert (await anext(changes)).key == "coffee"
         assert await checkout() == 1
         assert (await anext(changes)).key == "tea"
         together = "SELECT key FROM coterie.changes WHERE xid::xid = (SELECT xmin FROM sales)"
-        assert {row["key"].split("/")[1] for row in await own.sql.fetch(together)} == {"map", "workflow"}
+        assert {row["key"].split("/")[1] for row in await own.sql.fetch(together)} == {"map", "run", "runs"}
         await sell_in_the_table()
         await checkout_in_the_table()
         assert await own.counts() == (3, 1)

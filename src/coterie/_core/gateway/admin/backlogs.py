@@ -9,10 +9,10 @@ from itertools import chain
 from typing import NamedTuple
 
 from ...errors import NotFound
-from ...work.workflows import Runs, Status
+from ...work.workflows import Queue, Runs, Status
 from ...work.workflows.keys import path_in_index, waits_since
-from ...work.workflows.records import Head
-from ...work.workflows.workload import STILL, THREADS, WORKERS
+from ...work.workflows.records import ASIDE, Head
+from ...work.workflows.workload import ASYNC, STILL, THREADS, WORKERS
 
 __all__ = ["Backlog", "backlogs"]
 
@@ -31,8 +31,8 @@ class Backlog(NamedTuple):
 async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
     """Return the backlogs among the first `limit` runs of each queue and pool, and of those that are due."""
 
-    async def read(queue: str, still_s: float) -> list[Backlog]:
-        page = await runs.store.scan(runs.keys.queue(queue) if queue else runs.keys.due, limit=limit)
+    async def read(queue: str, still_s: float, prefix: str = "") -> list[Backlog]:
+        page = await runs.store.scan(prefix or runs.keys.ready_queue(queue), limit=limit)
         by_workflow = defaultdict[str, list[str]](list)
         for entry in page.entries:
             if not runs.keys.is_timeout(entry.key) and waits_since(entry.key) <= now:
@@ -48,7 +48,9 @@ async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
                     found.append(Backlog(queue, head, len(indexes), waited_s, still_s))
         return found
 
-    queues = [*runs.queues, THREADS, WORKERS]
+    queues = [*runs.runtime.app.declared(Queue), ASYNC, THREADS, WORKERS]
     answers = (await STILL.ask_all(runs.runtime, queues)).answered.values()
     still = [min((each[at] for each in answers), default=0.0) for at in range(len(queues))]
-    return list(chain(*await asyncio.gather(read("", 0.0), *map(read, queues, still))))
+    keys = runs.keys
+    others = (read("", 0.0, prefix) for prefix in (keys.timers, keys.ready_queue("~"), keys.ready + ASIDE))
+    return list(chain(*await asyncio.gather(*others, *map(read, queues, still))))

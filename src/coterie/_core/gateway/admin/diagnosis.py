@@ -19,10 +19,11 @@ from ...kernel.telemetry.logs import ErrorGroup
 from ...ports import Durability, StoreGuarantees
 from ...state.coordination.inspection import Queue, deadlocks
 from ...work.schedules.inspection import ScheduleState
-from ...work.schedules.machine import MAX_PARKED
+from ...work.schedules.policy import MAX_PARKED
 from ...work.tables.binding import StuckRow
-from ...work.workflows.queues import DEFAULT
+from ...work.workflows.queues import served_as
 from ...work.workflows.records import Head
+from ...work.workflows.workload import ASYNC
 from .backlogs import Backlog
 from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
 from .facts import NodeFacts
@@ -397,13 +398,14 @@ def _schedules(facts: Facts) -> Iterator[Finding]:
 
 
 def _workflows(facts: Facts) -> Iterator[Finding]:
-    if facts.parked:
-        first, count = facts.parked[0], len(facts.parked)
+    ticks = {tick.run for state in facts.schedules for tick in state.parked}  # They have their own finding.
+    if parked := [head for head in facts.parked if head.path not in ticks]:
+        first, count = parked[0], len(parked)
         many = f"{at_least(count, 'run')} are parked, among them {first.path}"
         summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
-        yield finding("parked_workflows", summary, *(head.path for head in facts.parked))
-    for queue in sorted({head.queue or DEFAULT for head in facts.unserved}):
-        paths = [head.path for head in facts.unserved if (head.queue or DEFAULT) == queue]
+        yield finding("parked_workflows", summary, *(head.path for head in parked))
+    for queue in sorted({served_as(head.queue) for head in facts.unserved}):
+        paths = [head.path for head in facts.unserved if served_as(head.queue) == queue]
         summary = f"No node serves the queue {queue}, with {at_least(len(paths), 'run')} such as {paths[0]}"
         yield finding("queue_unserved", summary, *paths, queue=queue)
 
@@ -411,7 +413,7 @@ def _workflows(facts: Facts) -> Iterator[Finding]:
 def _backlogs(facts: Facts) -> Iterator[Finding]:
     stalled = set[str]()
     for queue, head, count, waited_s, still_s in sorted(facts.backlogs, key=lambda each: -each.waited_s):
-        serving = [m for m in facts.members if not m.queues or (head.queue or DEFAULT) in m.queues]
+        serving = [m for m in facts.members if not m.queues or served_as(head.queue) in m.queues]
         waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
         if facts.members and not serving:
             continue  # That is `queue_unserved`.
@@ -426,7 +428,8 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
             yield finding("queue_stalled", summary, head.path)
         # A named queue limits its runs on purpose, and the chunks of a batch are meant to wait their turn.
         elif waited_s >= LAG_S and queue == head.pool and queue not in stalled and head.chunk is None:
-            yield finding("backlog", f"The default queue has too few {queue[1:]}: {waiting}", head.path)
+            lack = "slots for async tasks" if queue == ASYNC else queue[1:]
+            yield finding("backlog", f"The default queue has too few {lack}: {waiting}", head.path)
 
 
 def _outboxes(facts: Facts) -> Iterator[Finding]:

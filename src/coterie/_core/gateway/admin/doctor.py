@@ -24,7 +24,7 @@ from ...work.tables import BaseTables
 from ...work.tables.binding import TablesBinding
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
-from ...work.workflows.queues import DEFAULT
+from ...work.workflows.queues import DEFAULT, served_as
 from ..extension import Extension, extensions_of
 from .backlogs import backlogs
 from .checks import Finding
@@ -152,23 +152,23 @@ async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
 async def _coordination(runtime: Runtime, facts: Facts) -> None:
     here = runtime.bindings[Coordination]
     facts.locks = await scan_queues(here.store, here.app)
-    facts.schedules = await schedule_states(here, runtime.app.declared(Schedule).values())
+    facts.schedules = await schedule_states(runtime.app.declared(Schedule).values())
     for stored in runtime.app.declared(Schedules).values():
-        facts.schedules += await schedule_states(here, await stored.failing(MAX_COUNTED))
+        facts.schedules += await schedule_states(await stored.failing(MAX_COUNTED))
 
 
 async def _workflows(runtime: Runtime, facts: Facts) -> None:
     if (runs := runtime.bindings.get(Runs)) is not None:
         facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
         facts.backlogs = await backlogs(runs, facts.now, MAX_COUNTED)
-        queues = {DEFAULT, *runs.queues}
+        queues = {DEFAULT, *map(served_as, runs.queues)}
         unserved = queues.difference(*(member.queues or queues for member in facts.members))
         if unserved and facts.members:
             facts.unserved = await find_runs(
                 runs,
                 Filter(statuses=(Status.DUE,)),
                 limit=MAX_COUNTED,
-                may=lambda head: (head.queue or DEFAULT) in unserved and head.due <= facts.now,
+                may=lambda head: served_as(head.queue) in unserved and head.due <= facts.now,
             )
 
 

@@ -9,11 +9,12 @@ from typing import Annotated, Any
 import msgspec
 
 from ...errors import CoterieError, NotFound
-from ...kernel import Runtime, read_all, read_record
+from ...kernel import Runtime, read_all
 from ...kernel.executions import TRIES, read_tries
 from ...kernel.telemetry.logs import redact
-from ...work.workflows import Head, Queue, Runs, Signal, Status, Workflow
+from ...work.workflows import Head, Queue, Runs, Signal, Status
 from ...work.workflows.batch import progress_of, read_batch
+from ...work.workflows.block import definitions_of
 from ...work.workflows.history import (
     Filter,
     count_runs,
@@ -24,7 +25,7 @@ from ...work.workflows.history import (
     waiting_since,
 )
 from ...work.workflows.payloads import pieces_of
-from ...work.workflows.records import read_detail, read_past
+from ...work.workflows.records import read_detail, read_journal
 from ...work.workflows.replay import Replayed, replay
 from .registry import Cli, Columns, query
 from .text import moment, span
@@ -116,7 +117,7 @@ class RunList(msgspec.Struct, frozen=True):
 
 
 class QueueSummary(msgspec.Struct):
-    """The runs that wait for a place in a queue, those that have one, and its limits."""
+    """The runs that wait for a slot in a queue, those that have one, and its limits."""
 
     queue: str
     waiting: int
@@ -176,7 +177,7 @@ class RunValues(msgspec.Struct, frozen=True):
 
 def runs_of(runtime: Runtime) -> Runs:
     """Return the runs of the app, or raise `NotFound` if it has no workflows."""
-    if not runtime.app.declared(Workflow):
+    if not definitions_of(runtime.app):
         raise NotFound(
             f"the app {runtime.app.name!r} declares no tasks or workflows",
             hint="@app.task or @app.workflow declares one",
@@ -187,7 +188,7 @@ def runs_of(runtime: Runtime) -> Runs:
 @query("workflows list")
 async def run_counts(runtime: Runtime) -> RunCounts:
     """Count the runs by status. Counting stops at 1,000 runs for each status."""
-    names = sorted({each.base for each in runtime.app.declared(Workflow).values()})
+    names = sorted({each.base for each in definitions_of(runtime.app).values()})
     found = {each: await count_runs(runs_of(runtime), each, limit=_MAX_COUNTED) for each in Status if names}
     counts = {each: found[each].total() if names else 0 for each in Status}
     shares = {name: {each: found[each][name] for each in Status} for name in names}
@@ -207,7 +208,7 @@ async def list_runs(
     limit: Limit = 100,
 ) -> RunList:
     """Return the runs that match. Without `statuses`, those that have not ended, parked ones first."""
-    if not runtime.app.declared(Workflow):
+    if not definitions_of(runtime.app):
         return RunList([], more=False)
     runs, statuses = runs_of(runtime), statuses or Filter().statuses
     wanted = Filter(
@@ -239,18 +240,18 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
     Examples:
         coterie workflows queues shop:app
     """
-    found, declared = [], runtime.app.declared(Workflow).values()
+    found, declared = [], definitions_of(runtime.app).values()
     for queue in runtime.app.declared(Queue).values():
         runs = runs_of(runtime)
-        summary = await _backlog(runs, queue.name, runs.keys.queue(queue.name))
-        summary.running = len(await read_all(runs.store, runs.keys.places(queue.name)))
+        summary = await _backlog(runs, queue.name, runs.keys.ready_queue(queue.name))
+        summary.running = len(await read_all(runs.store, runs.keys.slots(queue.name)))
         summary.concurrency = queue.concurrency
         summary.per_key = queue.per_key
         summary.per_node = queue.per_node
         summary.starts_per_s = None if queue.rate is None else queue.rate.rate
         found.append(summary)
     if any(each.queue is None for each in declared):
-        found.append(await _backlog(runs := runs_of(runtime), "(none)", *runs.keys.ready))
+        found.append(await _backlog(runs := runs_of(runtime), "(none)", *runs.keys.default_backlog))
     return found
 
 
@@ -265,7 +266,7 @@ async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]
     Examples:
         coterie workflows batches shop:app
     """
-    if not runtime.app.declared(Workflow):
+    if not definitions_of(runtime.app):
         return []
     runs, found = runs_of(runtime), list[BatchSummary]()
     entries = (await runs.store.scan(runs.keys.batches, limit=_MAX_WAITING)).entries
@@ -291,7 +292,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     runs, app = runs_of(runtime), runtime.app
     head, records = await read_run(runs, run)
     now = runs.clock.time()
-    replayed = replay(app.declared(Workflow), app.errors, head, records)
+    replayed = replay(runs.workflows, app.errors, head, records)
     note = (await notes_of(runs, [head]))[head.path]
     steps = steps_of(head, records, replayed, now)
     story, choices = _story(head, note, replayed, steps, now)
@@ -326,22 +327,26 @@ def _arguments(runs: Runs, head: Head) -> str | None:
 
 
 async def _attempts(runs: Runs, head: Head) -> int | None:
-    if head.has_ended:
-        past = await runs.store.get(runs.keys.past(head.path))
-        if past is None or (records := _opened(runs, past.value)) is None:
-            return None
-        return max((read_detail(each.detail).attempts for _, each in read_past(records)), default=None)
     if not head.began or head.status is Status.PARKED:  # The count of a step that gives up begins anew.
         return None
-    prefix, most = runs.keys.journal(head.path, head.turn), 1
-    page = await runs.store.scan(prefix, limit=_MAX_ENTRIES)
-    for entry in page.entries:
-        _, slash, within = entry.key[len(prefix) :].partition("/")
-        if not slash:
-            most = max(most, read_detail(read_record(entry.value).detail).attempts)
-        elif within == TRIES:
-            most = max(most, read_tries(entry.value).failures + 1)
-    return None if page.more else most
+    most, kept = head.attempts, [head.journal] if head.journal else []
+    if not head.has_ended:
+        prefix = runs.keys.journal(head.path, head.turn)
+        if (page := await runs.store.scan(prefix, limit=_MAX_ENTRIES)).more:
+            return None
+        for entry in page.entries:
+            _, slash, within = entry.key[len(prefix) :].partition("/")
+            if not slash:
+                kept.append(entry.value)
+            elif within == TRIES:
+                most = max(most, read_tries(entry.value).failures + 1)
+    for each in kept:
+        if (records := _opened(runs, each)) is None:
+            return None
+        most = max(
+            [most, *(read_detail(record.detail).attempts for record in read_journal(records).values())]
+        )
+    return most
 
 
 def _opened(runs: Runs, kept: bytes) -> bytes | None:
@@ -391,7 +396,7 @@ def _note(runs: Runs, head: Head) -> str:
         return redact(head.error)
     if not head.has_ended and runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
         return f"waits for a node with {head.title}: deploy that version, or terminate the run"
-    if head.queued and head.queue not in runs.queues:
+    if head.ready and head.needs_slot and head.queue not in runs.queues:
         return f"waits in the queue {head.queue!r}, which is not declared: declare it, or cancel the run"
     if head.cause is not None:
         told = redact(str(head.cause))
@@ -401,8 +406,8 @@ def _note(runs: Runs, head: Head) -> str:
     if head.status is Status.RUNNING:
         is_gone = all(node.id != head.owner for node in runs.nodes)
         return f"its node {head.node} is gone: another will take over" if is_gone else ""
-    if head.queued:
-        return f"waits for a place in the queue {head.queue!r}"
+    if head.ready and head.needs_slot:
+        return f"waits for a slot in the queue {head.queue!r}"
     if head.signals:
         return f"waits for the signal {' or '.join(map(repr, head.signals))}"
     return ""

@@ -12,8 +12,6 @@ import inspect
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
-from itertools import islice
-from traceback import walk_stack
 from typing import Any
 from weakref import ref
 
@@ -120,9 +118,13 @@ class Branches:
 
 def _creating_group() -> Any:
     """Return the `TaskGroup` that is creating a task, or None."""
-    for frame, _ in islice(walk_stack(inspect.currentframe()), _FRAMES):
-        if frame.f_code is asyncio.TaskGroup.create_task.__code__:
+    frame, wanted = inspect.currentframe(), asyncio.TaskGroup.create_task.__code__
+    for _ in range(_FRAMES):
+        if frame is None:
+            break
+        if frame.f_code is wanted:
             return frame.f_locals["self"]
+        frame = frame.f_back
     return None
 
 

@@ -243,6 +243,11 @@ class Supervisor:
         """End an attempt that was cancelled, so that the Store refuses its commits that are under way."""
         await self._store(execution, Tries())
 
+    async def postpone(self, execution: Execution, again: Again) -> None:
+        """Make sure that the Store has the count of `again`, because any node may make the next attempt."""
+        if execution.pages.tries != again.tries:
+            await self._store(execution, again.tries)
+
     async def _end_attempt(self, execution: Execution, tries: Tries) -> None:
         if await self._store(execution, tries):
             await execution.trim()

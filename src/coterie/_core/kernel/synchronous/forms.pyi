@@ -16,7 +16,6 @@ from types import TracebackType
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from coterie._core.gateway.admin.facts import NodeStatus
-from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.state.coordination.election import Leader
 from coterie._core.state.coordination.lease import Lease
@@ -24,12 +23,12 @@ from coterie._core.state.strong.deadlines import Ttl
 from coterie._core.state.strong.fencing import Fencing
 from coterie._core.state.strong.maps import MapChange
 from coterie._core.state.strong.values import Item
-from coterie._core.work.schedules.machine import Run, SchedulePolicy, Unparking
+from coterie._core.work.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.work.workflows.batch import Progress
-from coterie._core.work.workflows.body import Body
+from coterie._core.work.workflows.calls import StepCall
 from coterie._core.work.workflows.queries import Query
 from coterie._core.work.workflows.queues import Queue
-from coterie._core.work.workflows.records import Detail, Head, Status
+from coterie._core.work.workflows.records import Status
 from coterie._core.work.workflows.signals import Signal
 from coterie._core.work.workflows.status import RunStatus
 from coterie._core.work.workflows.updates import Update
@@ -98,6 +97,7 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
         longest_s: float = ...,
         timeout_s: float | None = None,
         expires: float | datetime | None = None,
+        unique: bool = False,
     ) -> BlockingStarter[_P, _R]:
         """Say how to start a run: `await checkout.options(id=order.id).start(order)`."""
     def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
@@ -127,16 +127,8 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
     @property
     def function(self) -> Callable[_P, Any]:
         """The function as it was written. Calling it involves no node, which suits unit tests."""
-    def body(
-        self,
-        head: Head,
-        arguments: bytes,
-        recorded: Mapping[str, Detail],
-        *,
-        node: str,
-        answers: dict[str, bytes],
-        errors: ErrorRegistry,
-    ) -> Body: ...
+    def step_of(self, arguments: bytes) -> StepCall:
+        """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process."""
     def map(
@@ -239,14 +231,14 @@ class BlockingSchedule(_Form):
     @property
     def name(self) -> str: ...
     def __call__(self, *args: Any) -> object: ...
-    def history(self) -> list[Run]:
+    def history(self) -> list[TickRecord]:
         """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
     def pause(self) -> None:
         """Begin no further tick, on any node, until `resume`. Runs under way continue."""
     def resume(self) -> None:
         """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
     def trigger(self) -> None:
-        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it."""
+        """Start one extra run now, even while the schedule is paused. Does not wait for it."""
     def unpark(self, tick: float, how: Unparking = "resume") -> None:
         """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it."""
     def backfill(self, since: datetime, until: datetime) -> int:
@@ -299,6 +291,8 @@ class BlockingHandle(_Form, Generic[_R]):
     def id(self) -> str: ...
     def result(self) -> _R:
         """Wait for the run to end, and return its result."""
+    def result_for(self, digest: bytes) -> _R:
+        """Do as `result`. With a `digest`, raise `NotFound` if a run with other arguments has the id."""
     def status(self) -> RunStatus:
         """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
     def cancel(self) -> None:

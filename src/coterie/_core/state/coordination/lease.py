@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from ...kernel.executions import Execution, Section
+from ...kernel.leases import StoreLease
 from ...kernel.node_lease import NodeLease
 from ...ports.store import Check, Fence
 
@@ -20,7 +21,14 @@ class Lease:
     """
 
     def __init__(
-        self, name: str, node_lease: NodeLease, key: str, token: int, *, fence: str | None, behind: int = 0
+        self,
+        name: str,
+        node_lease: NodeLease | StoreLease | None,
+        key: str,
+        token: int,
+        *,
+        fence: str | None,
+        behind: int = 0,
     ) -> None:
         self.name: str = name
         self.token: int = token
@@ -38,7 +46,8 @@ class Lease:
         self.bookmark: str = ""
         """The key that has the mark of a reader, in place of the tail."""
         self.section: tuple[Execution, Section] | None = None
-        self.node_lease: NodeLease = node_lease
+        self.node_lease: NodeLease | StoreLease | None = node_lease
+        """What it ends with at the latest."""
         self.key: str = key
         """The key of the entry that stands for this lease."""
         self._fence = fence
@@ -52,7 +61,7 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether somebody else may hold the lock by now: the lease was lost, or given back."""
-        return self._ended.is_set() or not self.node_lease.valid
+        return self._ended.is_set() or not (self.node_lease is None or self.node_lease.valid)
 
     @property
     def checks(self) -> tuple[Check, ...]:

@@ -178,6 +178,7 @@ class Queues:
         if lease.over:
             return
         node_lease, key, lost = lease.node_lease, lease.key, bool(lease.reason)
+        assert isinstance(node_lease, NodeLease)  # noqa: S101 - every lock has one
         lease.end()
         node_lease.detach(key)
         if lost or node_lease.ended:

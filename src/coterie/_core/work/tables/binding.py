@@ -76,8 +76,8 @@ class TablesBinding:
     async def apply_start(self, path: str) -> None:
         """Store the run with this path now, if a row starts it.
 
-        The row stays. The relay finds that the run exists, and deletes it. A start with a signal is left to
-        the relay, since its signal would be sent twice.
+        The row stays. The relay finds that the run exists, and deletes it. A start with a signal or with
+        `unique` is left to the relay, since it would take effect twice.
         """
         first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
         for (body,) in (await self.execute(first, lane=lane_of(path))).rows:

@@ -54,6 +54,7 @@ class _Start(msgspec.Struct, frozen=True, tag="start"):
     attributes: Mapping[str, str]
     timeout_s: float | None
     expires: datetime | None
+    unique: bool = False
 
 
 class _Signal(msgspec.Struct, frozen=True, tag="signal"):
@@ -102,7 +103,7 @@ def of_start(
     handle, queue = Handle(workflow, options.id or _entropy().identifier()), options.queue
     start = _Start(
         arguments, starter.message, handle.id, at, "" if queue is None else queue.name,
-        options.key, options.priority, options.attributes, options.timeout_s, expires,
+        options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
     )  # fmt: skip
     return _row(workflow.payload_hook, workflow.name, start, handle.path, f"start {handle.path}"), handle
 
@@ -142,9 +143,9 @@ def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
 
 
 def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
-    """Return whether a row starts a run and sends no signal, so that applying it again does nothing."""
+    """Return whether applying a row again does nothing: it starts a run, without `unique` or a signal."""
     content = _read_content(hook.decode(_read_letter(body).content))
-    return isinstance(content, _Start) and content.message is None
+    return isinstance(content, _Start) and content.message is None and not content.unique
 
 
 def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:

@@ -36,7 +36,7 @@ from ...kernel.synchronous import Synchronous, forms, in_thread, is_plain
 from ...ports.annotations import signature_of, type_of
 from ...ports.codec import UNENCODABLE, Codec, PayloadHook, codec_for
 from ...ports.context import acting, bound
-from ..workflows.calls import Arguments, RecordedElsewhere, RunningStep
+from ..workflows.calls import Arguments, RunningStep, StepKind
 from ..workflows.keys import Keys
 from ..workflows.records import UNDO, Cause, encode
 from .binding import TablesBinding
@@ -68,8 +68,10 @@ class _Record(NamedTuple):
     at: int
 
 
-class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
+class SqlStep(StepKind, Synchronous, Generic[P, R]):
     """A transaction on the team's own tables. See `Tables.transaction`."""
+
+    commits_elsewhere = True
 
     def __init__(
         self, connector: Connector, function: Callable[..., Any], isolation: Isolation | None, idle_s: float

@@ -20,18 +20,23 @@ from ...ports.usage import Usage
 from ..processes import Program, Workers
 from .history import waiting_since
 from .keys import Keys, path_in_index
-from .queues import DEFAULT
+from .queues import DEFAULT, OwnDeclarations, Queue
 from .runner import RUNS, Runner
 from .runs import Runs
 from .task import Task
 from .workflow import Workflow
 from .workload import THREADS
 
-__all__ = ["WorkflowBlock"]
+__all__ = ["WorkflowBlock", "definitions_of"]
 
 _SAMPLE_S = 30.0
 _MAX_COUNTED = 1000
 _MAX_QUEUED = 10_000
+
+
+def definitions_of(app: Declarations) -> Mapping[str, Workflow[..., Any]]:
+    """Return all that can have runs, by name: an app's tasks and workflows, and its scheduled functions."""
+    return {**app.declared(Workflow), **app.state(OwnDeclarations)}
 
 
 class WorkflowBlock(Block):
@@ -51,7 +56,7 @@ class WorkflowBlock(Block):
         self._parked: dict[Key, float] = {}
         self._queued: dict[Key, float] = {}
         self._lag_s: dict[Key, float] = {}
-        self._places: dict[str, Usage] = {}
+        self._slots: dict[str, Usage] = {}
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
@@ -62,7 +67,7 @@ class WorkflowBlock(Block):
         return config.runs_s if entry.key.startswith(Keys(app).all) else 0.0
 
     async def open(self) -> None:
-        workflows = self.runtime.app.declared(Workflow)
+        workflows = definitions_of(self.runtime.app)
         jobs = [each.job for each in workflows.values() if isinstance(each, Task) and each.job is not None]
         if jobs:
             modules = self.runtime.app.presence.imports | {job.module: job.file for job in jobs}
@@ -98,8 +103,8 @@ class WorkflowBlock(Block):
 
     async def unfinished(self) -> Iterable[str]:
         runs = self.runtime.bindings[Runs]
-        found = [*(await Timers(runs.store, runs.clock, runs.keys.due).due(1)).entries]
-        for prefix in (runs.keys.queues, runs.keys.owned):
+        found = [*(await Timers(runs.store, runs.clock, runs.keys.timers).due(1)).entries]
+        for prefix in (runs.keys.ready, runs.keys.owned):
             found += (await runs.store.scan(prefix, limit=1)).entries
         return [f"the run {path_in_index(entry.key)}" for entry in found]
 
@@ -118,8 +123,8 @@ class WorkflowBlock(Block):
 
     def queues(self) -> Iterable[Usage]:
         if self._runner is not None:
-            yield from (self._runner.workload.usage, *self._places.values())
-            if THREADS in self._runner.workload.pools.values():
+            yield from (self._runner.workload.usage, *self._slots.values())
+            if any(each.pool == THREADS for each in self._runner.workflows.values()):
                 yield Usage("workflows", "threads", self.runtime.threads.busy, self.runtime.threads.size)
         if self._workers is not None and self._workers.size:
             yield self._workers.usage
@@ -149,8 +154,9 @@ class WorkflowBlock(Block):
         )
 
     async def _keep_sampling(self, runner: Runner) -> NoReturn:
-        indexes = {name: [runner.keys.queue(name)] for name in runner.queues}
-        indexes.setdefault(DEFAULT, []).extend(runner.keys.ready)
+        declared = self.runtime.app.declared(Queue)
+        indexes = {name: [runner.keys.ready_queue(name)] for name in declared}
+        indexes.setdefault(DEFAULT, []).extend(runner.keys.default_backlog)
         while True:
             with suppress(CoterieError):  # The last counts stay, so that an outage does not resolve an alert.
                 parked = await runner.store.scan(runner.keys.parked, limit=_MAX_COUNTED)
@@ -159,9 +165,9 @@ class WorkflowBlock(Block):
                     since, now = await waiting_since(runner, prefixes, _MAX_QUEUED), runner.clock.time()
                     self._queued[name,] = min(len(since), _MAX_QUEUED)
                     self._lag_s[name,] = max(0.0, now - min(since, default=now))
-                for name, queue in runner.queues.items():
-                    taken = len(await read_all(runner.store, runner.keys.places(name)))
-                    self._places[name] = Usage("workflow_queue", name, taken, queue.concurrency)
+                for name, queue in declared.items():
+                    taken = len(await read_all(runner.store, runner.keys.slots(name)))
+                    self._slots[name] = Usage("workflow_queue", name, taken, queue.concurrency)
             await asyncio.sleep(_SAMPLE_S)
 
     def status(self) -> Mapping[str, Any]:

@@ -1,7 +1,6 @@
 """The body of a run, as a state machine: it gets records, and says which calls it waits for.
 
-`AsyncBody` runs the function of a workflow on a `DeterministicLoop`. `SingleStep` is the body of a task,
-which needs no loop.
+It runs a workflow's function on a `DeterministicLoop`, and moves only when `answer` or `cancel` is called.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -28,7 +26,7 @@ from .positions import Positions
 from .records import FOREVER_S, Head
 from .signals import Signal
 
-__all__ = ["UNDO_SCOPES", "AsyncBody", "Body", "Continue", "Ended", "SingleStep", "body_here"]
+__all__ = ["UNDO_SCOPES", "Body", "Continue", "Ended", "body_here"]
 
 R = TypeVar("R")
 
@@ -55,79 +53,6 @@ class Ended(msgspec.Struct, frozen=True):
     error: BaseException | None = None
 
 
-class Body(ABC):
-    """A body that has run up to its first calls. It moves only when `answer` or `cancel` is called."""
-
-    def __init__(self) -> None:
-        self.open: dict[str, Recorded] = {}
-        """The calls that it waits for, by position."""
-        self.doomed: set[str] = set()
-        """The positions of the open steps that are to be interrupted."""
-        self.withdrawn: set[str] = set()
-        """The positions of the timers and waits that it has cancelled. They end without a record."""
-        self.undoable: dict[str, StepCall] = {}
-        """The steps that have an `undo` and may have had an effect, in the order of their records."""
-        self.ended: Ended | None = None
-        self.is_cancelled: bool = False
-        self._changed: dict[str, Recorded] = {}
-
-    @property
-    def mistake(self) -> Stuck | None:
-        """What its code has done wrong, if anything. Then it does not move any more."""
-        return None
-
-    def take_changes(self) -> list[Recorded]:
-        """Return the calls that were opened, doomed or withdrawn since the last time."""
-        changed, self._changed = self._changed, {}
-        return list(changed.values())
-
-    def to_undo(self) -> list[StepCall]:
-        """Return the steps to undo, the last one first."""
-        return list(reversed(self.undoable.values()))
-
-    @abstractmethod
-    def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
-        """End an open call at the time `at`, and run until the body waits again."""
-
-    @abstractmethod
-    def cancel(self, at: float, *, interrupt: bool) -> None:
-        """Cancel the run at the time `at`. With `interrupt`, all open steps count as interruptible."""
-
-    def close(self) -> None:  # noqa: B027 - a body without coroutines has nothing to end
-        """End its coroutines, because the run leaves memory."""
-
-    def _add(self, call: Recorded) -> None:
-        self.open[call.position] = self._changed[call.position] = call
-
-    def _remove(self, call: Recorded) -> None:
-        del self.open[call.position]
-        self._changed.pop(call.position, None)
-        self.doomed.discard(call.position)
-
-    def _doom(self, call: Recorded) -> None:
-        if call.position not in self.doomed:
-            self.doomed.add(call.position)
-            self._changed[call.position] = call
-
-
-class SingleStep(Body):
-    """The body of a task. It has one step, and ends as that does."""
-
-    def __init__(self, call: StepCall, *, is_cancelled: bool) -> None:
-        super().__init__()
-        self._add(call)
-        if is_cancelled:  # Nothing can come before or after it, so the cancellation needs no record.
-            self.cancel(0.0, interrupt=True)
-
-    def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
-        self._remove(call)
-        self.ended = Ended(value, error)
-
-    def cancel(self, at: float, *, interrupt: bool) -> None:
-        self.is_cancelled = True
-        self.doomed.update(self.open)
-
-
 class _NoHandles(Bindings):
     """What handles find in the body of a workflow: a read there could give another answer the next time."""
 
@@ -140,7 +65,7 @@ class _NoHandles(Bindings):
         raise Stuck(why)
 
 
-class AsyncBody(Body):
+class Body:
     """The body of a workflow: the coroutine that `function` returns, and the tasks that it creates."""
 
     def __init__(
@@ -154,7 +79,17 @@ class AsyncBody(Body):
         errors: ErrorRegistry,
         positions: Positions,
     ) -> None:
-        super().__init__()
+        self.open: dict[str, Recorded] = {}
+        """The calls that it waits for, by position."""
+        self.doomed: set[str] = set()
+        """The positions of the open steps that are to be interrupted."""
+        self.withdrawn: set[str] = set()
+        """The positions of the timers and waits that it has cancelled. They end without a record."""
+        self.undoable: dict[str, StepCall] = {}
+        """The steps that have an `undo` and may have had an effect, in the order of their records."""
+        self.ended: Ended | None = None
+        self.is_cancelled: bool = False
+        self._changed: dict[str, Recorded] = {}
         self.patches: Mapping[str, bool] = patches
         """Whether the run began with each patch of the workflow."""
         self.answers: dict[str, bytes] = answers
@@ -178,10 +113,23 @@ class AsyncBody(Body):
 
     @property
     def mistake(self) -> Stuck | None:
+        """What its code has done wrong, if anything. Then it does not move any more."""
         return self.loop.mistake
 
+    def take_changes(self) -> list[Recorded]:
+        """Return the calls that were opened, doomed or withdrawn since the last time."""
+        changed, self._changed = self._changed, {}
+        return list(changed.values())
+
+    def to_undo(self) -> list[StepCall]:
+        """Return the steps to undo, the last one first."""
+        return list(reversed(self.undoable.values()))
+
     def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
-        self._remove(call)
+        """End an open call at the time `at`, and run until the body waits again."""
+        del self.open[call.position]
+        self._changed.pop(call.position, None)
+        self.doomed.discard(call.position)
         waiter = self._waiters.pop(call.position)
         with self.loop.advance(at):
             if isinstance(waiter, Timer):
@@ -194,6 +142,7 @@ class AsyncBody(Body):
         self._end_turn()
 
     def cancel(self, at: float, *, interrupt: bool) -> None:
+        """Cancel the run at the time `at`. With `interrupt`, all open steps count as interruptible."""
         self.is_cancelled = True
         # An open pivot has not begun, or the run could not have been cancelled.
         steps = [
@@ -206,6 +155,7 @@ class AsyncBody(Body):
         self._end_turn()
 
     def close(self) -> None:
+        """End its coroutines, because the run leaves memory."""
         self.loop.unload()
         for _, coroutine in self._expected:
             if _is_unstarted(coroutine):
@@ -295,6 +245,14 @@ class AsyncBody(Body):
 
     # Within.
 
+    def _add(self, call: Recorded) -> None:
+        self.open[call.position] = self._changed[call.position] = call
+
+    def _doom(self, call: Recorded) -> None:
+        if call.position not in self.doomed:
+            self.doomed.add(call.position)
+            self._changed[call.position] = call
+
     def _wait_for(self, call: Recorded) -> asyncio.Future[Any]:
         future = self._waiters[call.position] = HeldFuture(self.loop, partial(self._on_cancel, call))
         self._add(call)
@@ -376,11 +334,11 @@ class AsyncBody(Body):
         return next((name for name, each in self._expected if _is_unstarted(each)), "")
 
 
-def body_here(what: str) -> AsyncBody:
+def body_here(what: str) -> Body:
     """Return the body that calls `what`; raise `InvalidArgument` outside of any."""
     here = CURRENT.get(None)
     body = None if here is None else here.execution
-    if not isinstance(body, AsyncBody):
+    if not isinstance(body, Body):
         raise InvalidArgument(
             f"{what} is for the body of a workflow",
             hint="declare the function with @app.workflow; within a step, call what you need directly",

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, Literal, TypeVar, overload
 
 from ...errors import InvalidArgument
-from .body import UNDO_SCOPES, AsyncBody, body_here
+from .body import UNDO_SCOPES, Body, body_here
 from .calls import Coro
 
 __all__ = ["first", "gather", "uninterrupted"]
@@ -51,7 +51,7 @@ def gather(*branches: Any, limit: int = _MAX_BRANCHES) -> Coro[Any]:
     return body.expect_await("gather", _gather(body, given, limit, tuple if given is branches else list))
 
 
-async def _gather(body: AsyncBody, branches: Iterable[Coro[Any]], limit: int, result: type[Any]) -> Any:
+async def _gather(body: Body, branches: Iterable[Coro[Any]], limit: int, result: type[Any]) -> Any:
     tasks: list[asyncio.Task[Any]] = []
     slots, failure = asyncio.Semaphore(limit), None
     try:
@@ -111,7 +111,7 @@ def first(*branches: Any) -> Coro[Any]:
     return body.expect_await("first", _first(body, given))
 
 
-async def _first(body: AsyncBody, branches: Sequence[Coro[Any]]) -> tuple[int, Any]:
+async def _first(body: Body, branches: Sequence[Coro[Any]]) -> tuple[int, Any]:
     tasks: list[asyncio.Task[Any]] = []
     steps: list[set[str]] = [set() for _ in branches]
     for branch, scope in zip(branches, steps, strict=True):
@@ -157,7 +157,7 @@ def _given(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
     return arguments[0]
 
 
-def _start(body: AsyncBody, branch: Any, context: Context) -> asyncio.Task[Any]:
+def _start(body: Body, branch: Any, context: Context) -> asyncio.Task[Any]:
     """Run a branch in a task. A bug in it parks the run at once, before other branches react to it."""
     if not asyncio.iscoroutine(branch):
         branch = body.refuse(f"{_BRANCH}, not {branch!r:.100}")

@@ -6,27 +6,28 @@ import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from copy import deepcopy
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from ...errors import Outcome
+from ...errors import Diverged, Outcome, Parked
 from ...kernel import SelfRecording
+from ...kernel.executions import Failed
 from ...kernel.retry import Retry
-from ...ports.codec import Codec
+from ...ports.codec import Codec, is_immutable
 from ...ports.context import RunInfo
+from ...ports.store import Check
 from .records import UNDO, Cause, Head
 from .signals import Signal
 
 __all__ = [
-    "IMMUTABLE",
     "Arguments",
     "Coro",
     "Recorded",
-    "RecordedElsewhere",
     "RunningStep",
     "SleepCall",
     "StepCall",
+    "StepKind",
     "UndoCall",
     "WaitCall",
     "salted",
@@ -35,8 +36,6 @@ __all__ = [
 R = TypeVar("R")
 Coro: TypeAlias = Coroutine[Any, Any, R]
 """Unlike with `Awaitable`, type checkers report one that nobody awaits."""
-
-IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
 
 
 class Arguments(msgspec.Struct, frozen=True):
@@ -49,25 +48,35 @@ class Arguments(msgspec.Struct, frozen=True):
 
     def isolated(self) -> Arguments:
         """Return a copy. A replay skips the step, so the body must not see what a step changes."""
-        if IMMUTABLE.issuperset(map(type, (*self.positional, *self.keywords.values()))):
+        if all(map(is_immutable, (*self.positional, *self.keywords.values()))):
             return self
         shared = {id(each): each for each in self.clients}
         return Arguments(*deepcopy((self.positional, self.keywords), shared), self.clients)
 
 
-class RecordedElsewhere(ABC):
-    """A function that commits in another database, and keeps its own record there."""
+class StepKind(ABC):
+    """How a run executes one kind of step. `kinds.py` has those of the core; an instance wraps a function."""
 
-    is_plain: bool
+    records_itself: bool = False
+    """Whether the step's only effect is a commit that also stores its record."""
+    commits_elsewhere: bool = False
+    """Whether it is one transaction in another database, where a further attempt finds its result."""
+    is_a_run: bool = False
+    """Whether it only waits for another run. It keeps no node busy, and whatever it raises is final."""
+    is_plain: bool = False
     """Whether it needs a thread."""
 
     @abstractmethod
-    async def attempt(self, step: RunningStep, given: Arguments) -> Any:
-        """Run it as `step`, or return the result of an earlier attempt that has committed."""
+    def attempt(self, step: RunningStep, given: Arguments) -> Coro[Any]:
+        """Make one attempt, and return the result."""
 
-    @abstractmethod
     async def settle(self, step: RunningStep, cause: Cause) -> bool:
-        """Return whether an attempt has committed. If not, none ever will: they raise `cause`."""
+        """Give the step up for this `cause`, and return whether it may have left an effect."""
+        return cause.outcome is Outcome.UNKNOWN
+
+    def parks(self, failed: Failed, *, has_effects: bool) -> bool:
+        """Return whether the run needs a person if the step gives up. Otherwise the step has failed."""
+        return isinstance(failed.error, Diverged | Parked)
 
 
 class StepCall(msgspec.Struct, kw_only=True, eq=False):
@@ -89,7 +98,7 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     repeatable: bool
     interruptible: bool
     is_of_a_task: bool = False
-    """Whether the body is that of a task, which calls the same steps in every replay."""
+    """Whether it belongs to a task, which makes the same steps in every replay."""
 
     @property
     def is_transaction(self) -> bool:
@@ -137,10 +146,10 @@ Recorded: TypeAlias = StepCall | SleepCall | WaitCall | UndoCall
 class RunOfStep(Protocol):
     """What a step can ask of its run."""
 
-    @property
-    def head(self) -> Head:
-        """Its state."""
-        ...
+    head: Head
+    version: int
+    """That of its head, which does not change during an attempt, unless the run is cancelled."""
+    checks: tuple[Check, ...]
 
     @property
     def is_leaving(self) -> bool:
@@ -156,11 +165,12 @@ class RunOfStep(Protocol):
         ...
 
 
-class RunningStep(NamedTuple):
-    """The step that the running code belongs to. `key` is that of its record."""
+class RunningStep(msgspec.Struct, frozen=True):
+    """The step that the running code belongs to. `key` is unique to the step, or to its undo."""
 
     key: str
     run: RunOfStep
+    call: StepCall
     attempt: int = 1
 
     @property

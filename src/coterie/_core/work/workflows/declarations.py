@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import update_wrapper
-from typing import Any, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from ...errors import InvalidConfiguration
 from ...kernel.declarations import Declarations
@@ -44,6 +44,12 @@ class TaskOptions(TypedDict, total=False):
     """How much memory that process may have in all, with what the program imports."""
     repeatable: bool
     """As for `step`."""
+    crashed: Literal["again", "fail"]
+    """Whether a run whose node has died runs `"again"`, which is the default, or fails with `NodeLost`."""
+    keep_s: float | None
+    """How long a run is kept after it has succeeded. With 0, it leaves no result, and its id is free at once.
+
+    By default this is the setting `runs_s`. A run that has failed is kept for at least that long."""
 
 
 class TaskDecorator(Protocol):
@@ -108,6 +114,7 @@ class WorkflowDeclarations(Declarations):
         *,
         name: str = "",
         version: int = 1,
+        former_names: tuple[str, ...] = (),
         **options: Unpack[TaskOptions],
     ) -> TaskDecorator: ...
     def task(
@@ -116,6 +123,7 @@ class WorkflowDeclarations(Declarations):
         *,
         name: str = "",
         version: int = 1,
+        former_names: tuple[str, ...] = (),
         **options: Unpack[TaskOptions],
     ) -> Any:
         """Declare a durable job: once it is started, some node runs it, even if nodes die.
@@ -123,10 +131,14 @@ class WorkflowDeclarations(Declarations):
             run = await send_invoice.start(order.id)     # or send_invoice.sync.start(order.id)
 
         An `async def` runs on the event loop, and a plain `def` on a thread. A node takes a run only if it
-        has a thread, or a worker process, for it. The function runs at least once; what it does through
-        handles happens once. A task is a workflow with one step, and has all the methods of one. See
-        `TaskOptions`, and `workflow` for the other parameters.
+        has a thread or a worker process for it, and runs at most 100 `async` tasks that have no queue. The
+        function runs at least once; what it does through handles happens once. A task has all the methods of
+        a workflow. See `TaskOptions`, and `workflow` for the other parameters.
+
+        After renaming a task, list its `former_names`. Runs that were started under them then call it too.
         """
+        if isinstance(former_names, str):
+            raise InvalidConfiguration(f"former_names must be a tuple of names: ({former_names!r},)")
         if unknown := options.keys() - TaskOptions.__annotations__.keys():
             raise InvalidConfiguration(
                 f"a task has no option {min(unknown)!r}",
@@ -139,6 +151,12 @@ class WorkflowDeclarations(Declarations):
                     f"{function!r} has no name for a task",
                     hint="pass name=...; @app.every and @app.cron belong above @app.task",
                 )
+            task = declare_as(called, function)
+            for former in former_names:
+                declare_as(former, function)
+            return task
+
+        def declare_as(called: str, function: Any) -> Workflow[..., Any]:
             task: Task[..., Any] = Task(called, function, version, payload_hook=self.payload_hook, **options)
             task.errors = self.errors
             if task.job is not None:

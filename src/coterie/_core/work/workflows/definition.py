@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
 import msgspec
 
@@ -26,7 +26,7 @@ from ...ports.codec import (
     result_codec,
 )
 from ...ports.ranges import Range
-from .body import AsyncBody, Body
+from .body import Body
 from .calls import Coro
 from .loop import Stuck
 from .options import Options
@@ -49,9 +49,13 @@ class WorkflowDefinition(Generic[P, R]):
     kind = "workflow"
     """What messages call it."""
     pool = ""
-    """The pool of a node in which each run needs a place, if any."""
+    """The pool of a node in which each run needs a slot, if any."""
     expires: float | datetime | None = None
     """The default for the option `expires`."""
+    keep_s: float | None = None
+    """How long a run is kept after it has succeeded, if not for the node's default."""
+    crashed: Literal["again", "fail"] = "again"
+    """What becomes of a step whose node has died."""
 
     def __init__(
         self,
@@ -118,7 +122,7 @@ class WorkflowDefinition(Generic[P, R]):
         errors: ErrorRegistry,
     ) -> Body:
         """Return the body of a run; raise `InvalidArgument` if this version has other parameters."""
-        return AsyncBody(
+        return Body(
             functools.partial(self._function, **self._decode(arguments)),
             node=node,
             head=head,
@@ -130,7 +134,7 @@ class WorkflowDefinition(Generic[P, R]):
 
     def _decode(self, arguments: bytes) -> dict[str, Any]:
         given = self.arguments.decode(arguments)
-        return {name: getattr(given, name) for name in self._signature.parameters}
+        return msgspec.structs.asdict(given)
 
     def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
         """Raise `InvalidArgument` if this version lacks one of the parameters, or a field inside of one."""

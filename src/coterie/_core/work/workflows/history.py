@@ -11,23 +11,27 @@ from contextlib import aclosing, suppress
 import msgspec
 
 from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
-from ...kernel import Attempts, StepRecord, read_all, read_record
+from ...kernel import Attempts, StepRecord
 from ...kernel.claims import Lost
-from ...kernel.commits import erase, in_parts
+from ...kernel.commits import erase
 from ...kernel.reading import pages
 from ...ports.context import context_of, principal_in
 from ...ports.stepping import within
-from ...ports.store import ABSENT, Check, Commit, Entry, Put
+from ...ports.store import ABSENT, Check, Entry
 from ...ports.wire import to_failure
 from .keys import path_in_index, waits_since
-from .ownership import OwnedRun
+from .ownership import OwnedRun, read_records
 from .records import (
+    ASIDE,
     CANCEL,
+    CANCELLED,
     CHILD,
     FOREVER_S,
+    TASK_STEP,
     UNDO,
     UNTIL,
     Cause,
+    Detail,
     Head,
     Status,
     encode,
@@ -36,7 +40,6 @@ from .records import (
     read_answers,
     read_detail,
     read_head,
-    read_past,
     step_numbers,
 )
 from .runs import Runs
@@ -57,8 +60,6 @@ __all__ = [
 
 _PAGE = 500
 _TERMINATE_S = 60.0
-_MAX_COPIED = 30
-"""How many records one commit writes: etcd takes up to 1.5 MiB, and each may have 32 KiB and be encoded."""
 
 
 class Filter(msgspec.Struct, frozen=True, kw_only=True):
@@ -136,7 +137,8 @@ async def count_runs(runs: Runs, status: Status, *, limit: int) -> Counter[str]:
 def _indexes(runs: Runs, status: Status, queue: str = "") -> tuple[str, ...]:
     keys = runs.keys
     if status is Status.DUE:
-        return keys.due, keys.queue(queue) if queue else keys.queues
+        others = (f"{keys.ready}{queue}~", keys.ready + ASIDE, keys.ready_queue(CANCELLED))
+        return (keys.timers, keys.ready_queue(queue), *others) if queue else (keys.timers, keys.ready)
     return ({Status.PARKED: keys.parked, Status.RUNNING: keys.owned}.get(status, keys.ended(status)),)
 
 
@@ -162,17 +164,13 @@ async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, StepRecord]]:
 
 async def _past_of(runs: Runs, head: Head) -> list[tuple[str, StepRecord]]:
     """Return the records of a run, or of its last turn, with their positions, as `past_records` does."""
-    payloads = runs.payloads(head.path)
-    if head.has_ended:
-        entry = await runs.store.get(runs.keys.past(head.path))
-        return [] if entry is None else read_past(await payloads.read(entry.value))
-    prefix, records = runs.keys.journal(head.path, head.turn), {}
-    for entry in await read_all(runs.store, prefix):
-        if "/" in entry.key[len(prefix) :]:
-            continue  # A page of a step's execution.
-        record = read_record(entry.value)
-        result = await payloads.read(record.result)
-        records[entry.key[len(prefix) :]] = msgspec.structs.replace(record, result=result)
+    records, _ = await read_records(runs, head)
+    if head.has_ended and not head.journal:  # A task: its head says all about its only step.
+        detail = Detail(
+            head.ended, cause=head.cause, attempts=head.attempts, took_s=head.ended - head.began, number=1
+        )
+        result = await runs.payloads(head.path).read(head.result)
+        records[TASK_STEP] = StepRecord(head.workflow.partition("@")[0], result, encode(detail))
     return past_records(records)
 
 
@@ -185,14 +183,9 @@ async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
 
 async def last_step_at(runs: Runs, head: Head) -> float:
     """Return when a run that is in progress has ended its last step, or when it began."""
-    last = max(head.began, head.created)  # A fork has begun before it was created.
-    prefix = runs.keys.journal(head.path, head.turn)
-    async for entries in pages(runs.store, prefix, size=_PAGE):
-        details = (
-            read_record(entry.value).detail for entry in entries if "/" not in entry.key[len(prefix) :]
-        )
-        last = max([last, *(read_detail(detail).at for detail in details if detail)])
-    return last
+    records, _ = await read_records(runs, head)
+    # A fork has begun before it was created.
+    return max(head.began, head.created, *(read_detail(record.detail).at for record in records.values()))
 
 
 async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
@@ -229,11 +222,20 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     to = path_of(head.workflow, new_id)
     payloads = runs.payloads(to)
     now = runs.clock.time()
+    copies = {
+        position: StepRecord(
+            record.name, record.result, encode(msgspec.structs.replace(details[position], copied=True))
+        )
+        for position, record in before.items()
+    }
     new = Head(
         workflow=head.workflow,
         id=new_id,
-        status=Status.PARKED,
+        status=Status.DUE,
+        due=now,
+        ready=True,
         arguments=await payloads.keep(head.arguments),
+        journal=await payloads.keep(encode(copies)),
         digest=head.digest,
         created=now,
         salt=now,
@@ -247,23 +249,12 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         priority=head.priority,
         attributes=head.attributes,
         context=context_of(None, principal_in(head.context)),
-        error=f"the steps of {path} were not copied to the end: cancel this run, and fork again",
     )
     try:
-        version = await runs.store.commit(runs.keys.change(None, ABSENT, new))
+        await runs.store.commit(runs.keys.change(None, ABSENT, new))
     except Conflict:
         raise Conflict(f"the run {to} already exists", hint="give the new one another id") from None
-    prefix = runs.keys.journal(to, 0)
-    puts = []
-    for position, record in before.items():
-        detail = msgspec.structs.replace(details[position], copied=True)
-        copy = StepRecord(record.name, await payloads.keep(record.result), encode(detail))
-        puts.append(Put(f"{prefix}{position}", encode(copy)))
-    unchanged = (Check(runs.keys.head(to), version),)
-    for first in range(0, len(puts), _MAX_COPIED):
-        for part in in_parts(runs.store, Commit(tuple(puts[first : first + _MAX_COPIED]), (), unchanged)):
-            await runs.store.commit(part)
-    await runs.resume(to)
+    runs.announce(new)
     return to
 
 
@@ -275,12 +266,18 @@ async def restart(runs: Runs, path: str) -> bool:
     head, version = await runs.find(path)
     if head.status is not Status.PARKED:
         return False
-    prefix = runs.keys.journal(path, head.turn)
-    names = {entry.key[len(prefix) :] for entry in await read_all(runs.store, prefix)}
-    if head.mismatch:
-        stale = [] if head.mismatch + CHILD in names else [head.mismatch + UNTIL]
-    else:
-        stale = [name for name in names if name.partition("/")[0] not in names and not name.endswith(CHILD)]
+    prefix, (records, entries) = runs.keys.journal(path, head.turn), await read_records(runs, head)
+    names = {entry.key[len(prefix) :] for entry in entries}
+    if not head.mismatch:
+        inner = (name for name in names if "/" in name and not name.endswith(CHILD))
+        stale = [name for name in inner if name.partition("/")[0] not in records]
+    elif head.mismatch + CHILD in names:
+        stale = []
+    else:  # The start may be in any page. So all other records move into the head, and the pages go.
+        records.pop(head.mismatch + UNTIL, None)
+        rewritten = msgspec.structs.replace(head, journal=await runs.payloads(path).keep(encode(records)))
+        version = await runs.store.commit(runs.keys.change(head, version, rewritten))
+        stale = [name for name in names if "/" not in name]
     # From the end, so that an interruption leaves no gap.
     keys = [prefix + name for name in sorted(stale, reverse=True)]
     await erase(runs.store, keys, (Check(runs.keys.head(path), version),))
@@ -302,21 +299,25 @@ async def _terminate(runs: Runs, path: str) -> bool:
         head, version = await runs.find(path)
         if head.has_ended:
             return False
-        run = OwnedRun(runs, head, version, adopted=True)
-        # First fence the owner and keep other nodes away, so that the journal stops growing.
-        frozen = msgspec.structs.replace(
-            head.released(runs.clock.time() + FOREVER_S),
-            ready=False,
-            queued=False,
-            error="is being terminated; if this lasts, terminate it again",
-        )
+        run = OwnedRun(runs, head, version)
         with suppress(Lost):
-            if await run.replace(frozen, Commit()):
-                await run.load_answers()
-                await run.end(
-                    status=Status.CANCELLED, cause=cause, error="was terminated without being undone"
-                )
-                return True
+            # First fence the owner and keep other nodes away, so that the journal stops growing.
+            await run.move(
+                status=Status.DUE,
+                due=runs.clock.time() + FOREVER_S,
+                ready=False,
+                owner="",
+                signals=(),
+                error="is being terminated; if this lasts, terminate it again",
+            )
+            await runs.tell_owner(head)
+            await run.load()
+            await run.load_answers()
+            error = "was terminated without being undone"
+            await run.end(status=Status.CANCELLED, cause=cause, error=error, journal=run.history())
+            if head.slot:
+                runs.notify(head.queue)
+            return True
     raise Conflict(f"the run {path} changed during each attempt to terminate it")
 
 

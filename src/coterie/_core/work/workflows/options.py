@@ -33,6 +33,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     longest_s: float = math.inf
     timeout_s: float | None = None
     expires: float | datetime | None = None
+    unique: bool = False
 
     def __post_init__(self) -> None:
         at, queue = self.at, self.queue
@@ -63,6 +64,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         expires = self.expires
         if not (expires is None or (expires.tzinfo if isinstance(expires, datetime) else _is_time(expires))):
             raise InvalidArgument(f"expires takes seconds, or a time with a time zone, not {expires!r:.60}")
+        if self.unique and (not self.id or self.debounce_s):
+            raise InvalidArgument(
+                "unique needs an id, and cannot be combined with debounce_s",
+                hint="options(id=user, unique=True).start(user)",
+            )
         self._check_debouncing()
         check_attributes(self.attributes)
 

@@ -1,6 +1,13 @@
-"""The head and the journal of a run, as its owner reads and writes them.
+"""A run as its owner stores it: one entry, with the journal inside.
 
-The head is the run's `Claim`. So a node that was replaced, or whose run was cancelled, cannot write any more.
+The version of the head is the fence. So a node that was replaced, or whose run was cancelled, cannot write.
+
+New records wait in memory for the next commit. The run commits before an outside effect, before a wait, and
+at its end. A transaction is such a commit itself, and takes along all that waits, even the run's start.
+
+A commit writes all records into the head, as long as they are small and no other call is in progress: calls
+depend on the head's version. Otherwise the run spills. From then on, each commit writes its new records as a
+page of their own, and leaves the head alone. The journal is the union of the head's records and all pages.
 """
 
 from __future__ import annotations
@@ -9,139 +16,338 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
-from ...errors import Conflict, InvalidArgument, LeaseLost
-from ...kernel import Journal, StepRecord, read_record
-from ...kernel.claims import Claim, Lost
+from ...errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Unavailable
+from ...kernel import Journal, StepRecord, read_all, read_record
+from ...kernel.claims import Lost
 from ...kernel.commits import erase, joined, size_of
-from ...kernel.executions import patiently
+from ...kernel.executions import OUTAGES, is_cancelled, patiently
 from ...kernel.reading import pages
-from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
-from .calls import Recorded
+from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put, Store, version_of
 from .keys import Keys
 from .loop import Stuck
-from .payloads import MAX_BYTES, Payloads, RunJournal, pieces_of
-from .records import Head, Parent, encode, past_records, read_answers, read_signals
+from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim, pieces_of
+from .records import (
+    UNTIL,
+    Head,
+    Parent,
+    Status,
+    encode,
+    past_records,
+    read_answers,
+    read_head,
+    read_journal,
+    read_signals,
+)
 from .runs import Runs
 
-__all__ = ["OwnedRun", "stale_pieces"]
+__all__ = ["OwnedRun", "read_records", "stale_pieces"]
 
 _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
-
+_MAX_INLINE_BYTES = 1500
+"""How large the arguments and the journal in a head may be. PostgreSQL compresses rows of over 2 kB."""
 _MANY_RECORDS = 10_000
 """A node that takes over a run needs about a second to read this many records."""
 _REPORT = "-report/"
-"""After the key of a step. With the slash, the journal deletes these entries but does not replay them."""
+"""After the key of a step. With the slash, these entries are deleted with the pages, but are no pages."""
+
+
+class _Write(NamedTuple):
+    """A commit that stores `records`, and with them `head`, unless that is None."""
+
+    commit: Commit
+    head: Head | None
+    records: Mapping[str, StepRecord]
 
 
 class OwnedRun:
-    """A run, for the node that owns it. `adopted` says that another node may have worked on it before."""
+    """A run, for the node that owns it. If `version` is `ABSENT`, its first commit will create it."""
 
-    def __init__(self, runs: Runs, head: Head, version: int, *, adopted: bool) -> None:
+    fences: tuple[Fence, ...] = ()
+    is_branching: bool = False
+    """Whether calls are in progress in tasks of their own."""
+    _has_warned = False
+
+    def __init__(self, runs: Runs, head: Head, version: int) -> None:
         self.runs: Runs = runs
         self.path: str = head.path
-        self.payloads: Payloads = runs.payloads(self.path)
-        self.payloads.has_pieces = adopted
+        self.key: str = runs.keys.head(self.path)
+        self.head: Head = head
+        """The run's state. The next commit stores it, if it is not `stored`."""
+        self.stored: Head | None = head if version else None
+        self.version: int = version
+        self.checks: tuple[Check, ...] = (Check(self.key, version),)
+        """What only the owner's commits pass."""
+        self.records: dict[str, StepRecord] = {}
+        """The records of the body's calls and their undos, by position."""
         self.answers: dict[str, bytes] = {}
         """The run's answers to queries, by name."""
-        put = Put(runs.keys.head(self.path), encode(head))
-        self.claim: Claim = Claim(runs.store, put, version, runs.entropy.random)
-        self.deferred: tuple[str, StepRecord] | None = None
-        """A record with its key that is not stored yet; see `defer`."""
-        self.changing_head: asyncio.Lock = asyncio.Lock()
-        """Held while this node writes a new head for the run, or finds out whether it still owns it."""
+        self.writing: asyncio.Lock = asyncio.Lock()
+        """Held while this node stores records or the head, or finds out whether it still owns the run."""
+        self.created: asyncio.Future[bool] | None = None
+        """For the caller who starts a run that is not stored yet. False means that nothing was stored."""
+        self.is_in_doubt: bool = False
+        """Whether a write of the head has got no answer, and so may still arrive."""
+        self.has_stray_keys: bool = False
+        """Whether a failed attempt may have left entries that `journal.keys` does not have."""
+        self.payloads: Payloads = runs.payloads(self.path, self)
+        self.journal: Journal = self._open_journal()
+        """Where the executions of steps keep their own pages."""
+        self._unstored: dict[str, StepRecord] = {}
+        self._pages = 0  # How many this owner has drafted, or 1 if only earlier owners have spilled.
         self._stored_answers: Mapping[str, bytes] = {}
-        self._storing_answers = asyncio.Lock()
-        self._wrote(head)
-        self.journal: Journal = self._open_journal(new=not adopted)
 
-    def key_of(self, call: Recorded) -> str:
-        """Return the key of a call's record."""
-        return self.journal.prefix + call.position
-
-    def _wrote(self, head: Head) -> None:
-        self.head: Head = head
-        self.payloads.checks = self.claim.checks
-
-    def _open_journal(self, *, new: bool) -> Journal:
+    def _open_journal(self) -> Journal:
         prefix = self.runs.keys.journal(self.path, self.head.turn)
-        return RunJournal(self.runs.store, prefix, owner=self.claim, new=new, payloads=self.payloads)
+        return RunJournal(self.runs.store, prefix, owner=self, payloads=self.payloads)
 
-    async def read(self) -> Mapping[str, tuple[StepRecord, int]]:
-        """Return the records of the run with their versions, by key."""
-        known = self.journal.records
-        return await self.answer(self.journal.read) if known is None else known
+    async def load(self) -> None:
+        """Read what earlier owners have stored."""
+        self.payloads.has_pieces = True
+        self.records, entries = await self.answer(partial(read_records, self.runs, self.head))
+        self.journal.keys.update(entry.key for entry in entries)
+        self._pages = int(any(_is_page(entry, self.journal.prefix) for entry in entries))
 
-    async def history(self) -> list[tuple[str, StepRecord]]:
-        """Return the records of the body's calls and their undos, with their positions, in order."""
-        skip = len(self.journal.prefix)
-        return past_records({key[skip:]: record for key, (record, _) in (await self.read()).items()})
+    async def arguments(self) -> bytes:
+        """Return the encoded arguments of the run."""
+        kept = self.head.arguments
+        return kept if is_verbatim(kept) else await self.answer(partial(self.payloads.read, kept))
 
-    async def put(self, key: str, record: StepRecord) -> Put:
-        """Return the write of a record; raise `Stuck` if its result cannot be stored."""
-        try:
-            return await self.answer(partial(self.journal.put, key, record))
-        except InvalidArgument as error:
-            raise Stuck(f"the result of the step {record.name!r} cannot be stored: {error}") from error
+    # Records.
 
-    async def write(self, key: str, record: StepRecord, start: tuple[str, StepRecord] | None = None) -> None:
-        """Write a record that no transaction competes for; raise `Lost` if this node is not the owner.
+    @property
+    def is_saved(self) -> bool:
+        """Whether the Store has all that this node knows of the run."""
+        return not self._unstored and self.head is self.stored
 
-        The `start` of the next step goes into the same commit.
+    def add(self, position: str, record: StepRecord) -> None:
+        """Add a record, which the next commit stores. It replaces the record of the call's start."""
+        self.records[position] = self._unstored[position] = record
+        self.records.pop(position + UNTIL, None)
+
+    async def save(self) -> None:
+        """Store all that waits for a commit. Raises `Lost` if this node is not the owner."""
+        if not self.is_saved:
+            await self.store({})
+
+    async def move(self, **changes: Any) -> None:
+        """Change fields of the head, and `save`."""
+        await self.store(changes)
+
+    async def store(
+        self,
+        changes: Mapping[str, Any],
+        also: Commit | None = None,
+        new: tuple[str, StepRecord] | None = None,
+    ) -> bool:
+        """Do as `move`, in one commit with `also` and with a `new` record. Return False if a check fails.
+
+        Then nothing has changed. A `new` record fails if a transaction has committed one for its position.
         """
-        journal, before = self.journal, len(self.journal.keys)
-        is_plain = self.payloads.is_plain(record.result)
-        puts = [Put(key, encode(record)) if is_plain else await self.put(key, record)]
-        journal.keys.add(key)
-        if start is not None:
-            puts.append(await self.put(*start))
-        while True:
-            version = self.claim.version
-            if await self.claim.insist(Commit(tuple(puts), (), journal.conditions(key).checks)) is not None:
-                break
-            async with self.changing_head:
-                if self.claim.version == version:  # Otherwise this node itself has changed the head.
-                    raise Lost
-        journal.add(key, record)
-        if start is not None:
-            journal.add(*start)
-        if before < _MANY_RECORDS <= before + len(puts):
-            _log.warning(
-                "the run %s has %d records: continue_as_new would speed up its recovery",
-                self.path,
-                _MANY_RECORDS,
+        async with self.writing:
+            if self.is_in_doubt:
+                await self._settle()
+            if new is not None and new[0] in self.records:
+                return False
+            if not (changes or also or new) and self.is_saved:  # Another branch was faster.
+                return True
+            write = await self._draft(replace(self.head, **changes) if changes else self.head, new)
+            version = await self._insist(write.commit if also is None else joined(write.commit, also))
+            if version is not None:
+                self._note_stored(write, version)
+            return version is not None
+
+    async def transact(
+        self, position: str, record: StepRecord, send: Callable[[Commit], Awaitable[int]]
+    ) -> int:
+        """Let a transaction store its record. `send` adds the transaction's writes, and commits once."""
+        if self._pages and self.is_saved:  # The head stays as it is, so transactions can commit side by side.
+            return await self._transact(position, record, send)
+        async with self.writing:
+            return await self._transact(position, record, send)
+
+    async def _transact(
+        self, position: str, record: StepRecord, send: Callable[[Commit], Awaitable[int]]
+    ) -> int:
+        write = await self._draft(self.head, (position, record))
+        try:
+            version = await send(write.commit)
+        except Conflict:
+            raise
+        except BaseException as error:
+            self.is_in_doubt |= write.head is not None
+            if self.stored is None and isinstance(error, OUTAGES):
+                raise self._fail_to_create(error) from error
+            raise
+        self._note_stored(write, version)
+        return version
+
+    async def committed(self, position: str) -> StepRecord | None:
+        """Return the record of a transaction that has committed although it got no answer, or None."""
+        if self.is_in_doubt:
+            async with self.writing:
+                await self._settle()
+        if self._pages and position not in self.records:
+            entry = await self.answer(partial(self.runs.store.get, self.journal.prefix + position))
+            if entry is not None:
+                self.records |= read_journal(await self.answer(partial(self.payloads.read, entry.value)))
+        return self.records.get(position)
+
+    async def _draft(self, head: Head, new: tuple[str, StepRecord] | None) -> _Write:
+        """Return the write of `head`, of the records that wait, and of a `new` one."""
+        records, change = dict(self._unstored), self.runs.keys.change
+        if new is not None:
+            records[new[0]] = new[1]
+        if not records:
+            return _Write(change(self.stored, self.version, head), head, records)
+        if not self._pages and not self.is_branching:
+            journal = encode(self.records | records)
+            if len(journal) + len(head.arguments) <= _MAX_INLINE_BYTES:
+                has_moved, head = (
+                    head is not self.stored,
+                    replace(head, journal=self.payloads.encode(journal)),
+                )
+                if has_moved:
+                    return _Write(change(self.stored, self.version, head), head, records)
+                return _Write(Commit((Put(self.key, encode(head)),), (), self.checks), head, records)
+        self._pages += 1
+        # The page of a `new` record is named after its position, so that only one of them can ever land.
+        key = self.journal.prefix + (f"{head.claims}-{self._pages}" if new is None else new[0])
+        self.journal.keys.add(key)
+        page = Put(key, await self._keep(encode(records), "the results of the run's steps"))
+        commit = Commit((page,), (), (*self.checks, Check(key, ABSENT)))
+        if head is self.stored:
+            return _Write(commit, None, records)
+        return _Write(joined(change(self.stored, self.version, head), commit), head, records)
+
+    def _note_stored(self, write: _Write, version: int) -> None:
+        for position, record in write.records.items():
+            if self._unstored.pop(position, None) is None and not position.endswith(UNTIL):
+                self.records[position] = record
+        if write.head is not None:
+            self.adopt(write.head, version)
+        elif len(self.records) >= _MANY_RECORDS and not self._has_warned:
+            self._has_warned = True
+            text = "the run %s has %d records: continue_as_new would speed up its recovery"
+            _log.warning(text, self.path, _MANY_RECORDS)
+
+    def adopt(self, head: Head, version: int) -> None:
+        """Note that the Store has this head, and that the run still belongs to this node."""
+        self.head = self.stored = head
+        self.version, self.checks = version, (Check(self.key, version),)
+        if self.created is not None and not self.created.done():
+            self.created.set_result(True)
+
+    # Commits without an answer.
+
+    async def _insist(self, commit: Commit) -> int | None:
+        """Make a commit however long the Store is away. Return its revision, or None if a check has failed.
+
+        It must have `checks`. Its first write shows whether it has landed. Raises `Lost` if the run has
+        another owner.
+        """
+        try:
+            return await self.runs.store.commit(commit)  # Almost always, that is all.
+        except (asyncio.CancelledError, CoterieError) as error:
+            if is_cancelled():
+                self.is_in_doubt |= bool(commit.puts) and commit.puts[0].key == self.key
+                raise
+            if self.stored is None:
+                raise self._fail_to_create(error) from error
+            if not isinstance(error, (asyncio.CancelledError, Conflict, *OUTAGES)):
+                raise
+        return await self.answer(partial(self._commit_again, commit))
+
+    async def _commit_again(self, commit: Commit) -> int | None:
+        with suppress(Conflict):  # Perhaps with an earlier attempt whose answer was lost.
+            return await self.runs.store.commit(commit)
+        key, value = (commit.puts[0].key, commit.puts[0].value) if commit.puts else (commit.deletes[0], None)
+        entry = await self.runs.store.get(key)
+        has_landed = (entry and entry.value) == value
+        if not has_landed or key != self.key:
+            await self.check_owned()
+        return version_of(entry) if has_landed else None
+
+    def _fail_to_create(self, error: BaseException) -> Lost:
+        """Tell the caller of an outage, rather than wait it out with a run that nobody else knows."""
+        if not isinstance(error, Conflict | InvalidArgument | LeaseLost):
+            self.is_in_doubt = True
+            if self.created is not None and not self.created.done():
+                self.created.set_exception(
+                    error if isinstance(error, CoterieError) else Unavailable(repr(error))
+                )
+        return Lost()
+
+    async def _settle(self) -> None:
+        """Give the head a new version, so that a write without an answer has either landed or never will."""
+        store, stored = self.runs.store, self.stored
+        while (entry := await self.answer(partial(store.get, self.key))) and entry.version == self.version:
+            with suppress(Conflict):
+                await self.answer(
+                    partial(store.commit, Commit((Put(self.key, entry.value),), (), self.checks))
+                )
+        if entry is None or stored is None:
+            raise Lost
+        head, pivot = read_head(entry.value), self.head.pivot
+        if not head.has_claim_of(stored) or head.cause != stored.cause:
+            raise Lost
+        if head.journal:
+            self.records = (
+                read_journal(await self.answer(partial(self.payloads.read, head.journal))) | self.records
             )
+        self.adopt(head, entry.version)
+        self.is_in_doubt = False
+        if pivot != head.pivot:
+            self.head = replace(head, pivot=pivot)
 
-    def defer(self, key: str, record: StepRecord) -> None:
-        """Add a record, to be stored before the run does anything else, or else by the commit of its end."""
-        self.deferred = key, record
-        self.journal.add(key, record)
+    async def check_owned(self) -> None:
+        """Raise `Lost` if this node does not own the run any more."""
+        version = self.version
+        if version_of(await self.answer(partial(self.runs.store.get, self.key))) != version == self.version:
+            raise Lost
 
-    async def write_deferred(self, start: tuple[str, StepRecord] | None = None) -> None:
-        """Store the record that was deferred, if there is one, and with it the `start` of the next step."""
-        if self.deferred is not None:
-            await self.write(*self.deferred, start)
-            self.deferred = None
+    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
+        """Await the end of a child, which is the step at `position`."""
+        return await waiting
+
+    async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Return what the Store answers to `ask`. While it does not answer, the run waits."""
+        return await patiently(ask, self.runs.entropy.random)
+
+    # Other entries.
+
+    async def commit(self, puts: tuple[Put, ...], *checks: Check) -> bool:
+        """Write entries beside the head, and return False if one of `checks` fails. Raises `Lost`."""
+        await self.save()
+        async with self.writing:
+            return await self._insist(Commit(puts, (), (*self.checks, *checks))) is not None
+
+    async def delete(self, keys: Sequence[str]) -> None:
+        """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
+        try:
+            await self.answer(partial(erase, self.runs.store, keys, self.checks))
+        except Conflict:
+            raise Lost from None
 
     async def store_answers(self, *extra: Put) -> None:
         """Store the run's answers to queries, if they have changed or there is more to write."""
-        async with self._storing_answers:
-            answers = dict(self.answers)
-            if extra or answers != self._stored_answers:
-                commit = Commit((self._put_answers(), *extra), (), self.claim.checks)
-                if await self.claim.insist(commit) is None:
-                    raise Lost
+        if extra or self.answers != self._stored_answers:
+            await self.save()
+            async with self.writing:
+                answers = dict(self.answers)
+                await self._insist(Commit((self._put_answers(), *extra), (), self.checks))
                 self._stored_answers = answers
 
     async def report(self, key: str, query: str, answer: bytes) -> None:
         """Store the answer to a query, and note that the step with this key has given it."""
-        put = await self.put(f"{key}{_REPORT}{query}", StepRecord(query, answer))
+        put = await self.journal.put(f"{key}{_REPORT}{query}", StepRecord(query, answer))
         self.answers[query] = answer
         await self.store_answers(put)
 
@@ -162,78 +368,113 @@ class OwnedRun:
         encoded = {name: self.runs.payload_hook.encode(value) for name, value in self.answers.items()}
         return Put(self.runs.keys.answers(self.path), encode(encoded), lease)
 
-    async def move(self, *extra: Put, **changes: Any) -> None:
-        """Change fields of the head and write `extra`; raise `Lost` if this node is not the owner."""
-        if not await self.replace(msgspec.structs.replace(self.head, **changes), Commit(extra)):
-            raise Lost
-
-    async def replace(self, head: Head, extra: Commit) -> bool:
-        """Replace the head in one commit with `extra`; return False if a check fails."""
-        await self.write_deferred()
-        async with self.changing_head:
-            version = await self.claim.insist(
-                joined(self.runs.keys.change(self.head, self.claim.version, head), extra)
-            )
-        if version is not None:
-            self._wrote(head)
-        return version is not None
-
-    async def next_turn(self, **changes: Any) -> None:
-        """Start the next turn, with an empty journal."""
-        old, began = sorted(self.journal.keys), self.runs.clock.time()
-        await self.move(turn=self.head.turn + 1, began=began, pivot="", takeovers=0, recorded=0, **changes)
-        self.journal = self._open_journal(new=True)
-        await self.delete([*old, *await self._stale_pieces(self.head.arguments)])
-
     async def mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
         """Return the pending signals, and a check that fails if they change."""
         key = self.runs.keys.mail(self.path)
         entry = await self.answer(partial(self.runs.store.get, key))
         return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
 
+    async def _keep(self, value: bytes, what: str, lease: int = 0) -> bytes:
+        """Return what to keep of a value; raise `Stuck` if it is too large."""
+        if self.payloads.is_plain(value):
+            return value
+        try:
+            return await self.answer(partial(self.payloads.keep, value, lease))
+        except InvalidArgument as error:
+            raise Stuck(f"{what} cannot be stored: {error}") from error
+        except Conflict:
+            raise Lost from None
+
+    # The end of a turn, and of the run.
+
+    async def next_turn(self, **changes: Any) -> None:
+        """Start the next turn, with an empty journal."""
+        arguments = changes["arguments"] = await self._keep(changes["arguments"], "the new arguments")
+        old, began = await self._garbage(arguments), self.runs.clock.time()
+        self._unstored.clear()
+        await self.move(
+            turn=self.head.turn + 1, began=began, journal=b"", pivot="", takeovers=0, recorded=0, **changes
+        )
+        self.records, self._pages, self.journal = {}, 0, self._open_journal()
+        await self.delete(old)
+
+    def history(self) -> bytes:
+        """Return the journal for the head of a run that has ended. A huge one is cut."""
+        journal, count = encode(self.records), len(self.records)
+        while len(journal) > MAX_BYTES // 2:
+            journal = encode(dict(past_records(self.records)[: (count := count // 2)]))
+        return journal
+
     async def end(self, **changes: Any) -> None:
-        """Record how the run has ended, and replace its journal with one entry that expires."""
-        runs, records = self.runs, await self.history()
-        # A huge history must not keep the run from ending.
-        while len(past := encode(records)) > MAX_BYTES // 2:
-            del records[len(records) // 2 :]
-        ended = msgspec.structs.replace(self.head, ended=runs.clock.time(), place="", **changes)
-        unchanged = Check(runs.keys.mail(self.path), ABSENT)  # Most runs end without mail: spare the read.
-        while not await self._end(ended, past, unchanged):
-            await self.check_owned()
-            mail, unchanged = await self.mailbox()
-            unread = Counter(name for name, _ in mail)
-            ended = msgspec.structs.replace(ended, unread=dict(unread))
+        """Store how the run has ended, in a head that expires, and delete its pages."""
+        runs = self.runs
+        mailbox = Check(runs.keys.mail(self.path), ABSENT)  # Most runs end without mail: spare the read.
+        async with self.writing:
+            if self.is_in_doubt:
+                await self._settle()
+            ended = replace(self.head, ended=runs.clock.time(), slot="", address="", **changes)
+            while not await self._try_to_end(ended, mailbox):
+                mail, mailbox = await self.mailbox()
+                ended = replace(ended, unread=dict(Counter(name for name, _ in mail)))
         if ended.unread:
             _log.warning("the run %s %s", self.path, ended.left_unread)
 
-    async def _end(self, ended: Head, past: bytes, mailbox: Check) -> bool:
-        """Try to end the run. Return False if its mailbox or its owner has changed, or a lease was lost."""
-        runs, (index, *others) = self.runs, self.runs.keys.indexes(self.head)
+    async def _try_to_end(self, ended: Head, mailbox: Check) -> bool:
+        """Return False if the run's mailbox has changed, or the lease for its head was lost."""
+        retention = self.runs.retention_of(ended)
         try:
-            after, puts = await self.answer(partial(self._retained, ended, past))
-            pieces = await self._stale_pieces(after.arguments, after.result, puts[0].value)
-            ending = runs.keys.change(None, self.claim.version, after, lease=puts[0].lease)
-            stale = [key for key in others if key not in runs.keys.indexes(after)]
-            stale += [mailbox.key] if mailbox.version != ABSENT else []
-            ending = joined(ending, Commit(tuple(puts), tuple(stale), (mailbox,)))
-            if after.parent is not None:
-                ending = joined(
-                    ending, await self.answer(partial(self._copy_for, after.parent, after, ended.result))
-                )
-            # The index goes last: while it exists, another node would finish the deletion.
-            deletes = (*sorted(self.journal.keys), *pieces, index)
-            room = runs.store.guarantees.max_commit_keys - size_of(ending)
-            version = await self.claim.insist(joined(ending, Commit((), deletes[:room])))
+            if ended.keep_s == 0 and ended.status is Status.DONE and (ending := await self._discard(mailbox)):
+                later: Sequence[str] = ()
+            else:
+                lease = retention.at_hand() or await self.answer(retention.lease)
+                ended, ending, later = await self._retain(ended, mailbox, lease)
+            version = await self._insist(ending)
         except LeaseLost:
-            runs.retention.forget()
+            retention.forget()
             return False
-        except InvalidArgument as error:
-            raise Stuck(f"the result of the run cannot be stored: {error}") from error
-        if version is not None:
-            self._wrote(after)
-            await self.delete(deletes[room:])
-        return version is not None
+        if version is None:
+            return False
+        self._unstored.clear()
+        self.adopt(ended, version)
+        if later:
+            await self.delete(later)
+        return True
+
+    async def _discard(self, mailbox: Check) -> Commit | None:
+        """Return the commit that deletes all of the run, or None if that takes more than one."""
+        keys = self.runs.keys
+        indexes = [] if self.stored is None else keys.indexes(self.stored, self.path)
+        others = [keys.answers(self.path)] * bool(self.answers) + [mailbox.key] * bool(mailbox.version)
+        commit = Commit((), (self.key, *indexes, *others, *await self._garbage()), (*self.checks, mailbox))
+        return commit if size_of(commit) <= self.runs.store.guarantees.max_commit_keys else None
+
+    async def _retain(self, ended: Head, mailbox: Check, lease: int) -> tuple[Head, Commit, Sequence[str]]:
+        """Return the last head as it is stored, its commit, and the keys that have to be deleted later."""
+        keys, result, arguments = self.runs.keys, ended.result, ended.arguments
+        if pieces_of(arguments):
+            whole = await self.answer(partial(self.payloads.read, arguments))
+            arguments = await self._keep(whole, "the arguments of the run", lease)
+        kept = await self._keep(result, "the result of the run", lease)
+        journal = ended.journal and await self._keep(ended.journal, "the journal", lease)
+        garbage = await self._garbage(arguments, kept, journal)
+        # While there may be pages to delete, the owner says under which index entry.
+        ended = replace(
+            ended, arguments=arguments, result=kept, journal=journal, owner=ended.owner if garbage else ""
+        )
+        ending = keys.change(self.stored, self.version, ended, lease=lease)
+        puts, deletes, checks = ending.puts, ending.deletes, (*ending.checks, mailbox)
+        if self.answers:
+            puts += (self._put_answers(lease),)
+        if mailbox.version != ABSENT:
+            deletes += (mailbox.key,)
+        if ended.parent is not None:
+            copy = await self.answer(partial(self._copy_for, ended.parent, ended, result))
+            puts, checks = puts + copy.puts, checks + copy.checks
+        room = self.runs.store.guarantees.max_commit_keys - len(puts) - len(deletes) - len(checks)
+        if len(garbage) <= room or self.stored is None:
+            return ended, Commit(puts, (*deletes, *garbage), checks), ()
+        # The index goes last: while it exists, another node would finish the deletion.
+        return ended, Commit(puts, deletes[1:], checks), [*garbage, deletes[0]]
 
     async def _copy_for(self, parent: Parent, head: Head, result: bytes) -> Commit:
         """Return the write of the run's last head to its parent's journal, if that still has the entry."""
@@ -241,38 +482,37 @@ class OwnedRun:
         if entry is None or read_record(entry.value).name != self.path:
             return Commit()
         kept = await self.payloads.keep(result, under=self.runs.keys.pieces(parent.path))
-        copy = StepRecord(self.path, b"", encode(msgspec.structs.replace(head, arguments=b"", result=kept)))
+        copy = StepRecord(self.path, b"", encode(replace(head, arguments=b"", journal=b"", result=kept)))
         return Commit((Put(parent.key, encode(copy)),), (), (Check(parent.key, entry.version),))
 
-    async def _retained(self, head: Head, past: bytes) -> tuple[Head, list[Put]]:
-        """Return the head of an ended run as it is stored, and the other entries that expire with it."""
-        keep, arguments, lease = self.payloads.keep, head.arguments, await self.runs.retention.lease()
-        puts = [Put(self.runs.keys.past(self.path), await keep(past, lease), lease)]
-        if self.answers:
-            puts.append(self._put_answers(lease))
-        if pieces_of(arguments):
-            arguments = await keep(await self.payloads.read(arguments), lease)
-        return msgspec.structs.replace(head, arguments=arguments, result=await keep(head.result, lease)), puts
-
-    async def _stale_pieces(self, *kept: bytes) -> list[str]:
+    async def _garbage(self, *kept: bytes) -> list[str]:
+        """Return the keys of the turn's pages, and of the large values that none of `kept` needs."""
+        store, keys = self.runs.store, self.journal.keys
+        if self.has_stray_keys:
+            keys.update(
+                entry.key for entry in await self.answer(partial(read_all, store, self.journal.prefix))
+            )
+            self.has_stray_keys = False
         if not self.payloads.has_pieces:
-            return []
-        return await self.answer(partial(stale_pieces, self.runs.store, self.runs.keys, self.path, *kept))
+            return sorted(keys)
+        pieces = await self.answer(partial(stale_pieces, store, self.runs.keys, self.path, *kept))
+        return [*sorted(keys), *pieces]
 
-    async def delete(self, keys: Sequence[str]) -> None:
-        """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
-        try:
-            await self.answer(partial(erase, self.runs.store, keys, self.claim.checks))
-        except Conflict:
-            raise Lost from None
 
-    async def check_owned(self) -> None:
-        """Raise `Lost` if this node does not own the run any more."""
-        await self.answer(self.claim.verify)
+async def read_records(runs: Runs, head: Head) -> tuple[dict[str, StepRecord], list[Entry]]:
+    """Return the records of a run's last turn by position, and all entries that its journal has."""
+    payloads, prefix = runs.payloads(head.path), runs.keys.journal(head.path, head.turn)
+    entries = [] if head.has_ended else await read_all(runs.store, prefix)
+    records: dict[str, StepRecord] = {}
+    for kept in (head.journal, *(entry.value for entry in entries if _is_page(entry, prefix))):
+        if kept:
+            records |= read_journal(await payloads.read(kept))
+    return records, entries
 
-    async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Return what the Store answers to `ask`. While it does not answer, the run waits."""
-        return await patiently(ask, self.runs.entropy.random)
+
+def _is_page(entry: Entry, prefix: str) -> bool:
+    """Return whether an entry of a journal has records of the body. Those within a step have a slash."""
+    return "/" not in entry.key[len(prefix) :]
 
 
 async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> list[str]:

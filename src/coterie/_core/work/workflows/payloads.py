@@ -6,6 +6,7 @@ Then a large value does not travel with each write of the record or the head tha
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 
 import msgspec
 
@@ -14,10 +15,10 @@ from ...kernel import Journal, StepRecord, read_record
 from ...kernel.executions import Owner
 from ...ports import Store
 from ...ports.codec import PLAIN_PAYLOADS, PayloadHook, record_decoder
-from ...ports.store import Check, Commit, Put
+from ...ports.store import Commit, Put
 from .keys import Keys
 
-__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "check_size", "pieces_of"]
+__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "check_size", "is_verbatim", "pieces_of"]
 
 MAX_BYTES = 64 * 1024 * 1024
 """How large an argument or a result may be."""
@@ -43,6 +44,11 @@ def pieces_of(kept: bytes) -> str:
     return _read(kept[len(_PIECES) :]).prefix if kept.startswith(_PIECES) else ""
 
 
+def is_verbatim(kept: bytes) -> bool:
+    """Return whether a value was kept as it is, so that there is no need to call `Payloads.read`."""
+    return not kept.startswith(b"\xc1")
+
+
 def check_size(value: bytes) -> None:
     """Raise `TooLarge` if a value is too large to be the arguments or the result of a run."""
     if len(value) > MAX_BYTES:
@@ -53,17 +59,19 @@ def check_size(value: bytes) -> None:
 
 
 class Payloads:
-    """The values of the run `path`, and the pieces of large ones."""
+    """The values of the run `path`, and the pieces of large ones. Writes of pieces are fenced by `owner`."""
 
-    def __init__(self, store: Store, keys: Keys, path: str, hook: PayloadHook) -> None:
+    has_pieces: bool = False
+    """Whether a value was kept in pieces."""
+
+    def __init__(self, store: Store, keys: Keys, path: str, hook: PayloadHook, owner: Owner | None) -> None:
         self._store = store
+        self._keys = keys
         self._path = path
         self._hook = hook
-        self._prefix = keys.pieces(path)
-        self.checks: tuple[Check, ...] = ()
-        """The fence for writes of pieces."""
-        self.has_pieces: bool = False
-        """Whether a value was kept in pieces."""
+        self._owner = owner
+        self.encode: Callable[[bytes], bytes] = hook.encode
+        """Does as `keep` for a small value."""
 
     def is_plain(self, value: bytes) -> bool:
         """Return whether a value is stored as it is, so that there is no need to call `keep`."""
@@ -78,17 +86,19 @@ class Payloads:
             return self._hook.encode(value)
         check_size(value)
         kept, self.has_pieces = self._hook.encode(value), True
-        prefix = f"{under or self._prefix}{hashlib.blake2b(kept, digest_size=12).hexdigest()}/"
+        prefix = (
+            f"{under or self._keys.pieces(self._path)}{hashlib.blake2b(kept, digest_size=12).hexdigest()}/"
+        )
         size = min(_PIECE_BYTES, self._store.guarantees.max_value_bytes)
         starts = range(0, len(kept), size)
         for number, start in enumerate(starts):
             put = Put(f"{prefix}{number:06}", kept[start : start + size], lease)
-            await self._store.commit(Commit((put,), (), self.checks))
+            await self._store.commit(Commit((put,), (), () if self._owner is None else self._owner.checks))
         return _PIECES + msgspec.msgpack.encode(_Pieces(prefix, len(starts)))
 
     async def read(self, kept: bytes) -> bytes:
         """Return the value that `keep` was given. Raises `UndecodablePayload`."""
-        if not kept.startswith(b"\xc1"):
+        if is_verbatim(kept):
             return kept
         if kept.startswith(_PIECES):
             self.has_pieces = True
@@ -103,10 +113,10 @@ class Payloads:
 
 
 class RunJournal(Journal):
-    """The journal of a run. Its results are kept like the other values of the run."""
+    """Where the steps of a run keep their pages. Their results are kept like the run's other values."""
 
-    def __init__(self, store: Store, prefix: str, *, owner: Owner, new: bool, payloads: Payloads) -> None:
-        super().__init__(store, prefix, owner=owner, payload_hook=PLAIN_PAYLOADS, new=new)
+    def __init__(self, store: Store, prefix: str, *, owner: Owner, payloads: Payloads) -> None:
+        super().__init__(store, prefix, owner=owner, payload_hook=PLAIN_PAYLOADS)
         self._payloads = payloads
 
     async def put(self, key: str, record: StepRecord, lease: int = 0) -> Put:

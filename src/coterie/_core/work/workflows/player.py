@@ -6,12 +6,13 @@ import asyncio
 import heapq
 import itertools
 from functools import partial
+from typing import cast
 
 from ...kernel import StepRecord
 from ...kernel.claims import Lost
 from ...ports.background import cancel_and_wait
 from .body import Body
-from .calls import Coro, Recorded, SleepCall
+from .calls import Coro, Recorded, SleepCall, StepCall
 from .order import Order
 from .playback import Playback
 from .records import CANCEL, read_detail
@@ -45,14 +46,15 @@ class _Timers:
 class Player:
     """Plays a body from where its records end. A subclass says how to execute and to interrupt a call."""
 
-    def __init__(self) -> None:
+    def reset(self) -> None:
+        """Prepare for a new body. Call this first."""
         self.order: Order = Order()
         self.branches: int = 1
         """How many calls the body waits for. Its timers count as one, since only the earliest is served."""
         self._waits_for_one = True
         self._timers = _Timers()
         self._served_timer = ""
-        self._tasks: dict[str, asyncio.Task[StepRecord]] = {}
+        self.tasks: dict[str, asyncio.Task[StepRecord]] = {}
         """What will return the record of each open call, by position."""
         self._interrupted: dict[str, asyncio.Task[StepRecord] | None] = {}
         """The open calls that are being interrupted, each with the task that it had before."""
@@ -66,18 +68,18 @@ class Player:
     @property
     def is_alone(self) -> bool:
         """Whether the body waits for one call, and nothing happens before it gets the record of that."""
-        return self._waits_for_one and not self._tasks
+        return self._waits_for_one and not self.tasks
 
     def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
         """Execute a call and return its record. If `unsure`, an earlier owner may have begun it."""
         raise NotImplementedError
 
-    def interrupt(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
+    async def interrupt(self, call: StepCall, *, unsure: bool) -> StepRecord:
         """Record that a step was interrupted, and return its record. If `unsure`, it may have begun."""
         raise NotImplementedError
 
-    async def prepare(self, calls: list[Recorded]) -> None:
-        """Before some calls begin, store the record that `act` may have left unstored while `is_alone`."""
+    async def prepare(self, calls: list[Recorded], doomed: set[str]) -> None:
+        """Do what has to precede some calls. Those at the positions `doomed` are only interrupted."""
         raise NotImplementedError
 
     def deadline(self, call: SleepCall) -> Coro[float]:
@@ -92,13 +94,13 @@ class Player:
         if self.halted:
             raise Left
 
-    async def play(
+    async def drive(
         self, playback: Playback, *, adopted: bool, cancel: Coro[StepRecord] | None = None
     ) -> None:
         """Play a body until it has ended or made a mistake. `cancel` writes a record that it gets first."""
         body = playback.body
         unsure = set(body.open) if adopted else set()  # What follows a new record is new.
-        self.order, self._timers = Order(playback.last), _Timers()
+        self.order.last = playback.last
         try:
             if cancel is not None:
                 self._deliver(playback, CANCEL, await cancel)
@@ -109,12 +111,14 @@ class Player:
                         raise reason
                     return
                 calls = await self._take_changes(body)
-                await self.prepare(calls)
+                await self.prepare(calls, body.doomed)
                 if self.is_alone:  # The usual case needs no task.
                     ((position, call),) = body.open.items()
-                    act = self.interrupt if position in body.doomed else self.act
-                    record = await act(call, unsure=position in unsure)
-                    if self._tasks:  # The run was cancelled meanwhile, and that may come first.
+                    if position in body.doomed:
+                        record = await self.interrupt(cast("StepCall", call), unsure=position in unsure)
+                    else:
+                        record = await self.act(call, unsure=position in unsure)
+                    if self.tasks:  # The run was cancelled meanwhile, and that may come first.
                         self._run_in_task(position, asyncio.sleep(0, record))
                         position, record = await self._next()
                 else:
@@ -122,9 +126,9 @@ class Player:
                     position, record = await self._next()
                 self._deliver(playback, position, record)
         finally:
-            if self._tasks:
-                await cancel_and_wait([*self._tasks.values(), *filter(None, self._interrupted.values())])
-            self._tasks, self._interrupted, self._halts = {}, {}, []
+            if self.tasks:
+                await cancel_and_wait([*self.tasks.values(), *filter(None, self._interrupted.values())])
+            self.tasks, self._interrupted, self._halts = {}, {}, []
 
     def add_cancel(self, writing: Coro[StepRecord]) -> None:
         """Give the body the record of the run's cancellation before those of the steps in progress."""
@@ -143,13 +147,16 @@ class Player:
         can be in the middle of a commit.
         """
         changed = body.take_changes()
+        if len(body.open) == 1 and not (self.tasks or self._timers.positions):  # The usual case.
+            self.branches, self._waits_for_one = 1, True
+            return [*body.open.values()]
         calls = [call for call in changed if call.position in body.open]
-        if self._tasks or self._timers.positions:
+        if self.tasks or self._timers.positions:
             stale = [call.position for call in changed if call.position not in body.open]
             self._timers.positions.difference_update(stale)
             if any(isinstance(call, SleepCall) for call in calls):  # One of them may be due earlier.
                 stale.append(self._served_timer)
-            if tasks := [self._tasks.pop(position) for position in stale if position in self._tasks]:
+            if tasks := [self.tasks.pop(position) for position in stale if position in self.tasks]:
                 await cancel_and_wait(tasks)
                 for position in stale:
                     self.order.drop(position)
@@ -178,12 +185,12 @@ class Player:
 
     def _start(self, call: Recorded, *, doomed: bool, unsure: bool) -> None:
         """Begin a call, or interrupt it, unless that has happened already."""
-        position, acting = call.position, self._tasks.get(call.position)
+        position, acting = call.position, self.tasks.get(call.position)
         if doomed and position not in self._interrupted:
             self._interrupted[position] = acting
             if acting is not None:
                 acting.cancel()
-            work = self._interrupt_after(acting, call, unsure=unsure)
+            work = self._interrupt_after(acting, cast("StepCall", call), unsure=unsure)
         elif acting is None:
             work = self.act(call, unsure=unsure)
         else:
@@ -191,11 +198,11 @@ class Player:
         self._run_in_task(position, work)
 
     def _run_in_task(self, position: str, work: Coro[StepRecord]) -> None:
-        task = self._tasks[position] = asyncio.create_task(work)
+        task = self.tasks[position] = asyncio.create_task(work)
         task.add_done_callback(partial(self._finished, position))
 
     async def _interrupt_after(
-        self, acting: asyncio.Task[StepRecord] | None, call: Recorded, *, unsure: bool
+        self, acting: asyncio.Task[StepRecord] | None, call: StepCall, *, unsure: bool
     ) -> StepRecord:
         if acting is not None:
             await asyncio.wait([acting])
@@ -204,7 +211,7 @@ class Player:
         return await self.interrupt(call, unsure=unsure or acting is not None)
 
     def _finished(self, position: str, task: asyncio.Task[StepRecord]) -> None:
-        if self._tasks.get(position) is task:
+        if self.tasks.get(position) is task:
             if (error := asyncio.CancelledError() if task.cancelled() else task.exception()) is None:
                 self.order.number(position)  # It has one, unless it has found its record in the journal.
             else:
@@ -215,16 +222,16 @@ class Player:
         """Wait for the record whose turn it is, and return it with its position."""
         while not self.halted:
             position = self.order.next
-            task = self._tasks.get(position)
+            task = self.tasks.get(position)
             if task is not None and task.done() and not task.cancelled() and task.exception() is None:
                 self._interrupted.pop(position, None)
-                return position, self._tasks.pop(position).result()
+                return position, self.tasks.pop(position).result()
             await self.order.changed()
         raise await self._halt()
 
     async def _halt(self) -> BaseException:
         """Let the steps in progress end, and return the most serious reason why the run cannot continue."""
         self.order.notify()
-        if self._tasks and not isinstance(self._halts[0], Lost):
-            await asyncio.wait(self._tasks.values())
+        if self.tasks and not isinstance(self._halts[0], Lost):
+            await asyncio.wait(self.tasks.values())
         return min(self._halts, key=lambda error: (not isinstance(error, Lost), isinstance(error, Left)))

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
-from ...kernel import checked_name
+from collections.abc import Mapping
+from typing import Any
+
+from ...kernel import Declarations, checked_name
 from ...kernel.rate import Rate
 from ...ports.ranges import Range
 
-__all__ = ["DEFAULT", "HIGHEST", "Queue"]
+__all__ = ["DEFAULT", "HIGHEST", "TICKS", "OwnDeclarations", "Queue", "queues_of", "served_as"]
 
 DEFAULT = "default"
 """Stands for the runs without a queue, in the setting `queues`."""
 HIGHEST = 9
 """The highest priority. The lowest is -9."""
-_MAX_PLACES = 10_000
+_MAX_SLOTS = 10_000
 
 
 class Queue:
     """Limits runs: `concurrency` in total, `per_key` for each key, `per_node`, and `per_s` starts a second.
 
-    A run holds its place until it ends or is parked, even while it sleeps or if its node dies. While it
-    waits for another run in the same queue, it lends that one its place. See `app.queue`.
+    A run holds its slot until it ends or is parked, even while it sleeps or if its node dies. A task frees
+    its slot during the backoff before a retry. While a run waits for another one in the same queue, it lends
+    that one its slot. See `app.queue`.
     """
 
     def __init__(
@@ -31,12 +35,12 @@ class Queue:
         per_node: int | None = None,
     ) -> None:
         self.name: str = checked_name("a queue", name)
-        places, of = Range(1, _MAX_PLACES, unit="runs at once"), f"of the queue {name!r}"
-        places.whole(f"concurrency {of}", concurrency)
+        slots, of = Range(1, _MAX_SLOTS, unit="runs at once"), f"of the queue {name!r}"
+        slots.whole(f"concurrency {of}", concurrency)
         if per_key is not None:
-            places.whole(f"per_key {of}", per_key)
+            slots.whole(f"per_key {of}", per_key)
         if per_node is not None:
-            places.whole(f"per_node {of}", per_node)
+            slots.whole(f"per_node {of}", per_node)
         if per_s is not None:
             Range(1e-5, 1e5, unit="starts per second").number(f"per_s {of}", per_s)
         self.concurrency: int = concurrency
@@ -46,3 +50,23 @@ class Queue:
 
     def __repr__(self) -> str:
         return f"<queue {self.name}>"
+
+
+TICKS = Queue("schedules", _MAX_SLOTS, per_key=1)
+"""The queue of scheduled functions whose ticks must not overlap. The key of a run is its schedule."""
+TICKS.name = ".schedules"  # No app can declare this name.
+
+
+class OwnDeclarations(dict[str, Any]):
+    """The tasks that Coterie has declared for an app, by name: one for each scheduled function."""
+
+
+def queues_of(app: Declarations) -> Mapping[str, Queue]:
+    """Return the queues that an app declares, and `TICKS` if it needs that."""
+    own = {task.queue.name: task.queue for task in app.state(OwnDeclarations).values() if task.queue}
+    return {**app.declared(Queue), **own}
+
+
+def served_as(queue: str) -> str:
+    """Return the name by which the setting `queues` selects the runs of a queue, or those without one."""
+    return DEFAULT if queue in {"", TICKS.name} else queue

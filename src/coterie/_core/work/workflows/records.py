@@ -1,7 +1,7 @@
 """What the Store keeps of the runs of workflows.
 
-The version of the head of a run is the fence of the run: it changes whenever the run gets another owner or
-state, and each write of the owner demands that it has not.
+A run is one entry, its `Head`. The version of that entry is the fence of the run: each write of the owner
+demands that it has not changed.
 """
 
 from __future__ import annotations
@@ -20,10 +20,13 @@ from ...ports.context import Carrier, RunInfo
 from ...ports.wire import Failure
 
 __all__ = [
+    "ASIDE",
     "CANCEL",
+    "CANCELLED",
     "CHILD",
     "FOREVER_S",
     "LATEST",
+    "TASK_STEP",
     "UNDO",
     "UNTIL",
     "Cause",
@@ -41,7 +44,7 @@ __all__ = [
     "read_answers",
     "read_detail",
     "read_head",
-    "read_past",
+    "read_journal",
     "read_receipt",
     "read_signals",
     "step_numbers",
@@ -59,7 +62,12 @@ UNDO = "-undo"
 """The suffix of the key of a record that says that a step was undone."""
 CANCEL = "cancel"
 """The position of the record that says when the body was told of the run's cancellation."""
-
+TASK_STEP = "step"
+"""The position of the only step of a task."""
+ASIDE = "?"
+"""With the name of a workflow, the ready queue of its runs while no node declares it."""
+CANCELLED = "~cancelled"
+"""The ready queue of runs that were cancelled before they began. Any node may end them."""
 
 _MAX_ID = 200
 _MAX_DETAIL_BYTES = 32 * 1024
@@ -188,72 +196,107 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How many of them have failed, once the run is done."""
 
 
-class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The state of a run. Times are in seconds since 1970."""
+_SHORT_NAMES = {
+    "workflow": "w",
+    "id": "i",
+    "arguments": "a",
+    "digest": "d",
+    "created": "c",
+    "salt": "t",
+    "pool": "p",
+    "status": "s",
+    "node": "n",
+    "claims": "l",
+    "began": "b",
+    "journal": "j",
+    "result": "r",
+    "ended": "e",
+}
+"""How the fields that most runs keep after their end are stored. Full names would double their size."""
 
+
+class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, rename=_SHORT_NAMES.get):
+    """The state of a run. Times are in seconds since 1970.
+
+    A time that is not set is the integer 0. The encoder leaves that out, but would store a float 0.0.
+    """
+
+    # What its start has said.
     workflow: str
     """Its name, and its version unless that is 1: `checkout@2`."""
     id: str
-    status: Status
     arguments: bytes
     digest: bytes
     """Of the arguments that the run was started with."""
     created: float
-    salt: float = 0.0
+    salt: float = 0
     """What tells the keys of its steps from those of an earlier run with this id."""
     parent: Parent | None = None
     chunk: Chunk | None = None
-    began: float = 0.0
-    """When a node took it for the first time, or when its last turn began."""
-    turn: int = 0
-    """How often it has restarted with a new journal, by `continue_as_new` or `retry`."""
-    retries: int = 0
-    """How many of those turns were retries."""
     patches: tuple[str, ...] = ()
     """The patches that the workflow declared when the run began."""
     attributes: Mapping[str, str] = {}
     """What it can be found by."""
     context: Carrier | None = None
     """What it inherits from the code that started it, such as the trace and the principal."""
-    due: float = 0.0
-    """When it continues, while it is due."""
-    timeout_s: float = 0.0
+    timeout_s: float = 0
     """How long it may take, or 0."""
-    deadline: float = 0.0
+    deadline: float = 0
     """When that time is up, or 0."""
-    expires: float = 0.0
+    expires: float = 0
     """When it times out if it has not begun by then, or 0."""
+    keep_s: float | None = None
+    """How long it is kept once it has succeeded, if not for the node's default."""
+    unique: bool = False
+    """Whether it was started with that option, so that a later start may replace it."""
     pool: str = ""
-    """The pool of a node in which it needs a place, if it is a task with a plain function."""
+    """The pool of a node in which it needs a slot, if it is a task."""
+    queue: str = ""
+    """The queue that it needs a slot in."""
+    key: str = ""
+    """On whose behalf it runs, for the limits of the queue."""
+    priority: int = 0
+    lenders: Mapping[str, str] = {}
+    """By queue, the run with a slot in it that waits for this one: its parent, or a further ancestor."""
+
+    # Where it is.
+    status: Status
+    due: float = 0
+    """When it continues, while it is due."""
     ready: bool = False
-    """Whether it is due now, whatever a node's clock says. `due` then only decides the order."""
-    idle: bool = False
-    """Whether it is certain that its body has not begun."""
+    """Whether it waits in a ready queue, and not for a timer. `due` then only decides the order."""
+    is_set_aside: bool = False
+    """Whether it is ready, but waits for a node that has its code."""
+    signals: tuple[str, ...] = ()
+    """The signals that wake it, while it is due."""
+    slot: str = ""
+    """The key of its slot in the queue, while it has one."""
     owner: str = ""
     """The member that is working on it, while it is running."""
     node: str = ""
     """The name of the node that worked on it last."""
     address: str = ""
-    """Where that node listens."""
-    signals: tuple[str, ...] = ()
-    """The signals that wake it, while it is due."""
-    queue: str = ""
-    """The queue that it must have a place in."""
-    key: str = ""
-    """On whose behalf it runs, for the limits of the queue."""
-    priority: int = 0
-    queued: bool = False
-    """Whether it waits for a place, and its time has come, while it is due."""
-    place: str = ""
-    """The key of its place in the queue, from when it has one."""
-    lenders: Mapping[str, str] = {}
-    """By queue, the run with a place in it that waits for this one: its parent, or a further ancestor."""
-    claim: str = ""
-    """New with each owner."""
+    """Where the owner listens."""
+    claims: int = 0
+    """How often a node has taken it."""
+    is_orphaned: bool = False
+    """Whether its last owner has stopped without handing it over, perhaps in the middle of a step."""
     takeovers: int = 0
-    """How many nodes in a row left it without having recorded a step."""
+    """How many nodes in a row have died without having recorded a step."""
     recorded: int = 0
     """How many records it had when `takeovers` was counted from 0."""
+
+    # What it has done.
+    idle: bool = False
+    """Whether it is certain that its body has not begun."""
+    began: float = 0.0
+    """When a node took it for the first time, or when its last turn began."""
+    turn: int = 0
+    """How often it has restarted with a new journal, by `continue_as_new` or `retry`."""
+    retries: int = 0
+    """How many of those turns were retries."""
+    journal: bytes = b""
+    """Its records, as a payload. Until it has ended, there may be more in pages: see `ownership`."""
     pivot: str = ""
     """The name of the point of no return, once that step has started."""
     cause: Cause | None = None
@@ -265,25 +308,31 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     was_parked: bool = False
     """Whether it was cancelled while parked. Then its open steps are interrupted, and not tried again."""
     result: bytes = b""
+    attempts: int = 1
+    """How many attempts a task has made. A task that has ended keeps this in place of a journal."""
     unread: Mapping[str, int] = {}
     """How many signals of each kind it had not taken when it ended."""
     ended: float = 0.0
 
-    def released(self, now: float) -> Head:
-        """Return this head without an owner, ready for any node to take."""
+    def released(self, due: float) -> Head:
+        """Return this head without an owner, ready for any node to take. `due` is its place in the order."""
         return msgspec.structs.replace(
             self,
             status=Status.DUE,
-            due=now,
+            due=due,
             ready=True,
-            owner="",
-            claim="",
+            is_set_aside=False,
             signals=(),
+            owner="",
+            is_orphaned=False,
+            takeovers=0,
             error="",
             mismatch="",
-            takeovers=0,
-            queued=self.needs_place,
         )
+
+    def has_claim_of(self, other: Head) -> bool:
+        """Return whether the run has had no other owner since it was as in `other`."""
+        return (self.owner, self.claims, self.created) == (other.owner, other.claims, other.created)
 
     def info(self, attempt: int) -> RunInfo:
         """Return the run as its own code sees it."""
@@ -300,6 +349,11 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.status in _ENDED
 
     @property
+    def is_over(self) -> bool:
+        """Whether it has ended, or is only being undone."""
+        return self.has_ended or self.cause is not None
+
+    @property
     def can_time_out(self) -> bool:
         """Whether it is cancelled at `ends_at`."""
         return bool(self.ends_at) and self.cause is None and not self.pivot and not self.has_ended
@@ -313,13 +367,25 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def has_borrowed(self) -> bool:
-        """Whether its place in the queue is that of a run which waits for it."""
-        return bool(self.place) and self.place.endswith(f"/{self.lenders.get(self.queue)}")
+        """Whether its slot in the queue is that of a run which waits for it."""
+        return bool(self.slot) and self.slot.endswith(f"/{self.lenders.get(self.queue)}")
 
     @property
-    def waits_for_pool(self) -> bool:
-        """Whether it only waits until a node has a thread or a worker process for it."""
-        return self.status is Status.DUE and self.ready and bool(self.pool) and not (self.queue or self.cause)
+    def ready_queue(self) -> str:
+        """The queue in which it waits while it is ready. The name says which nodes can take it.
+
+        `mail`          it needs a slot in that queue
+        `mail~threads`  it has that slot, and needs a thread on a node that serves the queue
+        `~threads`      it has no queue, and needs a thread
+        `~`             it needs only a node
+
+        There are also `ASIDE` and `CANCELLED`.
+        """
+        if self.is_set_aside:
+            return ASIDE + self.workflow
+        if self.cause is not None:  # To be undone, it needs no slot.
+            return CANCELLED if self.idle else f"{self.queue}~"
+        return self.queue if self.queue and not self.slot else self.queue + (self.pool or "~")
 
     @property
     def is_untouched(self) -> bool:
@@ -332,9 +398,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.is_untouched and self.idle and not self.turn and self.due <= self.created
 
     @property
-    def needs_place(self) -> bool:
-        """Whether it waits until its queue has a place for it. To be undone, it needs none."""
-        return bool(self.queue) and not self.place and self.cause is None
+    def needs_slot(self) -> bool:
+        """Whether it cannot go on before its queue has a slot for it."""
+        return bool(self.queue) and not self.slot and self.cause is None
 
     @property
     def left_unread(self) -> str:
@@ -345,7 +411,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def path(self) -> str:
         """The name of the run in keys and in commands: `checkout/order-7`."""
-        return path_of(self.workflow, self.id)
+        return f"{self.workflow.partition('@')[0]}/{quoted(self.id)}"
 
     @property
     def title(self) -> str:
@@ -364,14 +430,13 @@ def clipped(text: str) -> str:
 
 
 def past_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRecord]]:
-    """Return the latest record of each call and undo with its position, without what lies within steps.
+    """Return the latest record of each call and undo with its position.
 
     They are in the order in which the body gets them. The calls that have only begun come last.
     """
     begun = {key.removesuffix(UNTIL): record for key, record in records.items() if key.endswith(UNTIL)}
     ended = {key: record for key, record in records.items() if not key.endswith(UNTIL)}
-    latest = [each for each in (begun | ended).items() if "/" not in each[0]]
-    return sorted(latest, key=_order_of) if len(latest) > 1 else latest
+    return sorted((begun | ended).items(), key=_order_of)
 
 
 def _order_of(item: tuple[str, StepRecord]) -> tuple[bool, int, float, str]:
@@ -406,10 +471,10 @@ read_head: Callable[[bytes], Head] = record_decoder(Head, "a run of a workflow")
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 """Returns the encoding of one of the records of this module."""
 read_detail: Callable[[bytes], Detail] = record_decoder(Detail, "a step of a workflow")
-read_past: Callable[[bytes], list[tuple[str, StepRecord]]] = record_decoder(
-    list[tuple[str, StepRecord]], "what a workflow has done"
+read_journal: Callable[[bytes], dict[str, StepRecord]] = record_decoder(
+    dict[str, StepRecord], "what a workflow has done"
 )
-"""Returns the records of a run that has ended, by position."""
+"""Returns the records in a head or in a page, by position."""
 read_answers: Callable[[bytes], dict[str, bytes]] = record_decoder(
     dict[str, bytes], "the answers of a workflow to queries"
 )

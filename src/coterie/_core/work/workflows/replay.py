@@ -15,8 +15,8 @@ from .body import Continue
 from .definition import WorkflowDefinition
 from .loop import Stuck
 from .playback import Playback
-from .records import UNDO, Head, Status, step_numbers
-from .workflow import Workflow
+from .records import TASK_STEP, UNDO, Head, Status, step_numbers
+from .task import Task
 
 __all__ = ["Replayed", "replay"]
 
@@ -33,7 +33,7 @@ class Replayed(msgspec.Struct):
 
 
 def replay(
-    workflows: Mapping[str, Workflow[..., Any]],
+    workflows: Mapping[str, WorkflowDefinition[..., Any]],
     errors: ErrorRegistry,
     head: Head,
     records: Mapping[str, StepRecord],
@@ -47,6 +47,8 @@ def replay(
     try:
         workflow = workflows[head.workflow].of(head)
         workflow.check(head.arguments, head.patches)
+        if isinstance(workflow, Task):
+            return Replayed(open=[] if TASK_STEP in records else [(TASK_STEP, workflow.base)])
         make_body = partial(workflow.body, head, head.arguments, node="replay", answers={}, errors=errors)
         playback = Playback(make_body, errors, head, records)
     except InvalidArgument as error:

@@ -1,81 +1,96 @@
-"""A run on the node that owns it: replays the body, executes new steps, and compensates if the run fails."""
+"""A run on the node that owns it: how it executes a step, and how it leaves the node.
+
+`TaskRun` is all that a task needs. `WorkflowRun` adds a body.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Awaitable
+from contextvars import Context
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from ...errors import (
     Cancelled,
+    Conflict,
     CoterieError,
     DeadlineExceeded,
     Diverged,
     InvalidArgument,
+    NodeLost,
     Outcome,
     Parked,
     RemoteError,
     outcome_of,
 )
-from ...kernel import SelfRecording, StepRecord, read_all
+from ...kernel import Step, StepRecord, read_all
 from ...kernel.claims import Lost
-from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is_outage
+from ...kernel.commits import joined
+from ...kernel.executions import (
+    Again,
+    Execution,
+    Failed,
+    RetryPolicy,
+    Tries,
+    is_cancelled,
+    is_outage,
+    ownership_lost,
+)
 from ...kernel.executions.journal import PendingCommits
+from ...kernel.executions.pages import Send
 from ...kernel.outcomes import came_through_a_handle
-from ...kernel.synchronous import in_thread, is_plain
 from ...kernel.telemetry.logs import redact, unexpected
+from ...ports.background import cancel_and_wait
 from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call, Carrier, Isolated, Metadata, own_context
 from ...ports.stepping import within
 from ...ports.store import Commit
-from .body import Continue, Ended
-from .calls import (
-    Arguments,
-    Coro,
-    Recorded,
-    RecordedElsewhere,
-    RunningStep,
-    SleepCall,
-    StepCall,
-    UndoCall,
-    WaitCall,
-)
-from .children import Child
+from .calls import RunningStep, StepCall, StepKind
 from .definition import WorkflowDefinition
 from .failures import report_failure
+from .kinds import kind_of
 from .loop import Stuck
-from .order import NumberedStep
 from .ownership import OwnedRun
-from .payloads import INLINE_BYTES
-from .playback import Playback
-from .player import Left, Player
-from .records import CANCEL, FOREVER_S, UNDO, UNTIL, Cause, Detail, Head, Status, clipped, encode
+from .payloads import check_size
+from .player import Left
+from .queues import TICKS
+from .records import TASK_STEP, UNDO, Cause, Detail, Head, Status, clipped, encode, read_detail
 from .runs import Runs
 from .steps import encode_result
+from .task import Task
 from .tracing import playing, stepping
-from .waits import Waits
-from .workflow import Workflow
 from .workload import Workload
 
-__all__ = ["Run"]
+__all__ = ["INTERRUPTED", "Run", "TaskRun", "text_of"]
 
 _log = logging.getLogger("coterie.workflows")
 
+INTERRUPTED = Cause(Cancelled.code, "it was interrupted", "", Outcome.NOT_APPLIED)
+_RETRY = RetryPolicy()
 _UNDO = RetryPolicy(attempts=100, longest_s=60.0)
 """An undo is retried for most of an hour. Then the run is parked."""
-_INTERRUPTED = Cause(Cancelled.code, "it was interrupted", "", Outcome.NOT_APPLIED)
 _MANY_FAILURES = 5
 """A step that gets no answer this many times is worth a warning."""
+_MAX_TAKEOVERS = 20
+"""A run is parked after this many takeovers in a row without a new record. It is for a body that kills its
+node: the supervisor finds a step that does much sooner."""
+_MAX_UNSAVED_S = 0.05
+"""How long records wait for the commit of a transaction, before they get a commit of their own."""
 
 
-class Run(OwnedRun, Player):
+class Run(OwnedRun):
     """One run on the node that owns it. If `adopted`, another node may have worked on it before."""
+
+    busy: int = 0
+    """How many steps are in progress, not counting those that only wait for a child."""
+    _uninterruptible = 0  # How many of the steps in progress are not `interruptible`.
+    _trace: Carrier | None = None
+    _saving: asyncio.Task[None] | None = None
+    _reported: tuple[tuple[str, str], ...] = ()  # The code and the message of the latest reported errors.
 
     def __init__(
         self,
@@ -87,77 +102,86 @@ class Run(OwnedRun, Player):
         *,
         adopted: bool,
     ) -> None:
-        OwnedRun.__init__(self, runs, head, version, adopted=adopted)
-        Player.__init__(self)
+        super().__init__(runs, head, version)
+        self.workflow: WorkflowDefinition[..., Any] = workflow
+        self.workload: Workload = workload
+        self.adopted: bool = adopted
+        self.must_save: bool = False
+        """Whether a caller waits for the run's first commit, so that it must not wait for a transaction."""
+        self.over: asyncio.Event = asyncio.Event()
+        """Set once this node has stopped working on the run."""
         self.task: asyncio.Task[None] = asyncio.create_task(
             self._work(), name=f"coterie-workflow {self.path}", context=own_context()
         )
-        self._workflow = workflow
-        self.over: asyncio.Event = asyncio.Event()
-        """Set once this node has stopped working on the run."""
         self._runtime = runs.runtime
-        self._workload = workload
-        self._adopted = adopted
-        self._busy = 0  # Steps in progress, not counting those that only wait for a child.
-        self._uninterruptible = 0  # Steps in progress that are not `interruptible`.
-        self._waits: Waits | None = None
-        self._trace: Carrier | None = None
-        self._playback: Playback | None = None
-        self._reported: set[tuple[str, str]] = set()
-        """The code and the message of each error of a step that this node has reported."""
-        self._last_step_error: tuple[Cause, BaseException] | None = None
-        """The body gets a copy of a step's error. If it lets that through, this original is reported."""
+
+    # What a subclass says.
+
+    async def play(self) -> bool:
+        """Work until the run has ended. Return True if it has only ended a turn."""
+        raise NotImplementedError
+
+    def number(self, position: str) -> int:
+        """Return the `Detail.number` for the record of a call."""
+        return 1
+
+    def has_number(self, position: str) -> bool:
+        """Return whether the call has taken a number."""
+        return False
+
+    def drop_number(self, position: str) -> None:
+        """Note that the call has certainly committed no record with its number."""
+
+    async def suspend(self) -> None:
+        """Store what the next owner needs, after `Left` was raised."""
+        await self.save()
+
+    def carry_on_cancelled(self, head: Head, version: int) -> bool:
+        """Go on under `head`, which says that the run is cancelled, if a step has to finish first."""
+        return False
 
     @property
-    def waits(self) -> Waits:
-        """The run's waits. Many runs never need them."""
-        self._waits = self._waits or Waits(run=self, player=self, workload=self._workload)
-        return self._waits
+    def mismatch(self) -> str:
+        """The value for `Head.mismatch`, if the run is parked now."""
+        return ""
 
     @property
     def past_pivot(self) -> bool:
         """Whether a pivot has succeeded."""
-        return self._playback is not None and self._playback.past_pivot
+        return False
+
+    # The life of a run on this node.
 
     @property
-    def finishes_a_step(self) -> bool:
-        """Whether a step is in progress that a cancellation of the run must not interrupt."""
-        is_live = self.head.cause is None and not (self.halted or self.task.cancelling())
-        return is_live and self._uninterruptible > 0
-
-    def carry_on_cancelled(self, head: Head, version: int) -> None:
-        """Go on as the owner of `head`, which says that the run is cancelled, and tell the body of that."""
-        self.claim.version = version
-        self._wrote(head)
-        self.add_cancel(self._record_cancel())
-
-    def stop(self, *, idle_only: bool = False) -> None:
-        """Stop working on the run: now, or only if no step is in progress."""
-        if not (idle_only and (self._busy or self.deferred)):
-            self.task.cancel()
+    def is_leaving(self) -> bool:
+        """Implement `RunOfStep.is_leaving`."""
+        return self.workload.leaving
 
     async def _work(self) -> None:
         """Work until the run ends, is suspended, is parked, or belongs to another node."""
         try:
             try:
-                if self._adopted:
+                if self.adopted:
                     await self._recover()
                 while await self._play_traced():
-                    self._adopted = False
+                    self.adopted = False
             except Left:
-                await self.waits.suspend()
+                await self.suspend()
             except Lost:
                 raise
             except (Exception, Stuck) as error:  # noqa: BLE001 - whatever it is, a person has to see it
-                why, mismatch = _text(error), self._playback.mismatch if self._playback else ""
-                await self.move(status=Status.PARKED, error=why, mismatch=mismatch, owner="", place="")
+                why = text_of(error)
+                await self.move(status=Status.PARKED, error=why, mismatch=self.mismatch, owner="", slot="")
                 cause = error.__cause__ if isinstance(error, Stuck) else error
                 text = f"the run {self.path} is parked: {why}"
                 await report_failure(self._runtime, self.head, 1, text, cause or Parked(text))
         except Lost:
-            _log.info("the run %s was cancelled or has moved to another node", self.path)
+            if self.stored is not None:
+                _log.info("the run %s was cancelled or has moved to another node", self.path)
         finally:  # The task's context would keep the run alive through its last step.
             CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
+            if self._saving is not None:
+                await cancel_and_wait([self._saving])
 
     async def _recover(self) -> None:
         """Load what earlier owners recorded, and finish what they left half done."""
@@ -167,14 +191,19 @@ class Run(OwnedRun, Player):
             await self.delete([entry.key for entry in entries])
         if self.runs.queries:
             await self.load_answers()
-        for _, record in await self.history():
+        await self.load()
+        if self.head.takeovers > _MAX_TAKEOVERS:
+            if (recorded := len(self.records) + len(self.journal.keys)) <= self.head.recorded:
+                raise Stuck(f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run")
+            await self.move(takeovers=1, recorded=recorded)
+        for record in self.records.values():
             await self._concluded(record)
 
     async def _play_traced(self) -> bool:
         with playing(self.head) as span:
             self._trace = span.carrier
             try:
-                continued = await self._play()
+                continued = await self.play()
             except Stuck:
                 span.fail("Parked")
                 raise
@@ -182,126 +211,22 @@ class Run(OwnedRun, Player):
                 span.fail(self.head.cause.code)
             return continued
 
-    async def _play(self) -> bool:
-        """Run the body, and act on how it ends. Return whether it has called `continue_as_new`."""
-        head, cause = self.head, self.head.cause
-        if cause is not None and head.idle:
-            await self._compensate(cause, [])
-            return False
-        playback = await self._replay(is_new=not self._adopted)
-        body = playback.body
-        with closing(body), self.runs.operations.begin("play", self._workflow.name) as operation:
-            if playback.problem is None:
-                must_cancel = cause is not None and body.ended is None and not body.is_cancelled
-                await self.play(
-                    playback, adopted=self._adopted, cancel=self._record_cancel() if must_cancel else None
-                )
-            if self.head.cause is None:
-                if playback.problem is not None:
-                    raise playback.problem
-                operation.result = body.ended and body.ended.error
-        if self.head.cause is not None:
-            await self._go_back(self.head.cause, playback)
-            return False
-        ended = cast("Ended", body.ended)
-        if isinstance(ended.value, Continue):
-            await self._continue(ended.value)
-            return True
-        if ended.error is not None:
-            cause = Cause.of(self.runs.errors.to_failure_with_traceback(ended.error))
-            await self._compensate(cause, body.to_undo(), ended.error)
-        else:
-            await self.end(status=Status.DONE, **self._workflow.ending(head, ended.value))
-        return False
-
-    async def _replay(self, *, is_new: bool) -> Playback:
-        """Return a new body that has got the records of the run."""
-        head, errors = self.head, self.runs.errors
-        arguments = await self.answer(partial(self.payloads.read, head.arguments))
-        records = {} if is_new else dict(await self.history())
-        make_body = partial(
-            self._workflow.body, head, arguments, node=self._runtime.name, answers=self.answers, errors=errors
-        )
-        self._playback = Playback(make_body, errors, head, records)
-        return self._playback
-
-    async def _record_cancel(self) -> StepRecord:
-        """Record at which point the body is told of the cancellation, so that each replay agrees."""
-        number = self.order.number(CANCEL)
-        detail = Detail(self.runs.clock.time(), number=number, interrupted=self.head.was_parked)
-        record = StepRecord(CANCEL, b"", encode(detail))
-        await self.write(self.journal.prefix + CANCEL, record)
-        return record
-
-    async def _go_back(self, cause: Cause, playback: Playback) -> None:
-        """End a run that was cancelled, or has failed before. If its body is stuck, undo what matches."""
-        if (stuck := playback.problem) is not None:
-            playback = await self._replay(is_new=False)  # Steps may have ended since the body got stuck.
-            playback.body.close()
-            for call in playback.begun():
-                if await self.interrupted(call, unsure=not call.is_transaction):
-                    playback.note_effect(call)
-        if playback.stranded:
-            for step in playback.body.to_undo():
-                await self._do(step, undoes=True)
-            raise Stuck(
-                f"all is undone except for {'; '.join(playback.stranded)}. Restore the code and resume the "
-                f"run, or undo the rest by hand and terminate it. The reason: {playback.divergence}"
-            )
-        if stuck is not None:
-            told = f"Its body was stuck, so steps in a `finally` may not have run: {_text(stuck)}"
-            _log.warning("the run %s is being undone. %s", self.path, told)
-            if cause.code == Cancelled.code:
-                cause = msgspec.structs.replace(cause, message=f"{cause.message}. {told}")
-        await self._compensate(cause, playback.body.to_undo())
-
-    async def _compensate(
-        self, cause: Cause, steps: list[StepCall], error: BaseException | None = None
-    ) -> None:
-        """Undo steps, and end the run. `error` is the exception behind `cause`, if it was raised here."""
-        if self.head.pivot:
-            raise Stuck(
-                f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
-                f"{cause}. Handle the error in the body and resume the run, "
-                "or terminate it"
-            )
-        if self.head.cause is None and steps:
-            await self.move(cause=cause)  # From now on the run only goes back, even under new code.
-        for step in steps:
-            await self._do(step, undoes=True)
+    async def fail(self, cause: Cause, error: BaseException | None, **changes: Any) -> None:
+        """End the run as failed or cancelled. `error` is the exception behind `cause`, if it is at hand."""
         status = Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED
         if status is Status.FAILED and (cause.code, cause.message) not in self._reported:
-            last, original = self._last_step_error or (None, None)
-            if last is not None and (last.code, last.message) == (cause.code, cause.message):
-                error = original
-            await self._report(
-                f"the {self._workflow.kind} {self.path}", error or self.runs.error_of(cause), 1
-            )
-        await self.end(status=status, cause=cause)
+            await self._report(f"the {self.workflow.kind} {self.path}", error or self.runs.error_of(cause), 1)
+        await self.end(status=status, cause=cause, **changes)
 
     async def _report(self, subject: str, error: BaseException, attempt: int) -> None:
         """Report a final error. One that the app declares is an expected outcome, and only noted."""
-        text = f"{subject} failed: {_text(error)}"
-        if self.is_declared(error):
+        if self.stored is None:  # It may turn out that there is another run with this id.
+            await self.save()
+        text = f"{subject} failed: {text_of(error)}"
+        if self._is_declared(error):
             _log.info("%s", text)
         else:
             await report_failure(self._runtime, self.head, attempt, text, error)
-
-    async def _continue(self, call: Continue) -> None:
-        workflow: Workflow[..., Any] = call.workflow
-        if workflow.base != self._workflow.base or self.runs.workflows.get(workflow.name) is not workflow:
-            raise Stuck(
-                f"the run cannot continue as {workflow.name!r}, which is not a version of "
-                f"{self._workflow.base!r} in this program. Start that workflow in a step instead"
-            )
-        self._workflow = workflow
-        await self.next_turn(
-            workflow=workflow.name,
-            patches=workflow.patches,
-            # Each turn has its own trace, or that of an endless loop would never end.
-            context=Metadata(self.head.context).with_trace(None).context,
-            arguments=await self.answer(partial(self.payloads.keep, call.arguments)),
-        )
 
     async def _concluded(self, record: StepRecord) -> StepRecord:
         """Return a record once the resource that the step's transaction has enlisted has committed too."""
@@ -313,283 +238,216 @@ class Run(OwnedRun, Player):
                 raise Stuck(str(error)) from error
         return record
 
-    async def interrupted(self, call: StepCall, *, unsure: bool) -> bool:
-        """Return whether a step that will not finish may have left an effect; for most, that is `unsure`.
-
-        A child is cancelled, and this waits for its end. It has left nothing if it has undone all its steps.
-        """
-        if isinstance(call.function, RecordedElsewhere):
-            return await self._settled_elsewhere(call, _INTERRUPTED)
-        if not isinstance(call.function, Workflow):
-            return unsure
-        CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
-        return await Child(self, self.waits, call, self.key_of(call)).cancel()
-
-    async def prepare(self, calls: list[Recorded]) -> None:
-        """Store the record of the last step, in one commit with the start of the next; and begin a pivot.
-
-        A pivot changes the head, which would fail the commits of calls that begin at the same time.
-        """
-        if self.deferred is not None:
-            await self.write_deferred(self._start_of(calls[0]) if calls and not self.is_leaving else None)
-        for call in calls:
-            if isinstance(call, StepCall) and call.pivot and not (self.head.pivot or self.head.cause):
-                await self.move(pivot=call.name)
-
-    def deadline(self, call: SleepCall) -> Coro[float]:
-        """Implement `Player.deadline`."""
-        return self.waits.deadline(call, call.seconds)
-
-    def _start_of(self, call: Recorded) -> tuple[str, StepRecord] | None:
-        """Return the record that must be stored before a step begins, with its key, if one is missing.
-
-        Without it, a replay that no longer calls the step would never learn of what the step has left
-        behind: an outside effect, a child, or a row in another database.
-        """
-        if not isinstance(call, StepCall) or call.is_transaction or call.is_of_a_task:
-            return None
-        if (key := self.key_of(call) + UNTIL) in self.journal.keys:
-            return None
-        now = self.runs.clock.time()
-        detail = Detail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=call.undo is not None)
-        return key, StepRecord(call.name, b"", encode(detail))
-
-    def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
-        """Execute a step or its undo, sleep, or wait for a signal; return the record."""
-        if isinstance(call, StepCall):
-            return self._do(call, unsure=unsure)
-        return self._do(call.step, undoes=True) if isinstance(call, UndoCall) else self._wait(call)
-
-    async def interrupt(self, call: Recorded, *, unsure: bool) -> StepRecord:
-        """Record that a step was interrupted, unless it has committed another record after all."""
-        assert isinstance(call, StepCall)  # noqa: S101 - timers and waits are withdrawn instead
-        if unsure and not call.is_transaction:  # None of its commits may land after its undo.
-            await self._runtime.supervisor.fence(Execution(self.journal, f"{self.key_of(call)}/"))
-        cause = msgspec.structs.replace(
-            _INTERRUPTED, outcome=Outcome.UNKNOWN if unsure else Outcome.NOT_APPLIED
-        )
-        return await self._fail(call, cause, 1, self.runs.clock.time(), interrupted=True)
-
-    async def _wait(self, call: SleepCall | WaitCall) -> StepRecord:
-        if self.answers:
-            await self.store_answers()
-        return await (self.waits.sleep(call) if isinstance(call, SleepCall) else self.waits.signal(call))
+    async def pause(self, seconds: float) -> None:
+        """Wait in memory, or raise `Left` if the node is shutting down."""
+        await self.save()
+        if self.is_leaving:
+            raise Left
+        try:
+            await self._runtime.ports.clock.sleep(seconds)  # `run_workflow` jumps over this.
+        except asyncio.CancelledError:
+            if is_cancelled():
+                raise
 
     # One step.
 
-    @property
-    def is_leaving(self) -> bool:
-        """Implement `RunOfStep.is_leaving`."""
-        return self._workload.leaving
+    async def execute(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
+        """Execute a step or its undo until it succeeds or runs out of attempts; return its record.
 
-    async def _do(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
-        """Execute a step or its undo until it succeeds or runs out of attempts; return its record."""
-        if self.answers:
-            await self.store_answers()
-        key = self.key_of(call) + (UNDO if undoes else "")
-        began, after, function = self.runs.clock.time(), None, call.undo if undoes else call.function
+        If `unsure`, an earlier owner may have begun it.
+        """
+        kind = kind_of(call.undo if undoes else call.function)
+        position = call.position + UNDO if undoes else call.position
+        if undoes and position in self.records:
+            return self.records[position]
+        began, after = self.runs.clock.time(), None
+        policy = _UNDO if undoes else _RETRY if call.retry is None else call.retry.applied_to(_RETRY)
         while True:
-            if (after or undoes) and (found := (await self.read()).get(key)) is not None:
-                return await self._concluded(found[0])
-            if self.is_leaving:
+            if self.workload.leaving:
                 raise Left
-            if not undoes and (start := self._start_of(call)) is not None:
-                await self.write(*start)
+            if self.must_save or not kind.records_itself:
+                await self.save()
+            if self.answers:
+                await self.store_answers()
             execution = Execution(
                 self.journal,
-                f"{key}/",
+                f"{self.journal.prefix}{position}/",
                 new=after is None and not (unsure or undoes),
-                repeatable=call.repeatable or isinstance(function, Workflow | RecordedElsewhere),
+                repeatable=call.repeatable or kind.is_a_run or kind.commits_elsewhere,
             )
-            verdict = await self._supervised(call, execution, began, after, undoes=undoes, unsure=unsure)
-            if isinstance(verdict, Done):
-                return verdict.value
+            attempt = _Attempt(self, call, kind, position, execution, began=began)
+            verdict = await self._supervised(attempt, policy, after, unsure=unsure or undoes)
+            if isinstance(verdict, StepRecord):
+                if self.is_branching:  # Otherwise the body goes on at once, up to its next commit.
+                    await self.save()
+                return verdict
             if isinstance(error := verdict.error, Lost | Left | Stuck):
                 raise error
-            unsure = unsure or _may_have_acted(execution, error)
-            self.journal.forget()  # The step may have been recorded, and only the answer was lost.
+            self.has_stray_keys |= execution.has_called
+            if kind.records_itself and (found := await self.committed(position)) is not None:
+                return await self._concluded(found)
+            unsure = (
+                unsure or error is None or execution.may_have_acted or outcome_of(error) is Outcome.UNKNOWN
+            )
             if isinstance(verdict, Again):
-                await self._back_off(call, after := verdict)
-            elif record := await self._give_up(call, verdict, began, undoes=undoes, unsure=unsure):
+                await self._back_off(attempt, after := verdict)
+            elif record := await self._give_up(attempt, verdict, unsure=unsure):
                 return record
             else:
                 after = Again(0.0, verdict.tries)
 
     async def _supervised(
-        self,
-        call: StepCall,
-        execution: Execution,
-        began: float,
-        after: Again | None,
-        *,
-        undoes: bool,
-        unsure: bool,
-    ) -> Done[StepRecord] | Again | Failed:
-        """Make one attempt, and record its result."""
-        function, supervisor = call.undo if undoes else call.function, self._runtime.supervisor
-        policy = RetryPolicy() if call.retry is None else call.retry.applied_to(RetryPolicy())
-        policy = _UNDO if undoes else policy
-        busy = not isinstance(function, Workflow)
-        deaths = int(busy and (unsure or undoes) and self._adopted and self.head.takeovers > 0)
-        is_final, until = partial(self._is_final, function), None
-        async with supervisor.admit(execution, policy, after=after, deaths=deaths) as verdict:
+        self, attempt: _Attempt, policy: RetryPolicy, after: Again | None, *, unsure: bool
+    ) -> StepRecord | Again | Failed:
+        """Make one attempt if the supervisor admits it. Return the step's record, or what follows."""
+        call, kind, supervisor = attempt.call, attempt.kind, self._runtime.supervisor
+        if after is None and self.head.is_orphaned and self.workflow.crashed == "fail":
+            hint = "see what it has done, and retry it"
+            return Failed(Tries(1), NodeLost("its node has died or stopped", hint=hint))
+        busy, until = not kind.is_a_run, None
+        deaths = int(busy and unsure and self.adopted and self.head.takeovers > 0)
+        async with supervisor.admit(attempt.execution, policy, after=after, deaths=deaths) as verdict:
             if verdict is not None:
                 return verdict
-            if call.timeout_s is not None and busy and not undoes:  # A child has a deadline of its own.
+            if call.timeout_s is not None and busy and not attempt.undoes:  # A child has its own deadline.
                 until = asyncio.get_running_loop().time() + call.timeout_s
-            is_uninterruptible = undoes or not call.interruptible
-            self._busy += busy
+            is_uninterruptible = attempt.undoes or not call.interruptible
+            self.busy += busy
             self._uninterruptible += is_uninterruptible
+            timer = None
+            if kind.records_itself and not self.is_saved:
+                timer = asyncio.get_running_loop().call_later(_MAX_UNSAVED_S, self._save_beside)
             try:
-                return Done(await self._attempt(call, execution, began, until, undoes=undoes))
+                return await attempt.make(self._trace, until)
             except BaseException as error:  # noqa: BLE001 - even `sys.exit()`, which would kill node after node
                 failure = error
             finally:
-                self._busy -= busy
+                self.busy -= busy
                 self._uninterruptible -= is_uninterruptible
+                if timer is not None:
+                    timer.cancel()
+            if not (attempt.is_final(failure) or is_cancelled()):
+                await self.save()  # The supervisor stores its count under the run's fence.
             return await supervisor.judge(
-                execution, failure, policy, after=after, deadline=until, is_final=is_final
+                attempt.execution, failure, policy, after=after, deadline=until, is_final=attempt.is_final
             )
 
-    async def _back_off(self, call: StepCall, verdict: Again) -> None:
+    def _save_beside(self) -> None:
+        """Begin to store the records that wait for a transaction, because that takes its time."""
+        self._saving = asyncio.create_task(self.save(), context=Context())
+
+    async def _back_off(self, attempt: _Attempt, verdict: Again) -> None:
         if (error := verdict.error) is not None:
             level = logging.INFO if 0 < verdict.tries.outages < _MANY_FAILURES else logging.WARNING
             text = "%s of %s failed and will be retried: %s"
-            _log.log(level, text, call.name, self.path, _text(error), exc_info=unexpected(error))
-        await self._workload.rest(self.head, self.waits.pause(verdict.pause_s))
+            _log.log(level, text, attempt.call.name, self.path, text_of(error), exc_info=unexpected(error))
+        await self.before_retry(attempt.execution, verdict)
         await self.check_owned()  # Otherwise the retry could follow another node's undo.
 
-    async def _give_up(
-        self, call: StepCall, verdict: Failed, began: float, *, undoes: bool, unsure: bool
-    ) -> StepRecord | None:
-        """Record a step's last error for the body, or raise `Stuck` if it needs a person.
+    async def before_retry(self, execution: Execution, verdict: Again) -> None:
+        """Wait for the backoff of a step."""
+        await self.workload.rest(self.head, self.pause(verdict.pause_s))
+
+    async def _give_up(self, attempt: _Attempt, verdict: Failed, *, unsure: bool) -> StepRecord | None:
+        """Record a step's last error, or raise `Stuck` if it needs a person.
 
         Returns None if it has committed in another database after all. One more attempt gets its result.
         """
-        failure = verdict.error
-        if isinstance(failure, Diverged):
-            raise Stuck(
-                f"the step {call.name!r} cannot go on: {_text(failure)}. If no change of the code can make "
-                "it match, `coterie workflows restart` lets it begin anew"
-            ) from failure
-        if verdict.tries.deaths:
-            raise Stuck(f"the step {call.name!r} cannot go on: {_text(failure)}") from failure
-        if isinstance(failure, Parked):
-            raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
-        if undoes:
-            raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
-        cause = self._cause(call, failure, unsure=unsure)
-        if await self._settled_elsewhere(call, cause):
+        call, kind, failure = attempt.call, attempt.kind, verdict.error
+        if kind.parks(verdict, has_effects=attempt.execution.has_effects):
+            if isinstance(failure, Parked) and not verdict.tries.deaths:
+                raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
+            remedy = (
+                ". If no change of the code can make it match, `coterie workflows restart` lets it begin anew"
+            )
+            why = text_of(failure) + remedy * isinstance(failure, Diverged)
+            raise Stuck(f"the step {call.name!r} cannot go on: {why}") from failure
+        if attempt.undoes:
+            raise Stuck(f"the step {call.name!r} could not be undone: {text_of(failure)}") from failure
+        cause = self._cause(call, kind, failure, unsure=unsure)
+        has_acted = await self.settle(call, cause)
+        if has_acted and kind.commits_elsewhere:
             return None
         # The body of a workflow may expect a declared or built-in error. If it does not, the run reports it.
-        if call.is_of_a_task or (unexpected(failure) is not None and not self.is_declared(failure)):
-            self._reported.add((cause.code, cause.message))
+        if call.is_of_a_task or (unexpected(failure) is not None and not self._is_declared(failure)):
+            self._reported = (*self._reported[-_MANY_FAILURES:], (cause.code, cause.message))
             subject = f"the task {self.path}" if call.is_of_a_task else f"{call.name} of {self.path}"
             await self._report(subject, failure, max(verdict.tries.failures, 1))
-        self._last_step_error = cause, failure
-        return await self._fail(call, cause, verdict.tries.failures, began)
+        self.note_step_error(cause, failure)
+        return await self._record_failure(
+            call, cause, verdict.tries.failures, attempt.began, has_acted=has_acted
+        )
 
-    async def _settled_elsewhere(self, call: StepCall, cause: Cause) -> bool:
-        """Return whether a step has committed in another database. If it has not, it never will."""
-        if not isinstance(function := call.function, RecordedElsewhere):
-            return False
-        await self.check_owned()
-        return await self.answer(partial(function.settle, RunningStep(self.key_of(call), self), cause))
+    def note_step_error(self, cause: Cause, error: BaseException) -> None:
+        """Note the original of an error that is recorded as `cause`."""
 
-    async def _attempt(
-        self, call: StepCall, execution: Execution, began: float, until: float | None, *, undoes: bool
+    async def interrupt(self, call: StepCall, *, unsure: bool) -> StepRecord:
+        """Record that a step was interrupted, unless it has a record after all. If `unsure`, it has begun."""
+        if call.is_transaction:
+            await self.committed(call.position)
+        if (found := self.records.get(call.position)) is not None:
+            await self.save()
+            return await self._concluded(found)
+        self.has_stray_keys |= unsure
+        if unsure and not call.is_transaction:  # None of its commits may land after its undo.
+            await self.save()
+            execution = Execution(self.journal, f"{self.journal.prefix}{call.position}/")
+            await self._runtime.supervisor.fence(execution)
+        cause = replace(INTERRUPTED, outcome=Outcome.UNKNOWN) if unsure else INTERRUPTED
+        has_acted = await self.settle(call, cause)
+        return await self._record_failure(
+            call, cause, 1, self.runs.clock.time(), has_acted=has_acted, interrupted=True
+        )
+
+    async def settle(self, call: StepCall, cause: Cause) -> bool:
+        """Give up a step that will not finish, and return whether it may have left an effect."""
+        kind, step = kind_of(call.function), RunningStep(self.journal.prefix + call.position, self, call)
+        if kind.commits_elsewhere:  # Only the owner may keep it from ever committing.
+            await self.check_owned()
+        return await self.answer(partial(kind.settle, step, cause))
+
+    async def _record_failure(
+        self,
+        call: StepCall,
+        cause: Cause,
+        attempts: int,
+        began: float,
+        *,
+        has_acted: bool,
+        interrupted: bool = False,
     ) -> StepRecord:
-        function, name = (
-            (call.undo, f"undo {call.name}") if undoes and call.undo else (call.function, call.name)
+        """Record that a step has failed, unless a commit without an answer has recorded it after all."""
+        cause = replace(cause, outcome=Outcome.UNKNOWN if has_acted else Outcome.NOT_APPLIED)
+        record = StepRecord(
+            call.name, b"", self.detail(call, attempts, began, cause, interrupted=interrupted)
         )
-        key, number = execution.pages.prefix[:-1], execution.pages.tries.failures + 1
-        detail, own = partial(self._detail, call, number, began), None
-        if isinstance(cast("object", function), SelfRecording):
-            own = NumberedStep(self.journal, key, name, detail, self.order)
-        running = RunningStep(key, self, number)
-        span, context = stepping(self._trace, name, number), self.head.context
-        metadata = Metadata(context).with_trace(span.carrier) if span.carrier or context else None
-        CURRENT.set(
-            Call(
-                self._runtime.name,
-                self._runtime.bindings,
-                until,
-                metadata,
-                execution=own or execution,
-                work=running,
-            )
-        )
-
-        def work() -> Coro[Any]:
-            given = (call.undo_arguments if undoes else call.arguments).isolated()
-            if isinstance(function, Workflow):
-                child = Child(self, self.waits, call, key)
-                return child.run(function, given, None if undoes else call.timeout_s)
-            working = _isolated(_called(function, given, running))
-            return working if until is None else within(working, until, partial(_late, call))
-
-        with span, self.runs.operations.begin("undo" if undoes else "step", call.name, function):
-            result, encoded = await execution.run(work, partial(self._is_answer, function)), b""
-        if not undoes:
-            try:
-                encoded = encode_result(call.result, result)
-            except (*UNENCODABLE, InvalidArgument) as error:
-                raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
-        record = StepRecord(name, encoded, detail() if own is None else own.detail)
-        if own is not None:
-            self.journal.add(key, record)
-        elif self.is_alone and self.head.cause is None and len(encoded) <= INLINE_BYTES:
-            self.defer(key, record)
-        else:
-            await self.write(key, record)
+        changes = {"pivot": ""} if call.pivot and not self.past_pivot else {}  # There is a way back again.
+        if not (changes or call.is_transaction or self.is_branching):
+            self.add(call.position, record)
+        elif not await self.store(changes, new=(call.position, record)):
+            if (found := await self.committed(call.position)) is None:
+                raise Lost
+            return await self._concluded(found)
         return record
 
-    async def _fail(
-        self, call: StepCall, cause: Cause, attempts: int, began: float, *, interrupted: bool = False
-    ) -> StepRecord:
-        """Record that a step has failed, unless an unanswered commit has recorded it after all."""
-        await self.check_owned()  # Only the owner may cancel a child.
-        acted = await self.interrupted(call, unsure=cause.outcome is Outcome.UNKNOWN)
-        cause = msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN if acted else Outcome.NOT_APPLIED)
-        detail = self._detail(call, attempts, began, cause, interrupted=interrupted)
-        return await self._record_unless_done(call, StepRecord(call.name, b"", detail))
-
-    async def _record_unless_done(self, call: StepCall, record: StepRecord) -> StepRecord:
-        """Write the record of a call that has not ended well, or return the one that it has already."""
-        key = self.key_of(call)
-        commit = Commit((await self.put(key, record),), (), self.journal.conditions(key).checks)
-        if call.pivot and not self.past_pivot:  # There is a way back again.
-            written = await self.replace(msgspec.structs.replace(self.head, pivot=""), commit)
-        else:
-            written = await self.claim.insist(commit) is not None
-        if written:
-            self.journal.add(key, record)
-            return record
-        self.journal.forget()
-        found = (await self.read()).get(key)
-        await self.check_owned()
-        if found is None:
-            raise Lost
-        return await self._concluded(found[0])
-
-    def _cause(self, call: StepCall, failure: BaseException, *, unsure: bool) -> Cause:
+    def _cause(self, call: StepCall, kind: StepKind, failure: BaseException, *, unsure: bool) -> Cause:
         """Return a step's final error as it is recorded; raise `Stuck` if a pivot forbids going back."""
-        is_atomic = call.is_transaction or isinstance(call.function, RecordedElsewhere)
+        is_atomic = kind.records_itself or kind.commits_elsewhere
         # A handle's error only speaks for that operation, and not for what the function has done before.
         after_effect = came_through_a_handle(failure) and not is_atomic
-        unsure = (unsure and not is_atomic) or (after_effect and not self.is_declared(failure))
+        unsure = (unsure and not is_atomic) or (after_effect and not self._is_declared(failure))
         pivot_did_nothing = call.pivot and not self.past_pivot and not unsure
-        if self.head.pivot and not pivot_did_nothing and not self.is_declared(failure):
+        if self.head.pivot and not pivot_did_nothing and not self._is_declared(failure):
             raise Stuck(
                 f"the step {call.name!r} failed, and after the pivot {self.head.pivot!r} there is no "
-                f"way back: {_text(failure)}. Fix the cause, and resume the run to retry the step"
+                f"way back: {text_of(failure)}. Fix the cause, and resume the run to retry the step"
             ) from failure
-        cause = msgspec.structs.replace(
+        cause = replace(
             Cause.of(self.runs.errors.to_failure_with_traceback(failure)), after_effect=after_effect
         )
-        return msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
+        return replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
 
-    def _detail(
+    def detail(
         self,
         call: StepCall,
         attempts: int,
@@ -606,63 +464,162 @@ class Run(OwnedRun, Player):
             cause=cause,
             attempts=attempts,
             took_s=max(now - began, 0.0),
-            number=self.order.number(call.position),
+            number=self.number(call.position),
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,
         )
         return encode(detail)
 
-    def is_declared(self, error: BaseException) -> bool:
-        """Return whether the app declares the type of `error`."""
+    def _is_declared(self, error: BaseException) -> bool:
         return self.runs.errors.find(error) is not None
 
-    def _is_answer(self, function: object, error: BaseException) -> bool:
-        return self._is_final(function, error) and not isinstance(error, Lost | Left | Parked)
 
-    def _is_final(self, function: object, error: BaseException) -> bool:
+class _Attempt:
+    """One attempt at a step, or at its undo. `position` is that of its record."""
+
+    def __init__(
+        self, run: Run, call: StepCall, kind: StepKind, position: str, execution: Execution, *, began: float
+    ) -> None:
+        self.run = run
+        self.call = call
+        self.kind = kind
+        self.position = position
+        self.execution = execution
+        self.began = began
+        self.undoes = position != call.position
+        self.name = f"undo {call.name}" if self.undoes else call.name
+
+    async def make(self, trace: Carrier | None, until: float | None) -> StepRecord:
+        """Call the function, until a time of the loop's clock at the latest. Return the step's record."""
+        run, call, execution, runtime = self.run, self.call, self.execution, self.run.runs.runtime
+        number = execution.pages.tries.failures + 1
+        step = RunningStep(execution.pages.prefix[:-1], run, call, number)
+        scope = _RecordingStep(self, number) if self.kind.records_itself else execution
+        span, context = stepping(trace, self.name, number), run.head.context
+        metadata = Metadata(context).with_trace(span.carrier) if span.carrier or context else None
+        CURRENT.set(Call(runtime.name, runtime.bindings, until, metadata, execution=scope, work=step))
+        function = call.undo if self.undoes else call.function
+        with span, runtime.operations.begin("undo" if self.undoes else "step", call.name, function):
+            result = await execution.run(partial(self._work, step, until), self._is_answer)
+        try:
+            check_size(encoded := b"" if self.undoes else encode_result(call.result, result))
+        except (*UNENCODABLE, InvalidArgument) as error:
+            raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
+        if self.kind.records_itself:
+            record = run.records[self.position] = StepRecord(
+                self.name, encoded, run.records[self.position].detail
+            )
+        else:
+            run.add(
+                self.position, record := StepRecord(self.name, encoded, run.detail(call, number, self.began))
+            )
+        return record
+
+    def _work(self, step: RunningStep, until: float | None) -> Awaitable[Any]:
+        given = (self.call.undo_arguments if self.undoes else self.call.arguments).isolated()
+        # In a context of its own, so that no retry or later step sees what it sets.
+        working = Isolated(self.kind.attempt(step, given))
+        return working if until is None else within(_awaited(working), until, self._late)
+
+    def _late(self) -> DeadlineExceeded:
+        return DeadlineExceeded(f"the step {self.call.name!r} took longer than {self.call.timeout_s:g} s")
+
+    def _is_answer(self, error: BaseException) -> bool:
+        return self.is_final(error) and not isinstance(error, Lost | Left | Parked)
+
+    def is_final(self, error: BaseException) -> bool:
         """Return whether another attempt would end in the same way, as after any end of a child."""
-        if (
-            isinstance(error, Lost | Left | Stuck)
-            or isinstance(function, Workflow)
-            or self.is_declared(error)
-        ):
+        if isinstance(error, Lost | Left | Stuck) or self.kind.is_a_run or self.run.runs.errors.find(error):
             return True
         if isinstance(error, RemoteError):
             return False
         return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
 
 
-def _called(function: Callable[..., Any], given: Arguments, step: RunningStep) -> Coro[Any]:
-    """Return what makes one attempt at a step."""
-    if isinstance(function, RecordedElsewhere):
-        return function.attempt(step, given)
-    if is_plain(function):
-        return in_thread(function, *given.positional, **given.keywords)
-    working = function(*given.positional, **given.keywords)
-    return working if asyncio.iscoroutine(working) else _awaited(working)
+class _RecordingStep(Step):
+    """The scope of a transaction that is a step. Its commit also stores the step's record."""
+
+    is_final = keeps_answers = True
+
+    def __init__(self, attempt: _Attempt, number: int) -> None:
+        self._attempt = attempt
+        self._number = number
+        self._conflicts = 0
+
+    def scope(self) -> Step:
+        """Return itself."""
+        return self
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Do nothing."""
+
+    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> int:
+        attempt, run = self._attempt, self._attempt.run
+        is_first = not run.has_number(attempt.call.position)  # Otherwise a commit with it may still arrive.
+
+        async def send_both(recording: Commit) -> int:
+            try:
+                return await send(joined(commit, recording))
+            except Conflict as error:
+                if is_first:  # No other record is to wait while the function runs again.
+                    run.drop_number(attempt.call.position)
+                self._conflicts += 1
+                # Most conflicts are lost races, so only a second one is worth a look at the run's own checks.
+                conditions = Commit(checks=recording.checks)
+                if self._conflicts > 1 and (lost := await ownership_lost(run.runs.store, conditions, error)):
+                    await run.check_owned()
+                    raise lost from error
+                raise
+
+        detail = run.detail(attempt.call, self._number, attempt.began)
+        return await run.transact(
+            attempt.position, StepRecord(attempt.name, answer, detail, pending), send_both
+        )
 
 
-async def _isolated(attempt: Coro[Any]) -> Any:
-    """Await an attempt in a context of its own, so that no retry or later step sees what it sets."""
-    return await Isolated(attempt)
+class TaskRun(Run):
+    """A run of a task. It has no body, and ends as its only step does."""
+
+    workflow: Task[..., Any]
+
+    async def play(self) -> bool:
+        head = self.head
+        if head.cause is not None and head.idle:
+            await self.fail(head.cause, None, journal=self.history())
+            return False
+        call, record = self.workflow.step_of(await self.arguments()), self.records.get(TASK_STEP)
+        with self._runtime.operations.begin("play", self.workflow.name) as operation:
+            if head.cause is not None:
+                await self.interrupt(call, unsure=True)
+                await self.fail(head.cause, None, journal=self.history())
+                return False
+            record = record or await self.execute(call, unsure=self.adopted)
+            detail = read_detail(record.detail)
+            if detail.cause is not None:
+                operation.result = self.runs.errors.from_failure(detail.cause.failure)
+        if detail.cause is None:
+            await self.end(status=Status.DONE, result=record.result, attempts=detail.attempts, journal=b"")
+        else:
+            await self.fail(detail.cause, None, attempts=detail.attempts, journal=b"")
+        return False
+
+    async def before_retry(self, execution: Execution, verdict: Again) -> None:
+        """Give up the task's slot in its queue, and let a timer bring it back. Otherwise wait in memory."""
+        if not self.head.slot or self.head.has_borrowed or self.head.queue == TICKS.name:
+            await super().before_retry(execution, verdict)
+            return
+        await self._runtime.supervisor.postpone(execution, verdict)
+        due = await self.runs.clock.after(verdict.pause_s)
+        await self.move(status=Status.DUE, due=due, owner="", slot="", takeovers=0)
+        raise Left
 
 
-async def _awaited(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result
-
-
-def _may_have_acted(execution: Execution, error: BaseException | None) -> bool:
-    """Return whether a failed attempt may have had an effect, as far as it says itself."""
-    if error is None or execution.may_have_acted:
-        return True
-    return outcome_of(error) is Outcome.UNKNOWN
-
-
-def _text(error: BaseException) -> str:
+def text_of(error: BaseException) -> str:
+    """Return an error as logs and heads show it."""
     if isinstance(error, RemoteError) and error.type_name:
         return clipped(redact(f"{error.type_name}: {error.message}"))
     return clipped(redact(str(error) if isinstance(error, Stuck) else f"{type(error).__name__}: {error}"))
 
 
-def _late(call: StepCall) -> DeadlineExceeded:
-    return DeadlineExceeded(f"the step {call.name!r} took longer than {call.timeout_s:g} s")
+async def _awaited(working: Awaitable[Any]) -> Any:
+    return await working

@@ -35,8 +35,9 @@ from ...errors import (
 from ...kernel import Attempts, Operations, Retention, Runtime, Step
 from ...kernel.chores import Chore
 from ...kernel.clock import ClusterClock
+from ...kernel.commits import joined
 from ...kernel.error_registry import ErrorRegistry
-from ...kernel.executions import OUTAGES, PLAIN
+from ...kernel.executions import OUTAGES, PLAIN, Owner
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...kernel.questions import Question
 from ...kernel.telemetry.logs import request_id
@@ -45,7 +46,7 @@ from ...ports.background import Background, backoff_s, wait_at_most
 from ...ports.codec import PayloadHook
 from ...ports.context import CURRENT, Principal, context_of, current, principal_in
 from ...ports.stepping import within
-from ...ports.store import ABSENT, Change
+from ...ports.store import ABSENT, Change, Commit, Put
 from ...ports.wire import to_failure
 from ...state.strong.draft import Draft
 from .calls import Coro, RunningStep
@@ -54,8 +55,10 @@ from .keys import Keys
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
-from .queues import DEFAULT, Queue
+from .queues import Queue, queues_of, served_as
 from .records import (
+    ASIDE,
+    CANCELLED,
     Cause,
     Chunk,
     Head,
@@ -71,13 +74,18 @@ from .records import (
 )
 from .signals import Message
 from .tracing import starting
+from .workload import pool_for
 
-__all__ = ["POLL_S", "WAKE", "Runs", "Start", "in_time", "lenders_here"]
+__all__ = ["POLL_S", "REFRESH", "WAKE", "Runs", "Start", "in_time", "lenders_here", "may_take"]
 
 T = TypeVar("T")
 
 WAKE: Question[tuple[str, str], bool] = Question[tuple[str, str], bool]("workflows")
-"""Tells a node that a run of a workflow is due in a queue. The answer is whether the node has room for it."""
+"""Tells a node of a ready queue, and of a workflow that waits in it. The answer is whether it has room.
+
+Without a queue, the node looks for timers."""
+REFRESH: Question[str, None] = Question[str, None]("run changed")
+"""Tells the owner of a run that somebody else has changed its head."""
 _MAX_WOKEN = 8
 """How many nodes are asked for one run. The others look for work when they have finished some."""
 _ALL_BUSY_S = 0.05
@@ -85,7 +93,11 @@ _ALL_BUSY_S = 0.05
 POLL_S = 5.0
 """How often a node looks for work, if nobody tells it of some."""
 _EXPIRED = "has expired before any node began it"
+_ENDING_POLLS = 15
+"""How often a start looks whether an earlier run has released its id: for about five seconds."""
 _ARRIVAL_S = 60.0
+_AWAITED_S = 60.0
+"""A run that its starter waits for is kept for at least this long, so that the starter finds its result."""
 _MAX_WATCHES = 20
 """How many callers may wait for a run with a watch. Any others poll."""
 _MAX_POLLS_PER_S = 1000
@@ -127,6 +139,10 @@ class Outbox(Protocol):
         ...
 
 
+class _StillEnding(Conflict):
+    """A run cannot be started again, because its last owner is not done with it."""
+
+
 class Runs:
     """The runs of an app: to start them, to wait for them, and to change their state."""
 
@@ -138,7 +154,7 @@ class Runs:
         self.keys: Keys = Keys(runtime.app.name)
         self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
         self.queries: Collection[str] = runtime.app.declared(Query)
-        self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
+        self.queues: Mapping[str, Queue] = queues_of(runtime.app)
         self.errors: ErrorRegistry = runtime.app.errors
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations
@@ -149,18 +165,28 @@ class Runs:
         """How many callers wait for the end of a run by a watch."""
         self._looking: dict[str, asyncio.Event] = {}
         """Events that wake polling callers early if their run ends on this node, by path."""
-        self._unannounced: dict[tuple[str, str, bool], None] = {}
-        """What no node was told of yet: the workflow and queue of a run, and whether it waits for a timer."""
-        self._timekeeping = Chore(runtime, lambda node: (node.workflows, node.queues))
-        """Only its owners wake for timers. They tell the other nodes of their shares."""
+        self._unannounced: dict[tuple[str, str, str], None] = {}
+        """The arguments of `notify` that no node was told of yet."""
+        self._retentions: dict[float, Retention] = {}
+        self.timekeeping: Chore = Chore(runtime, lambda node: (node.workflows, node.queues))
+        """Only its owners wake for timers, and poll often."""
         self._announcing: asyncio.Task[None] | None = None
         self._background = Background(ports.entropy.random)
         self._membership = runtime.block(MembershipBlock)
         self.payload_hook: PayloadHook = runtime.app.payload_hook
 
-    def payloads(self, path: str) -> Payloads:
+    def payloads(self, path: str, owner: Owner | None = None) -> Payloads:
         """Return how the values of a run are kept."""
-        return Payloads(self.store, self.keys, path, self.payload_hook)
+        return Payloads(self.store, self.keys, path, self.payload_hook, owner)
+
+    def retention_of(self, head: Head) -> Retention:
+        """Return the leases for a run that has ended. Unless it has succeeded, a person may still need it."""
+        keep_s = head.keep_s
+        if keep_s is None or (head.status is not Status.DONE and keep_s <= self.runtime.config.runs_s):
+            return self.retention
+        if keep_s not in self._retentions:
+            self._retentions[keep_s] = Retention(self.store, keep_s)
+        return self._retentions[keep_s]
 
     async def close(self) -> None:
         """Return once the nodes were told of the runs that this program has made due."""
@@ -177,10 +203,19 @@ class Runs:
             if not failed and is_small and start.message is None and not start.options.debounce_s:
                 # Most ids are new, so spare the read. If this one is not, the commit fails.
                 draft.reads[self.keys.head(path)] = None
-            head = await self.draft_start(draft, start, claim=True)
+            head = await self._draft_start_when_free(draft, start)
             if await self._commit_start(draft, step, head):
                 return head.id
         raise Conflict(f"the run {path} changed during each attempt to start it")
+
+    async def _draft_start_when_free(self, draft: Draft, start: Start) -> Head:
+        """Do as `draft_start`, but give a run that still holds a unique id a few seconds to release it."""
+        for polls in range(_ENDING_POLLS):
+            with suppress(_StillEnding):
+                return await self.draft_start(draft, start, claim=True)
+            draft.reads.clear()
+            await asyncio.sleep(backoff_s(polls, first_s=0.01, longest_s=0.5))
+        return await self.draft_start(draft, start, claim=True)
 
     async def signal(self, path: str, message: Message, step: Step = PLAIN) -> None:
         """Send a run a signal. The same commit records `step`."""
@@ -226,54 +261,71 @@ class Runs:
         options = start.options
         if options.debounce_s:
             head = await self._draft_debounced(draft, start)
-        elif found := await self._drafted(draft, path_of(start.workflow.name, start.id)):
-            self._check_same(head := found, start)
         else:
-            now = await self.clock.now()
-            due = options.due(await self.clock.after(0) if options.after_s else now)
-            head = await self._new(start, start.id, now, due)
-            head = self._claimed_at_start(head) if claim else head
-            self._draft_head(draft, None, head)
+            if found := await self._drafted(draft, path_of(start.workflow.name, start.id)):
+                self._check_same(found, start)
+            if found and not (options.unique and found.is_over):
+                head = found
+            else:
+                if found:  # The new run takes its place.
+                    await self._check_replaceable(found)
+                    draft.delete(self.keys.answers(found.path))
+                    draft.delete(self.keys.mail(found.path))
+                head = await self.new_head(start)
+                head = self._claimed_at_start(head) if claim else head
+                self._draft_head(draft, found, head)
         if start.message is not None:
             await self.draft_signal(draft, head.path, start.message)
         return head
 
+    async def new_head(self, start: Start) -> Head:
+        """Return the head of a run that starts now, and is not debounced."""
+        now, options = await self.clock.now(), start.options
+        due = options.due(await self.clock.after(0) if options.after_s else now)
+        return await self._new(start, start.id, now, due)
+
     async def _new(self, start: Start, id_: str, now: float, due: float) -> Head:
         """Return the head of a run that has yet to begin."""
-        workflow, options, queue = start.workflow, start.options, start.options.queue
-        payloads = self.payloads(path_of(workflow.name, id_))
-        timeout_s = options.timeout_s or 0.0
+        workflow, options, arguments = start.workflow, start.options, start.arguments
+        queue, timeout_s = "" if options.queue is None else options.queue.name, options.timeout_s or 0
+        if self.payload_hook.is_active or len(arguments) > INLINE_BYTES:
+            arguments = await self.payloads(path_of(workflow.name, id_)).keep(arguments)
+        if (keep_s := workflow.keep_s) is not None and start.awaited:
+            keep_s = max(keep_s, _AWAITED_S)
         return Head(
             workflow=workflow.name,
             patches=workflow.patches,
             id=id_,
             status=Status.DUE,
-            arguments=await payloads.keep(start.arguments),
+            arguments=arguments,
             digest=start.digest,
             created=now,
-            salt=0.0 if start.is_unique else now,
+            salt=0 if start.is_unique else now,
             parent=start.parent,
             chunk=start.chunk,
             due=max(due, now),
             timeout_s=timeout_s,
             deadline=timeout_s and await self.clock.after(max(0.0, due - now) + timeout_s),
-            expires=await self._expiry(options, max(0.0, due - now)),
-            pool=workflow.pool,
+            expires=0
+            if options.expires is None
+            else await self._expiry(options.expires, max(0.0, due - now)),
+            keep_s=keep_s,
+            unique=options.unique,
+            pool=pool_for(workflow, queue),
             ready=due <= now,
             idle=True,
-            queue="" if queue is None else queue.name,
+            queue=queue,
             key=options.key,
             priority=options.priority,
-            queued=queue is not None and due <= now,
             lenders=lenders_here() if start.awaited else {},
             attributes=options.attributes,
             context=context_of(starting(workflow.name, id_), _caller(), request_id()),
         )
 
-    async def _expiry(self, options: Options, delay_s: float) -> float:
-        if isinstance(options.expires, datetime):
-            return max(1.0, options.expires.timestamp())
-        return 0.0 if options.expires is None else await self.clock.after(delay_s + options.expires)
+    async def _expiry(self, expires: float | datetime, delay_s: float) -> float:
+        if isinstance(expires, datetime):
+            return max(1.0, expires.timestamp())
+        return await self.clock.after(delay_s + expires)
 
     def _claimed_at_start(self, head: Head) -> Head:
         """Return a new run with this program as its owner, if it can begin here at once."""
@@ -299,7 +351,7 @@ class Runs:
         """Raise `KeyReused` unless `start` repeats the start of this run."""
         if (who := _caller()) is not None and not _same(principal_in(head.context), who):
             raise KeyReused(f"the id of the run {head.path} is taken", hint="put the user into the id")
-        if head.digest != start.digest:
+        if head.digest != start.digest and not (start.options.unique and head.is_over):
             raise KeyReused(
                 f"the run {head.path} was started with other arguments",
                 hint="use a new id for each piece of work",
@@ -347,12 +399,13 @@ class Runs:
         change, key = self.keys.change(before, ABSENT, after), self.keys.head(after.path)
         if before is None:
             draft.reads.setdefault(key, None)
+        if before is None or before.has_ended:
             draft.callbacks.append(partial(self._started, after))
         for put in change.puts:
             draft.put(put.key, put.value)
         for index in change.deletes:
             draft.delete(index)
-        draft.callbacks.append(partial(self._announce, after))
+        draft.callbacks.append(partial(self.announce, after))
 
     def _started(self, head: Head) -> None:
         """Note that this program has started a run."""
@@ -389,8 +442,12 @@ class Runs:
 
     async def is_on_its_way(self, path: str) -> bool:
         """Return whether a run does not exist yet, because its start is still in an outbox."""
-        if not self.outboxes or await self.store.get(self.keys.head(path)) is not None:
+        if not self.outboxes:
             return False
+        if (entry := await self.store.get(self.keys.head(path))) is not None:
+            head = read_head(entry.value)
+            if not (head.unique and head.is_over):  # Otherwise a later start may be about to replace it.
+                return False
         return any([await outbox.has_pending(path) for outbox in self.outboxes])
 
     async def fetch_from_outbox(self, path: str) -> None:
@@ -427,12 +484,19 @@ class Runs:
 
     async def wait(self, path: str) -> Head:
         """Wait until a run has ended or is parked, within the deadline of the calling code."""
-        with self.runtime.threads.lending():
-            return await in_time(self._settled(path), f"the run {path} has not ended in time")
+        settled = self._settled(path)
+        if (deadline := current().deadline) is not None:
+            settled = within(settled, deadline, partial(_late, f"the run {path} has not ended in time"))
+        return await self._lending(settled)
+
+    def _lending(self, waiting: Coro[T]) -> Coro[T]:
+        """Let other runs have the thread or the slot of the calling code, while that waits for a run."""
+        return waiting
 
     async def answer_to(self, path: str, update: str, id_: str) -> bytes:
         """Wait for a run's answer to an update, within the deadline of the calling code."""
-        return await in_time(self._answered(path, update, id_), f"the run {path} has not answered in time")
+        late = f"the run {path} has not answered in time"
+        return await self._lending(in_time(self._answered(path, update, id_), late))
 
     async def _answered(self, path: str, update: str, id_: str) -> bytes:
         for polls in itertools.count():
@@ -490,6 +554,8 @@ class Runs:
                         if batch.snapshot and not any(change.key == key for change in batch.changes):
                             raise _no_run(path)
                         for change in sorted(batch.changes, key=lambda change: change.key, reverse=True):
+                            if change.key == key and change.value is None:
+                                raise _no_run(path)
                             yield change  # The last answer comes before the end.
             failures += 1
             await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=1.0))
@@ -533,7 +599,7 @@ class Runs:
     # Changes of state.
 
     async def cancel(self, path: str, step: Step = PLAIN) -> bool:
-        """Let a run be undone by whichever node takes it. Its owner can write nothing more.
+        """Let a run be undone. Nothing that its owner has begun to write before can land any more.
 
         Returns false if it has ended, or is being undone already. Raises `Conflict` after its pivot.
         """
@@ -600,9 +666,11 @@ class Runs:
                 pivot="",
                 idle=True,
                 recorded=0,
+                journal=b"",
+                attempts=1,
                 unread={},
                 deadline=deadline,
-                expires=0.0,
+                expires=0,
                 turn=head.turn + 1,
                 retries=head.retries + 1,
                 arguments=arguments,
@@ -611,65 +679,115 @@ class Runs:
         return await self._hand_over(path, again, step)
 
     async def _hand_over(self, path: str, change: Callable[[Head], Head | None], step: Step = PLAIN) -> bool:
-        """Change a run and make it due now, unless `change` returns None; return whether it was changed."""
+        """Change a run, unless `change` returns None; return whether it was changed.
+
+        A running one keeps its owner, who has to end the step in progress. Any other becomes ready.
+        """
         async for _ in Attempts(self.entropy):
             head, version = await self.find(path)
             changed = change(head)
             if changed is None:
                 await step.saw(b"")
                 return False
-            changed = changed.released(self.clock.time())
-            if head.has_ended:  # As long as its last owner deletes the journal, that one has the index.
-                index = self.keys.index(msgspec.structs.replace(head, status=Status.RUNNING))
-                if await self.store.get(index) is not None:
-                    raise Conflict(
-                        f"the journal of {path} is still being deleted", hint="try again in a moment"
-                    )
+            await self._check_cleaned_up(head)
+            if head.status is Status.RUNNING:  # The value tells an owner that has missed the message.
+                marked = Commit((Put(self.keys.index(head), b"changed"),))
+                commit = joined(self.keys.change(head, version, changed), marked)
+            else:
+                commit = self.keys.change(head, version, changed := changed.released(self.clock.time()))
             with suppress(Conflict):
-                await step.commit(self.keys.change(head, version, changed), self.store.commit)
-                # The owner goes first, so that it interrupts its step before the undo starts.
-                if not await self._wake([node for node in self.nodes if node.id == head.owner]):
-                    self._announce(changed)
+                await step.commit(commit, self.store.commit)
+                await self.tell_owner(changed)
+                self.announce(changed)
                 return True
         raise Conflict(f"the run {path} changed during each attempt to change its state")
 
-    def _announce(self, head: Head) -> None:
-        """Tell a node of a run that is due before its next poll, where it would find the run in any case."""
-        if head.due - self.clock.time() < POLL_S:
-            self._tell_of(head.workflow, head.queue, timer=not (head.ready or head.queued))
+    async def _check_replaceable(self, head: Head) -> None:
+        """Raise `Conflict` unless a run that is over has nothing left to stop, to undo or to delete."""
+        if not head.has_ended and not (head.idle and head.status is Status.DUE):
+            raise _StillEnding(
+                f"the run {head.path} is being cancelled, and still has its id",
+                hint="wait for its result(), and then start the next one",
+            )
+        await self._check_cleaned_up(head)
 
-    def _tell_of(self, workflow: str, queue: str, *, timer: bool = False) -> None:
-        self._unannounced[workflow, queue, timer] = None
+    async def _check_cleaned_up(self, head: Head) -> None:
+        """Raise `Conflict` if a run has ended, but its last owner still deletes its pages."""
+        if head.has_ended and head.owner:
+            index = self.keys.index(msgspec.structs.replace(head, status=Status.RUNNING))
+            if await self.store.get(index) is not None:
+                raise _StillEnding(
+                    f"the journal of {head.path} is still being deleted", hint="try again in a moment"
+                )
+
+    # Telling nodes of work. A message that gets lost only delays the work until the next poll.
+
+    async def tell_owner(self, head: Head) -> None:
+        """Tell the owner in `head`, if there is one, that the run has changed."""
+        for node in self.nodes:
+            if node.id == head.owner:
+                with suppress(CoterieError):
+                    await REFRESH.ask(self.runtime.channels[node.address], head.path, timeout_s=1.0)
+
+    def announce(self, head: Head) -> None:
+        """Tell a node of a run that is ready, or that has a timer before the next poll."""
+        is_due = head.status is Status.DUE
+        if is_due and head.ready:
+            self._offer(head)
+        timer = min(head.due if is_due and not head.ready else math.inf, head.ends_at or math.inf)
+        if timer != math.inf and not head.has_ended and timer - self.clock.time() < POLL_S:
+            self._expect_timer()
+
+    def _offer(self, head: Head) -> None:
+        self.notify(head.ready_queue, head.workflow)
+
+    def _expect_timer(self) -> None:
+        self.notify("")
+
+    def notify(self, ready_queue: str, workflow: str = "", *, but: str = "") -> None:
+        """Soon tell a node that has room, other than `but`, of a ready queue. See `WAKE`."""
+        self._unannounced[ready_queue, workflow, but] = None
         if self._announcing is None or self._announcing.done():
             self._announcing = self._background.run("announcing runs", self._wake_nodes)
 
     async def _wake_nodes(self) -> None:
         while self._unannounced:
-            workflow, queue, timer = next(iter(self._unannounced))
-            del self._unannounced[workflow, queue, timer]
-            nodes = [*self._timekeeping.owners] if timer else self.nodes
-            nodes = [node for node in nodes if not node.queues or (queue or DEFAULT) in node.queues]
-            nodes = [node for node in nodes if not workflow or workflow in node.workflows]
-            if nodes and not await self._wake(nodes, (workflow, queue)):
+            ready_queue, workflow, but = first = next(iter(self._unannounced))
+            del self._unannounced[first]
+            nodes = self.nodes if ready_queue else self.timekeeping.owners
+            nodes = [node for node in nodes if node.id != but and may_take(node, ready_queue, workflow)]
+            if nodes and not await self._wake(nodes, (ready_queue, workflow)):
                 await asyncio.sleep(_ALL_BUSY_S)
 
-    async def _wake(self, nodes: list[Member], wanted: tuple[str, str] = ("", "")) -> bool:
+    async def _wake(self, nodes: list[Member], wanted: tuple[str, str]) -> bool:
         """Tell some of `nodes` to look for work, until one has room. Return whether one had."""
-        serving = [node for node in nodes if node.state is MemberState.SERVING]
-        for _ in range(min(len(serving), _MAX_WOKEN)):
-            node = serving.pop(self.entropy.randbelow(len(serving)))
+        for _ in range(min(len(nodes), _MAX_WOKEN)):
             with suppress(CoterieError):
-                if await WAKE.ask(self.runtime.channels[node.address], wanted, timeout_s=1.0):
+                if await self._ask_to_look(nodes.pop(self.entropy.randbelow(len(nodes))), wanted):
                     return True
         return False
 
+    async def _ask_to_look(self, node: Member, wanted: tuple[str, str]) -> bool:
+        return await WAKE.ask(self.runtime.channels[node.address], wanted, timeout_s=1.0)
+
+
+def may_take(node: Member, ready_queue: str, workflow: str) -> bool:
+    """Return whether a node has the code for a run in a ready queue, and serves that queue."""
+    if node.state is not MemberState.SERVING or not (
+        workflow in node.workflows if workflow else node.workflows
+    ):
+        return False
+    if not node.queues or ready_queue in {"", CANCELLED} or ready_queue.startswith(ASIDE):
+        return True
+    return served_as(ready_queue.partition("~")[0]) in node.queues
+
 
 def lenders_here() -> Mapping[str, str]:
-    """Return by queue the runs whose places are idle while the calling code waits, if that is a step."""
+    """Return by queue the runs whose slots are idle while the calling code waits, if that is a step."""
     if not isinstance(running := current().work, RunningStep):
         return {}
     head = running.run.head
-    return {**head.lenders, head.queue: head.path} if head.place else head.lenders
+    return {**head.lenders, head.queue: head.path} if head.slot else head.lenders
 
 
 def _caller() -> Principal | None:
@@ -685,11 +803,15 @@ async def in_time(waiting: Coro[T], late: str) -> T:
     """Await something within the deadline of the calling code; `late` is the message otherwise."""
     if (deadline := current().deadline) is None:
         return await waiting
-    return await within(waiting, deadline, lambda: DeadlineExceeded(late, hint="it is still running"))
+    return await within(waiting, deadline, partial(_late, late))
+
+
+def _late(message: str) -> DeadlineExceeded:
+    return DeadlineExceeded(message, hint="it is still running")
 
 
 def _no_run(path: str) -> NotFound:
     return NotFound(
         f"there is no run {path}",
-        hint="it exists from the commit that starts it, and by default until a week after it ends",
+        hint="it exists from the commit that starts it, until its retention ends, by default after a week",
     )

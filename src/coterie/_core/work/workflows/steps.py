@@ -29,7 +29,7 @@ from ...ports.codec import (
 from ...ports.context import CURRENT, RunInfo
 from ..processes import WorkerStep
 from .body import body_here
-from .calls import IMMUTABLE, Arguments, Coro, RecordedElsewhere, RunningStep, StepCall
+from .calls import Arguments, Coro, RunningStep, StepCall, StepKind
 from .records import FOREVER_S
 from .signals import Signal
 
@@ -53,6 +53,7 @@ R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
 _OPTIONS = ("key", "undo", "retry", "timeout_s", "interruptible", "pivot", "repeatable", "name")
+_SCALARS = frozenset({int, str, bool, float, bytes, type(None)})
 _OTHER_KEYS = "for a key elsewhere, take the id of the event, or `await remember(item_id, uuid4)`"
 _APART = "give the function its argument by position, or with functools.partial"
 
@@ -332,7 +333,7 @@ def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozense
         raise InvalidArgument(
             f"{_name_of(function)} yields, so calling it would do nothing", hint="return a list"
         )
-    if not inspect.isroutine(called) and not issubclass(type(called), RecordedElsewhere):
+    if not inspect.isroutine(called) and not issubclass(type(called), StepKind):
         return frozenset()
     try:
         signature = signature_of(called, follow_wrapped=False)
@@ -415,7 +416,7 @@ def _digests(name: str, key: object, target: tuple[object, ...], given: Argument
         keywords = {each: value for each, value in keywords.items() if id(value) not in clients}
     identity = name, key, target or None, keywords or None, *positional  # A flat tuple is quicker to digest.
     first = digest(name, identity)
-    if IMMUTABLE.issuperset(map(type, (key, *positional, *keywords.values()))):
+    if _SCALARS.issuperset(map(type, (key, *positional, *keywords.values()))):
         return (first,)
     return first, canonical_digest(ENCODER.encode(written_out(identity)))
 

@@ -1,12 +1,12 @@
-"""`@app.task`: one durable job. It is a workflow whose only step is the function."""
+"""`@app.task`: one durable job. It has the methods of a workflow, and its function is the only step."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, get_args
 
 from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
 from ...kernel.error_registry import ErrorRegistry
@@ -20,15 +20,14 @@ from ...ports.stepping import within
 from ...ports.threads import ProgramThreads
 from ..processes import Job, Workers
 from .batch import MAX_CHUNK, Batch
-from .body import Body, SingleStep
-from .calls import Arguments, Coro, RecordedElsewhere, StepCall
+from .calls import Arguments, Coro, StepCall, StepKind
 from .chunks import Chunks
 from .definition import WorkflowDefinition
 from .queues import Queue
-from .records import FOREVER_S, Detail, Head, checked_id
+from .records import FOREVER_S, TASK_STEP, Head, checked_id
 from .steps import worker_step
 from .workflow import Workflow, in_several_commits
-from .workload import THREADS, WORKERS
+from .workload import ASYNC, THREADS, WORKERS
 
 __all__ = ["Task"]
 
@@ -55,6 +54,8 @@ class Task(Workflow[P, R]):
         repeatable: bool = False,
         process: bool = False,
         memory_mb: int | None = None,
+        keep_s: float | None = None,
+        crashed: Literal["again", "fail"] = "again",
         payload_hook: PayloadHook = PLAIN_PAYLOADS,
         queue: Queue | None = None,
     ) -> None:
@@ -68,6 +69,13 @@ class Task(Workflow[P, R]):
             Range(16, 1 << 24, unit="MiB").whole(f"memory_mb of the task {name}", memory_mb)
             if not process:
                 raise InvalidConfiguration("memory_mb limits a worker process", hint="add process=True")
+        if keep_s is not None:
+            Range(0, FOREVER_S).number(f"keep_s of the task {name}", keep_s)
+        if crashed not in {"again", "fail"}:
+            raise InvalidConfiguration(
+                f'crashed of the task {name} is "again" or "fail", not {crashed!r:.60}'
+            )
+        self.keep_s, self.crashed = keep_s, crashed
         self.retry: Retry | None = retry
         self.errors: ErrorRegistry = ErrorRegistry()
         """The errors that its app declares. The app sets this when it declares the task."""
@@ -76,10 +84,10 @@ class Task(Workflow[P, R]):
         self.repeatable: bool = repeatable
         self.job: Job | None = Job(self, function, memory_mb or 0) if process else None
         """What a worker process knows it by, if it runs in one."""
-        if isinstance(function, RecordedElsewhere):
-            self.pool = THREADS if function.is_plain else ""
+        if isinstance(function, StepKind):
+            self.pool = THREADS if function.is_plain else ASYNC
         else:
-            self.pool = WORKERS if process else THREADS if is_plain(function) else ""
+            self.pool = WORKERS if process else THREADS if is_plain(function) else ASYNC
         self._here: Callable[..., Any] = as_async(function)
 
     @property
@@ -112,24 +120,15 @@ class Task(Workflow[P, R]):
     def of(self, head: Head) -> WorkflowDefinition[..., Any]:
         return self if head.chunk is None else self._chunks
 
-    def body(
-        self,
-        head: Head,
-        arguments: bytes,
-        recorded: Mapping[str, Detail],
-        *,
-        node: str,
-        answers: dict[str, bytes],
-        errors: ErrorRegistry,
-    ) -> Body:
+    def step_of(self, arguments: bytes) -> StepCall:
+        """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""
         function = self._here if self.job is None else self._with_keywords
-        call = self.as_step(function, Arguments((), self._decode(arguments)))
-        return SingleStep(call, is_cancelled=head.cause is not None)
+        return self.as_step(function, Arguments((), self._decode(arguments)))
 
     def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall:
         """Return a step that has the options of the task."""
         return StepCall(
-            position="step",
+            position=TASK_STEP,
             name=self.base,
             function=function,
             arguments=given,
@@ -194,6 +193,11 @@ class Task(Workflow[P, R]):
             raise InvalidArgument(f"map takes a list or a generator of inputs, not {inputs!r:.60}")
         if size is not None and (type(size) is not int or not 1 <= size <= MAX_CHUNK):
             raise InvalidArgument(f"a chunk has 1 to {MAX_CHUNK:,} inputs, not {size!r}")
+        if self.crashed == "fail":
+            raise InvalidArgument(
+                f'the task {self.name} has crashed="fail", but a batch repeats inputs after a crash',
+                hint="use start_many",
+            )
         if self.queue is not None and self.queue.rate is not None:  # It counts runs.
             size = 1
         chunks, codec = self._chunks, codec_for(get_args(self.inputs.type)[0])
@@ -216,7 +220,7 @@ class Task(Workflow[P, R]):
     @cached_property
     def inputs(self) -> Codec[list[Any]]:
         """For a list of values of the first parameter. Raises `InvalidArgument` if that is not enough."""
-        if isinstance(self._function, RecordedElsewhere):
+        if isinstance(self._function, StepKind):
             raise InvalidArgument(f"the task {self.name} is a SQL transaction", hint="use start_many")
         try:
             (first,) = self._bind((None,), {})

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextlib import aclosing, suppress
 from typing import NamedTuple, TypeVar
 
-import msgspec
-
 from ...errors import CoterieError
 from ...kernel import StepRecord
-from ...kernel.commits import joined
-from ...kernel.executions import is_cancelled
 from ...ports.background import cancel_and_wait
 from ...ports.store import ABSENT, Check, Commit, Put, Store
-from .calls import Coro, Recorded, SleepCall, StepCall, WaitCall
-from .ownership import OwnedRun
+from .calls import Recorded, SleepCall, WaitCall
 from .player import Left, Player
 from .records import FOREVER_S, UNTIL, Detail, Status, encode, read_detail
+from .run import Run
 from .runs import POLL_S
-from .workload import Workload
 
 __all__ = ["Waits"]
 
@@ -29,7 +25,7 @@ _POLL_S = 1.0
 """How often a wait beside other calls checks for its signal, and whether the others only wait too."""
 _SHORT_S = 10.0
 """A run that has nothing to do for longer than this is suspended."""
-_LONG_JOURNAL = 16
+_LONG_JOURNAL = 8
 """With this many records, a run waits for a signal in memory at first, to spare the replay."""
 _MAX_EVICTION_S = 600.0
 """How long a parent that was evicted from a crowded node may take to notice that its child has ended."""
@@ -43,10 +39,10 @@ class _Wait(NamedTuple):
 class Waits:
     """The waits of one run. Once all its branches only wait, each raises `Left`, and `suspend` follows."""
 
-    def __init__(self, run: OwnedRun, player: Player, workload: Workload) -> None:
+    def __init__(self, run: Run, player: Player) -> None:
         self._run = run
         self._player = player
-        self._workload = workload
+        self._workload = run.workload
         self._clock = run.runs.clock
         self._open: dict[str, _Wait] = {}
         self._suspended: tuple[_Wait, ...] = ()
@@ -63,30 +59,33 @@ class Waits:
             now, took_s=now - until + call.seconds, number=order.number(call.position), delay_s=call.seconds
         )
         record = StepRecord(call.name, b"", encode(detail))
-        await run.write(run.key_of(call), record)
+        run.add(call.position, record)
+        if run.is_branching:
+            await run.save()
         return record
 
     async def deadline(self, call: Recorded, seconds: float, *, may_suspend: bool = False) -> float:
         """Return when a call times out: `seconds` after it has first begun, on whichever node."""
-        run, key = self._run, self._run.key_of(call) + UNTIL
-        if (recorded := (await run.read()).get(key)) is not None:
-            return read_detail(recorded[0].detail).until
+        run, position = self._run, call.position + UNTIL
+        if (recorded := run.records.get(position)) is not None:
+            return read_detail(recorded.detail).until
         until = await self._clock.after(seconds)
-        record = StepRecord(call.name, b"", encode(Detail(until - seconds, until=until, delay_s=seconds)))
-        if may_suspend and seconds > _SHORT_S:
-            put = await run.put(key, record)  # One commit both records and suspends.
-            await run.move(put, status=Status.DUE, due=until, owner="", takeovers=0)
-            raise Left
         if seconds:
-            await run.write(key, record)
+            detail = Detail(until - seconds, until=until, delay_s=seconds)
+            run.add(position, StepRecord(call.name, b"", encode(detail)))
+        if may_suspend and seconds > _SHORT_S:  # One commit both records and suspends.
+            await run.move(status=Status.DUE, due=until, owner="", takeovers=0)
+            raise Left
+        await run.save()
         return until
 
     async def signal(self, call: WaitCall) -> StepRecord:
         """Take the oldest signal of a kind from the mailbox, or wait until one arrives or time runs out."""
-        run, key, order = self._run, self._run.key_of(call), self._player.order
+        run, order = self._run, self._player.order
         until = self._clock.time() + FOREVER_S
         if call.timeout_s is not None:
             until = await self.deadline(call, call.timeout_s)
+        await run.save()
         leaves = min(until, self._clock.time() + _SHORT_S)
         while True:
             number = order.number(call.position)  # So a signal that is there wins over a sleep that is over.
@@ -105,22 +104,20 @@ class Waits:
                 taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
             detail = Detail(self._clock.time(), number=number)
             record = StepRecord(call.name, value, encode(detail))
-            checks = (*run.journal.conditions(key).checks, unchanged)
-            recording = Commit((await run.put(key, record),), (), checks)
-            if await run.claim.insist(joined(recording, taking)) is not None:
-                run.journal.add(key, record)
-                return record
-            await run.check_owned()  # Still ours, so another signal has arrived.
+            if await run.store(
+                {}, Commit(taking.puts, taking.deletes, (unchanged,)), (call.position, record)
+            ):
+                return record  # Otherwise another signal has arrived.
 
     async def _linger(self, mailbox: Check, until: float) -> bool:
         """Wait in memory if a replay would be costly; return whether the mailbox has changed in time."""
         run, workload = self._run, self._workload
-        if len(run.journal.keys) < _LONG_JOURNAL or not workload.may_linger or self._clock.time() >= until:
+        if len(run.records) < _LONG_JOURNAL or not workload.may_linger or self._clock.time() >= until:
             return False
 
         async def pause() -> None:
             while not self._player.halted and (left_s := until - await self._clock.now()) > 0:
-                await self.pause(min(_POLL_S, left_s))
+                await run.pause(min(_POLL_S, left_s))
 
         tasks = asyncio.create_task(_changed(run.runs.store, mailbox)), asyncio.create_task(pause())
         workload.lingering += 1
@@ -131,54 +128,43 @@ class Waits:
             workload.lingering -= 1
             await cancel_and_wait(tasks)
 
-    async def child(self, call: StepCall, waiting: Coro[T]) -> T:
+    async def child(self, position: str, waiting: Awaitable[T]) -> T:
         """Wait for a child. Parents leave a crowded node, or there would be no room for their children."""
-        task = asyncio.create_task(waiting)
+        task = asyncio.ensure_future(waiting)
         try:
             while not (await asyncio.wait([task], timeout=POLL_S))[0]:
-                self._open.pop(call.position, None)
+                self._open.pop(position, None)
                 if self._workload.is_crowded:
                     now = await self._clock.now()
                     away_s = min(max(2 * _SHORT_S, (now - self._run.head.began) / 10), _MAX_EVICTION_S)
-                    self._open[call.position] = _Wait(now + away_s)
+                    self._open[position] = _Wait(now + away_s)
                 self._leave_if_idle()
             return task.result()
         finally:
-            self._open.pop(call.position, None)
+            self._open.pop(position, None)
             if not task.done():
                 await cancel_and_wait([task])
-
-    async def pause(self, seconds: float) -> None:
-        """Wait in memory, or raise `Left` if the node is shutting down."""
-        if self._workload.leaving:
-            raise Left
-        try:
-            await self._run.runs.runtime.ports.clock.sleep(seconds)  # `run_workflow` jumps over this.
-        except asyncio.CancelledError:
-            if is_cancelled():
-                raise
 
     async def suspend(self) -> None:
         """If the run was left because it only waits, record what wakes it. Any node may then continue it."""
         run, signals = self._run, tuple(sorted({wait.signal for wait in self._suspended if wait.signal}))
         while self._suspended:
             due = min(wait.until for wait in self._suspended)
-            head = msgspec.structs.replace(
-                run.head, status=Status.DUE, due=due, owner="", signals=signals, takeovers=0
-            )
             mail, unchanged = await run.mailbox()
+            changes: dict[str, object] = {"status": Status.DUE, "owner": "", "takeovers": 0}
             if any(name in signals for name, _ in mail):
-                head = head.released(self._clock.time())
-            if await run.replace(head, Commit(checks=(unchanged,))):
+                changes |= {"due": self._clock.time(), "ready": True}
+            else:
+                changes |= {"due": due, "signals": signals}
+            if await run.store(changes, Commit(checks=(unchanged,))):
                 return
-            await run.check_owned()
 
     async def _idle(self, position: str, wait: _Wait) -> None:
         """Wait for a moment, or raise `Left` if the whole run has nothing to do."""
         self._open[position] = wait
         try:
             self._leave_if_idle()
-            await self.pause(max(0.0, min(_POLL_S, wait.until - self._clock.time())))
+            await self._run.pause(max(0.0, min(_POLL_S, wait.until - self._clock.time())))
         finally:
             del self._open[position]
         if self._suspended:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from datetime import UTC, datetime
-from functools import partial
+from datetime import datetime
+from functools import cached_property, partial
 from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast
@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 from ...errors import (
     DeadlineExceeded,
     InvalidArgument,
-    InvalidConfiguration,
+    NotFound,
     NotRunning,
     Parked,
     TooLarge,
@@ -44,6 +44,7 @@ from .calls import Coro
 from .definition import WorkflowDefinition
 from .history import Filter, find_runs, fork, terminate
 from .options import Options, check_attributes
+from .payloads import is_verbatim
 from .queries import Query
 from .queues import Queue
 from .records import Head, Status, checked_id, path_of
@@ -102,15 +103,26 @@ class Handle(Synchronous, Generic[R]):
         `Parked` if it needs a person, or `NotFound`. If the caller is cancelled or its deadline passes, the
         run continues.
         """
-        runs = self.workflow.runs()
+        if self.workflow.keep_s == 0:
+            raise InvalidArgument(
+                f"the task {self.workflow.name} keeps no results, because it has keep_s=0",
+                hint=f"use {self.workflow.base}.run(...), which starts a run and waits for it",
+            )
+        return await self.result_for(b"")
 
-        async def settled() -> Head:
-            head = await (await self._runs()).wait(self.path)
-            return replace(head, arguments=b"", result=await runs.payloads(self.path).read(head.result))
-
-        name = f"result of {self.path}"
+    async def result_for(self, digest: bytes) -> R:
+        """Do as `result`. With a `digest`, raise `NotFound` if a run with other arguments has the id."""
+        name, settled = f"result of {self.path}", self._settled
         head = await recorded(name, settled, Head, answers=_WAITED, is_final=attrgetter("has_ended"))
+        if digest and head.digest != digest:
+            raise NotFound(f"the run {self.path} has ended, and a later one has replaced its result")
         return self.workflow.result_of(head)
+
+    async def _settled(self) -> Head:
+        runs = await self._runs()
+        head = await runs.wait(self.path)
+        result = head.result if is_verbatim(head.result) else await runs.payloads(self.path).read(head.result)
+        return replace(head, arguments=b"", journal=b"", result=result)
 
     async def status(self) -> RunStatus:
         """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
@@ -275,13 +287,17 @@ class Starter(Synchronous, Generic[P, R]):
     @counts_as_async
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]:
         """Start a run, or find the one with this id, and return its handle."""
-        return self._start(args, kwargs, awaited=False)
+        return self._start_with(args, kwargs)
 
-    async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, awaited: bool) -> Handle[R]:
+    async def _start_with(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[R]:
+        return await self._start(
+            self.workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id)
+        )
+
+    async def _start(self, start: Start) -> Handle[R]:
         workflow = self.workflow
-        start = workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id)
-        start = replace(start, awaited=awaited)
-        async with begin_messages(f"start {workflow.base}", [self._ids() or self._identity(start)]) as step:
+        identities = (self._ids() or self._identity(each) for each in (start,))  # Only executions need them.
+        async with begin_messages(f"start {workflow.base}", identities) as step:
             if isinstance(step, RecordedStep) and step.record is not None:
                 id_ = step.answer.decode()
             else:
@@ -305,8 +321,8 @@ class Starter(Synchronous, Generic[P, R]):
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the one with this id, and wait for its result."""
-        handle = await self._start(args, kwargs, awaited=True)
-        return await handle.result()
+        start = self.workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id, awaited=True)
+        return await (await self._start(start)).result_for(start.digest if self.chosen.unique else b"")
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Implement `Transaction.start`."""
@@ -343,7 +359,12 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
     @counts_as_async
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
         """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
-        return self.options().run(*args, **kwargs)
+        return self._starter.run(*args, **kwargs)
+
+    @cached_property
+    def _starter(self) -> Starter[P, R]:
+        """The workflow with its default options."""
+        return self.options()
 
     def options(
         self,
@@ -359,18 +380,21 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         longest_s: float = math.inf,
         timeout_s: float | None = None,
         expires: float | datetime | None = None,
+        unique: bool = False,
     ) -> Starter[P, R]:
         """Say how to start a run: `await checkout.options(id=order.id).start(order)`.
 
         There is one run per `id`. If it already exists, you get its handle, or `KeyReused` if its arguments
-        differ. The id is free again once the run has been deleted, by default a week after it ends.
+        differ. The id is free again once the run has been deleted, by default a week after it ends. With
+        `unique=True`, the id is taken only while the run waits, runs or is parked. A start after its end
+        replaces it with a new run, to which the old handle then refers as well.
 
         The run begins now, in `after_s` seconds, or `at` a given time. If it has not ended `timeout_s` after
         that, it is cancelled and undone, wherever it waits, and `result()` raises `TimedOut`. After
         its pivot, a run no longer times out. A run that no node has begun when it `expires`, at a time or so
         many seconds after it was due, ends in the same way.
 
-        With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
+        With a `queue`, the run waits for a slot in it. A higher `priority` (-9 to 9, default 0) goes first.
         Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
         turns.
 
@@ -392,21 +416,22 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
             longest_s=longest_s,
             timeout_s=timeout_s,
             expires=self.expires if expires is None else expires,
+            unique=unique,
         )
         return Starter(self, options)
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, and wait for its result. `options` gives it an id, a delay or a queue."""
-        return await self.options().run(*args, **kwargs)
+        return await self._starter.run(*args, **kwargs)
 
     @counts_as_async
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]:
         """Start a run, and return its handle. `options` gives it an id, a delay or a queue."""
-        return self.options().start(*args, **kwargs)
+        return self._starter.start(*args, **kwargs)
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Implement `Transaction.start`."""
-        return self.options().staged(draft, *args, **kwargs)
+        return self._starter.staged(draft, *args, **kwargs)
 
     async def start_many(
         self: Callable[[*Ts], Coro[A]],
@@ -477,6 +502,8 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         options: Options,
         message: Message | None,
         id_: str,
+        *,
+        awaited: bool = False,
     ) -> Start:
         """Check that the caller may start such a run, and encode it. Without `id_`, it gets a random one."""
         runs = self.runs()
@@ -485,7 +512,16 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         given = self.authorize_start(runs.operations.authorize, options.id, args, kwargs)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
         arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
-        return Start(self, id_ or runs.entropy.identifier(), arguments, recognized, options, message)
+        return Start(
+            self,
+            id_ or runs.entropy.identifier(),
+            arguments,
+            recognized,
+            options,
+            message,
+            awaited,
+            is_unique=not id_,
+        )
 
     def authorize_start(
         self, authorize: Authorize, id_: str, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -499,38 +535,14 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         """Return the result in the head of a run that has ended or is parked, or raise its error."""
         if head.status is Status.DONE:
             # The run may be one of another version.
-            began: WorkflowDefinition[..., R] = self.runs().workflows.get(head.workflow, self)
+            began: WorkflowDefinition[..., R] = self
+            if head.workflow != self.name:
+                began = self.runs().workflows.get(head.workflow, self)
             result: R = began.of(head).result.decode(head.result)
             return result
         if head.cause is not None and head.has_ended:
             raise self.runs().error_of(head.cause)
         raise Parked(f"the run {head.path} is parked: {head.error}", hint="fix the cause, then resume it")
-
-    def on_schedule(self, name: str) -> Callable[[float], Coro[Handle[R]]]:
-        """Return what starts the run of the schedule `name` for a tick, in seconds since 1970.
-
-        There is one run for each tick. It has no arguments, or gets the time of the tick. Raises
-        `InvalidConfiguration` if the workflow takes something else.
-        """
-        takes_time = bool(self._defaults)
-
-        def arguments(tick: float) -> tuple[datetime, ...]:
-            return (datetime.fromtimestamp(tick, UTC),) if takes_time else ()
-
-        try:
-            self.encode_call(arguments(0.0), {})
-        except InvalidArgument as error:
-            raise InvalidConfiguration(
-                f"on a schedule, a workflow takes no arguments, or the time of the tick: {error.message}",
-                hint=f"async def {self.base}(tick: datetime)",
-            ) from error
-
-        async def start(tick: float) -> Handle[R]:
-            time = datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
-            starter: Starter[..., R] = self.options(id=time if name == self.base else f"{name}:{time}")
-            return await starter.start(*arguments(tick))
-
-        return start
 
     def continue_as_new(self, *args: P.args, **kwargs: P.kwargs) -> Coro[NoReturn]:
         """Restart the same run with new arguments and an empty journal. Use it for endless loops.

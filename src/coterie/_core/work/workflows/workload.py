@@ -5,56 +5,75 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sized
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence, Sized
+from contextlib import contextmanager
 from functools import partial
+from typing import Protocol
 
 from ...errors import InvalidConfiguration
 from ...kernel import Runtime
 from ...kernel.questions import Question
 from ...ports.threads import SPARE_THREADS, ProgramThreads
 from ...ports.usage import Usage
-from .queues import DEFAULT, Queue
-from .records import Head
+from .queues import DEFAULT, Queue, queues_of, served_as
+from .records import ASIDE, CANCELLED, Head
 
-__all__ = ["MAX_RUNS", "STILL", "THREADS", "WORKERS", "Workload"]
+__all__ = ["ASYNC", "MAX_RUNS", "STILL", "THREADS", "WORKERS", "Workload", "pool_for"]
 
 MAX_RUNS = 20_000
 """How many runs a node works on. Others wait for a node that has room."""
-THREADS, WORKERS = "~threads", "~workers"
-"""The pools of a node that a task may need a place in. No queue has such a name."""
+MAX_ASYNC_TASKS = 100
+"""How many `async` tasks without a queue run on a node. A backlog would otherwise begin all at once."""
+ASYNC, THREADS, WORKERS = "~async", "~threads", "~workers"
+"""The pools of a node that a task may need a slot in. No queue has such a name."""
 STILL = Question[list[str], list[float]]("queues.still")
 """See `Workload.still_s`."""
 _MAX_LINGERING = 32
 """Each of them has a watch, and thousands of those would keep any engine busy."""
 
 
-class Workload:
-    """The load of a node that works on `runs`. `pools` has the pool that each task needs, by its name."""
+class _Definition(Protocol):
+    @property
+    def pool(self) -> str: ...
 
-    def __init__(self, runs: Sized, runtime: Runtime, pools: Mapping[str, str]) -> None:
+
+def pool_for(workflow: _Definition, queue: str) -> str:
+    """Return the pool in which a run needs a slot. The limits of a queue replace that of `ASYNC`."""
+    return "" if queue and workflow.pool == ASYNC else workflow.pool
+
+
+class Workload:
+    """The load of a node that works on `runs`."""
+
+    def __init__(self, runs: Sized, runtime: Runtime, workflows: Mapping[str, _Definition]) -> None:
         self.leaving: bool = False
         """Whether the node is shutting down, and starts nothing new."""
         self.lingering: int = 0
         """How many waits for a signal keep their run in memory."""
-        self.pools: Mapping[str, str] = pools
+        self._workflows = workflows
+        self._waiting: Counter[str] = Counter()
+        """By path: for how many other runs an `async` task waits."""
         self._runs = runs
         self._config = runtime.config
         self._threads = runtime.bindings[ProgramThreads]
-        self._queues = runtime.app.declared(Queue)
+        self._queues = queues_of(runtime.app)
         self._used: Counter[str] = Counter()
         """By pool or queue."""
         self._time = runtime.ports.clock.monotonic
         self._began = self._time()
         self._moved: dict[str, float] = {}
-        self._rested: dict[str, deque[asyncio.Future[None]]] = {THREADS: deque(), WORKERS: deque()}
+        self._rested: dict[str, deque[asyncio.Future[None]]] = {
+            pool: deque() for pool in (ASYNC, THREADS, WORKERS)
+        }
         """By pool: the tasks that wait for their next attempt. They come before any new run."""
         self.on_room: Callable[[], None] = lambda: None
         """Called when a pool or a queue that was full has room."""
         self._threads.on_room = partial(self.count, (THREADS,), 0)
-        if unknown := set(self._config.queue_names) - {DEFAULT, *self._queues}:
+        names = dict.fromkeys((DEFAULT, *runtime.app.declared(Queue)))
+        if unknown := set(self._config.queue_names) - names.keys():
             raise InvalidConfiguration(
                 f"the setting `queues` names {min(unknown)!r}, and the app declares no such queue",
-                hint=f"there are: {', '.join(dict.fromkeys((DEFAULT, *self._queues)))}",
+                hint=f"there are: {', '.join(names)}",
             )
 
     @property
@@ -64,41 +83,56 @@ class Workload:
 
     def serves(self, queue: str) -> bool:
         """Return whether the node works on the runs of a queue; with `""`, on those that have none."""
-        return not self._config.queues or (queue or DEFAULT) in self._config.queue_names
+        return not self._config.queues or served_as(queue) in self._config.queue_names
 
     def free(self, name: str) -> float:
         """Return for how many more runs the node has room in a pool or a queue."""
+        if name == ASYNC:
+            return MAX_ASYNC_TASKS - self._used[name]
         if name == THREADS or (name == WORKERS and self._config.workers == 0):
             return self._threads.size - SPARE_THREADS - self._used[name]
         if name == WORKERS:
             return self._config.worker_count - self._used[name]
         return (((queue := self._queues.get(name)) and queue.per_node) or math.inf) - self._used[name]
 
-    def could_take(self, workflow: str, queue: str) -> bool:
-        """Return whether the node would take a new run now."""
-        return (
-            self.has_room
-            and self.serves(queue)
-            and min(map(self.free, (queue, self.pools.get(workflow, "")))) > 0
-        )
+    def room_in(self, ready_queue: str) -> float:
+        """Return how many runs the node would take from a `Head.ready_queue` now."""
+        queue, tilde, _ = ready_queue.partition("~")
+        if ready_queue.startswith(ASIDE):
+            room = math.inf if ready_queue[1:] in self._workflows else 0
+        elif ready_queue != CANCELLED and not self.serves(queue):
+            room = 0
+        elif tilde:
+            room = self.free(ready_queue[len(queue) :])
+        else:
+            room = self.free(queue) if queue in self._queues else 0
+        return 0 if self.leaving else min(room, MAX_RUNS - len(self._runs))
 
-    def fits(self, head: Head, besides: Iterable[Head] = ()) -> bool:
+    def fits(self, head: Head, besides: Sequence[Head] = ()) -> bool:
         """Return whether a run has room, even if the node takes those `besides` it."""
-        also = Counter(name for each in besides for name in self.needs(each))
-        return all(self.free(name) > also[name] for name in self.needs(head))
+        for name in self.needs(head):
+            if self.free(name) <= (sum(name in self.needs(each) for each in besides) if besides else 0):
+                return False
+        return self.has_room
 
     def needs(self, head: Head) -> tuple[str, ...]:
         """Return the pool and the queue in which a run takes up room."""
         if head.cause is not None:  # It only has to be undone.
             return ()
-        # One that has borrowed its place takes the room of the run that waits for it.
-        queue = "" if head.has_borrowed else head.queue
-        return tuple(filter(None, (self.pools.get(head.workflow), queue)))
+        pool = self.pool_of(head)
+        # One that has borrowed its slot takes the room of the run that waits for it.
+        if not head.queue or head.has_borrowed:
+            return (pool,) if pool else ()
+        return (pool, head.queue) if pool else (head.queue,)
+
+    def pool_of(self, head: Head) -> str:
+        """Return the pool that a run needs here, if any. Its starter may have had another version."""
+        return pool_for(self._workflows[head.workflow], head.queue)
 
     def count(self, needs: Iterable[str], change: int) -> None:
         """Note that a run takes up what it `needs`, with 1, or no longer does, with -1.
 
-        With 0, only hand out the places that have become free in another way.
+        With 0, only hand out the slots that have become free in another way.
         """
         for name in needs:
             was_full = self.free(name) <= (not change)
@@ -117,8 +151,8 @@ class Workload:
         return [self._time() - self._moved.get(name, self._began) for name in names]
 
     async def rest(self, head: Head, pause: Awaitable[None]) -> None:
-        """Let others have a task's place in its pool during a pause, and wait for a place afterwards."""
-        if not (pool := self.pools.get(head.workflow)) or head.cause is not None:
+        """Let others have a task's slot in its pool during a pause, and wait for a slot afterwards."""
+        if not (pool := self.pool_of(head)) or head.cause is not None:
             await pause
             return
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -129,8 +163,25 @@ class Workload:
             self.count((pool,), 0)
             await turn
         finally:
-            if turn.cancel() or turn.cancelled():  # Its end gives a place back.
+            if turn.cancel() or turn.cancelled():  # Its end gives a slot back.
                 self._used[pool] += 1
+
+    @contextmanager
+    def lending(self, head: Head) -> Generator[None, None, None]:
+        """Let others have the slot of an `async` task while it waits for a run, which may need that slot."""
+        if ASYNC not in self.needs(head):
+            yield
+            return
+        self._waiting[path := head.path] += 1
+        if self._waiting[path] == 1:
+            self.count((ASYNC,), -1)
+        try:
+            yield
+        finally:
+            self._waiting[path] -= 1
+            if not self._waiting[path]:
+                del self._waiting[path]
+                self.count((ASYNC,), 1)
 
     @property
     def is_crowded(self) -> bool:

@@ -54,7 +54,7 @@ def parts_of(app: App) -> list[str]:
     workflows = app.declared(Workflow).values()
     modules = dict.fromkeys(sys.modules.get(each.__module__) for each in workflows)
     return [
-        *(f"schedule {name}" for name in app.declared(Schedule)),
+        *(f"schedule {name}" for name, each in app.declared(Schedule).items() if not each.starts_runs),
         *(f"task {each.base}" if each.kind == "task" else f"workflow {each.name}" for each in workflows),
         *(part for module in modules if module is not None for part in _steps_in(module)),
         *(f"leader {name}" for name in app.declared(LeaderFunction)),

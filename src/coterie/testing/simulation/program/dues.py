@@ -12,7 +12,7 @@ from coterie._core.kernel.names import unquoted
 from coterie._core.ports.ranges import DAY_S
 from coterie._core.ports.store import Commit, Put
 from coterie._core.work.schedules.cron import Cron, Every
-from coterie._core.work.schedules.machine import ScheduleRecord, read_record
+from coterie._core.work.schedules.policy import ScheduleRecord, read_record
 from coterie._core.work.schedules.schedule import Schedule
 from coterie._core.work.schedules.stored import Schedules, StoredSchedule
 

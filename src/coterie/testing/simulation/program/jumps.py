@@ -154,7 +154,11 @@ class Jumps:
         stage, world = self._stage, self._world
         stage.rest.close()
         keys, store = Keys(stage.app.name), stage.engine.memory.store
-        work = (keys.owned, *keys.ready, *(prefix for plugin in stage.plugins for prefix in plugin.work))
+        work = (
+            keys.owned,
+            *keys.default_backlog,
+            *(prefix for plugin in stage.plugins for prefix in plugin.work),
+        )
         end_s, quiet = world.time + _PATIENCE_S, 0
         while quiet < 3 and world.time < end_s:  # One look could fall between an event and its handler.
             await asyncio.sleep(0.03)

@@ -1,14 +1,15 @@
 """Whose turn it is in a queue.
 
-A run has a place from when a node takes it until it ends or is parked. The place is an entry of the Store
-that changes together with the head of the run, so no crash leaks one. Whoever takes runs also replaces the
-record of the queue. So nodes take runs one after the other, and each counts all places that others gave.
+A run has a slot from when a node takes it until it ends, is parked, or backs off as a task. The slot is an
+entry of the Store that changes together with the head of the run, so no crash leaks one. Whoever takes runs
+also replaces the record of the queue. So nodes take runs one after the other, and each counts all slots that
+others gave.
 
 The highest priority goes first. Within one priority the keys take turns, and each begins with its earliest
 run. The index is sorted by key, so one step leads past all runs of a key that is at its limit, however many
 there are.
 
-A run that waits for another in the same queue lends it its place, or the waiting runs could fill the queue.
+A run that waits for another in the same queue lends it its slot, or the waiting runs could fill the queue.
 The borrower has an entry too, which counts only once the lender has none.
 """
 
@@ -32,7 +33,7 @@ from .keys import Keys
 from .queues import Queue
 from .records import Head, encode
 
-__all__ = ["Places"]
+__all__ = ["Slots"]
 
 
 class _Served(msgspec.Struct, frozen=True, array_like=True):
@@ -44,8 +45,8 @@ class _Served(msgspec.Struct, frozen=True, array_like=True):
     """The key that was served last, by rank."""
 
 
-class _Place(NamedTuple):
-    """A place that a run has."""
+class _Slot(NamedTuple):
+    """A slot that a run has."""
 
     key: str
     lender: str
@@ -55,8 +56,8 @@ class _Place(NamedTuple):
 _read_served = record_decoder(_Served, "a queue of workflows")
 
 
-class Places:
-    """The free places of a queue, for one node that wants to take runs."""
+class Slots:
+    """The free slots of a queue, for one node that wants to take runs."""
 
     def __init__(self, store: Store, keys: Keys, queue: Queue) -> None:
         self.free_at: float = math.inf
@@ -66,8 +67,8 @@ class Places:
         self._store = store
         self._keys = keys
         self._queue = queue
-        self._waiting = keys.queue(queue.name)
-        self._taken = keys.places(queue.name)
+        self._waiting = keys.ready_queue(queue.name)
+        self._taken = keys.slots(queue.name)
         self._record = keys.served(queue.name)
         self._served = _Served()
         self._version = 0
@@ -79,37 +80,37 @@ class Places:
         self.free_at = math.inf
         if not (await self._store.scan(self._waiting, limit=1)).entries:
             return []
-        places = await self._read(now)
-        free = min(most, self._queue.concurrency - sum(each.lender not in places for each in places.values()))
+        slots = await self._read(now)
+        free = min(most, self._queue.concurrency - sum(each.lender not in slots for each in slots.values()))
         free = self._within_rate(free) if free > 0 else 0
         return await self._next(free) if free else []
 
     async def lend(self, now: float, lender: str, head: Head, version: int) -> Commit | None:
-        """Return the commit that gives a waiting run the place of `lender`, or None if that has to wait."""
-        places, key, per_key = await self._read(now), quoted(head.key), self._queue.per_key
-        if lender not in places or any(each.lender == lender for each in places.values()):
+        """Return the commit that gives a waiting run the slot of `lender`, or None if that has to wait."""
+        slots, key, per_key = await self._read(now), quoted(head.key), self._queue.per_key
+        if lender not in slots or any(each.lender == lender for each in slots.values()):
             return None
-        is_full = per_key is not None and key != places[lender].key and self._running[key] >= per_key
+        is_full = per_key is not None and key != slots[lender].key and self._running[key] >= per_key
         if is_full or not self._within_rate(1):
             return None
-        place = f"{self._keys.place(head)}/{lender}"
-        placed = msgspec.structs.replace(head, place=place, queued=False, ready=True)
-        return joined(self._keys.change(head, version, placed), self.commit([self._keys.index(head)]))
+        slot = f"{self._keys.slot(head)}/{lender}"
+        borrowing = msgspec.structs.replace(head, slot=slot)
+        return joined(self._keys.change(head, version, borrowing), self.commit([self._keys.index(head)]))
 
-    async def _read(self, now: float) -> dict[str, _Place]:
-        """Read the state of the queue, and return the places by run."""
-        # The record comes before the places: if another node gives some meanwhile, `commit` fails.
+    async def _read(self, now: float) -> dict[str, _Slot]:
+        """Read the state of the queue, and return the slots by run."""
+        # The record comes before the slots: if another node gives some meanwhile, `commit` fails.
         entry = await self._store.get(self._record)
         self._served = _Served() if entry is None else _read_served(entry.value)
         self._version, self._now = version_of(entry), now
-        places = {}
+        slots = {}
         for entry in await read_all(self._store, self._taken):
             key, workflow, id_, *lender = entry.key[len(self._taken) :].split("/")
-            places[f"{workflow}/{id_}"] = _Place(key, "/".join(lender))
+            slots[f"{workflow}/{id_}"] = _Slot(key, "/".join(lender))
         self._running = Counter(
-            key for key, lender in places.values() if lender not in places or places[lender].key != key
+            key for key, lender in slots.values() if lender not in slots or slots[lender].key != key
         )
-        return places
+        return slots
 
     def _within_rate(self, most: int) -> int:
         """Return how many runs the rate lets begin now, up to `most`."""

@@ -1,0 +1,49 @@
+"""The kinds of step that the core has: a function, a transaction on maps, and a child."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+from ...kernel import SelfRecording
+from ...kernel.synchronous import in_thread, is_plain
+from .calls import Arguments, Coro, RunningStep, StepKind
+from .children import Child
+from .workflow import Workflow
+
+__all__ = ["kind_of"]
+
+
+class _Function(StepKind):
+    """Any function: it runs at least once, and what it does through handles is journaled."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self.is_plain: bool = is_plain(function)
+
+    def attempt(self, step: RunningStep, given: Arguments) -> Coro[Any]:
+        if self.is_plain:
+            return in_thread(self._function, *given.positional, **given.keywords)
+        working = self._function(*given.positional, **given.keywords)
+        return working if asyncio.iscoroutine(working) else _awaited(working)
+
+
+class _Transaction(_Function):
+    records_itself = True
+
+
+@lru_cache(maxsize=4096)
+def kind_of(function: Any) -> StepKind:
+    """Return how to execute a function as a step."""
+    if isinstance(function, StepKind):
+        return function
+    if isinstance(function, Workflow):
+        return Child(function)
+    return (_Transaction if isinstance(function, SelfRecording) else _Function)(function)
+
+
+async def _awaited(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result

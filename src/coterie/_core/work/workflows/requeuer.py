@@ -1,0 +1,232 @@
+"""`Requeuer`: moves runs to the ready queues when their timers fire, or when their owners are gone.
+
+That needs no knowledge of a run's code, so any node can do it. In a large cluster only a few nodes, the
+timekeepers, wake for timers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import math
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+from msgspec.structs import replace
+
+from ...kernel import read_all
+from ...kernel.commits import erase
+from ...kernel.members import Event, EventKind
+from ...kernel.membership import MembershipBlock
+from ...kernel.timers import Timers
+from ...ports.background import wait_at_most
+from ...ports.store import Check
+from .dispatcher import PAGE, for_each, shares
+from .keys import path_in_index
+from .ownership import stale_pieces
+from .predecessors import Predecessors
+from .records import Head, Status
+from .runs import POLL_S
+
+if TYPE_CHECKING:
+    from .runner import Runner
+
+__all__ = ["Requeuer"]
+
+_log = logging.getLogger("coterie.workflows")
+
+_GRACE_S = 0.02
+"""When a timer fires, the other nodes leave it to the timekeeper that it is assigned to for this long."""
+_FIRST_PAGE = 32
+"""Most polls find only a few timers that are due, ahead of many later ones."""
+_SEARCHERS = 3
+"""How many nodes search all owners in the time of a poll, on average."""
+_IDLE_S = 60.0
+"""After this time without a run, a node asks only at this interval whether the Store assigns it any."""
+
+
+class Requeuer:
+    """Makes runs ready, on behalf of `runner`."""
+
+    def __init__(self, runner: Runner, predecessors: Predecessors) -> None:
+        self._runner = runner
+        self._store, self._keys, self._me = runner.store, runner.keys, runner.runtime.id
+        self._predecessors = predecessors
+        self._membership = runner.runtime.block(MembershipBlock)
+        self._time = runner.runtime.ports.clock.monotonic
+        self._has_timers = asyncio.Event()
+        self._has_orphans = asyncio.Event()
+        self._gone: dict[str, None] = {}
+        """The nodes that have left the cluster, and may still own runs."""
+        self._doubtful: dict[str, None] = {}
+        """The paths of runs that this node may own, although it does not work on them."""
+        self._worked_at = -math.inf
+
+    def look_for_timers(self) -> None:
+        """Note that there may be a timer before the next poll."""
+        self._has_timers.set()
+
+    def check(self, *paths: str) -> None:
+        """Soon release these runs if the Store assigns them to this node, and it does not work on them."""
+        self._doubtful |= dict.fromkeys(paths)
+        self._has_orphans.set()
+
+    def note_work(self) -> None:
+        """Note that this node has just taken or left a run."""
+        self._worked_at = self._time()
+
+    def note_event(self, event: Event) -> None:
+        """Follow the membership of the cluster."""
+        if event.kind is EventKind.LEFT and event.member.workflows:
+            self._gone[event.member.id] = None
+        if self._gone:  # This node itself may have joined again.
+            self._has_orphans.set()
+        if self._runner.timekeeping.is_mine:
+            self._has_timers.set()
+
+    # Timers.
+
+    async def fire_timers(self) -> NoReturn:
+        """Make runs ready when their time has come, and cancel those that time out, forever."""
+        runner = self._runner
+        timers = Timers(self._store, runner.clock, self._keys.timers)
+        while True:
+            self._has_timers.clear()
+            wake_at = await self._fire_due(timers)
+            wait_s = wake_at - runner.clock.time() if runner.timekeeping.is_mine else math.inf
+            await wait_at_most(self._has_timers, min(POLL_S * runner.timekeeping.rounds, wait_s))
+
+    async def _fire_due(self, timers: Timers) -> float:
+        """Fire this node's share of the due timers, and those that others leave. Return when to go on."""
+        runner, wake_at, after = self._runner, math.inf, ""
+        while True:
+            due = await timers.due(PAGE, after=after, first=PAGE if after else _FIRST_PAGE)
+            if due.entries:
+                keepers = [node.id for node in runner.timekeeping.owners if node.workflows]
+                own, *others = shares([entry.key for entry in due.entries], keepers, self._me)
+                for index in itertools.chain(*others):
+                    if (free_at := timers.read(index)[0] + _GRACE_S) <= runner.clock.time():
+                        own.append(index)
+                    else:
+                        wake_at = min(wake_at, free_at)
+                await for_each(self._fire, own)
+            if not due.more:
+                return min(wake_at, due.next_at)
+            after = due.entries[-1].key
+
+    async def _fire(self, index: str) -> None:
+        if self._keys.is_timeout(index):
+            await self._runner.time_out(path_in_index(index))
+            return
+        head, version = await self._runner.find(path_in_index(index))
+        if self._keys.index(head) == index:
+            await self._make_ready(head, version, head.released(head.due))
+
+    async def _make_ready(self, head: Head, version: int, ready: Head) -> None:
+        await self._store.commit(self._keys.change(head, version, ready))
+        self._runner.share(ready.ready_queue, ready.workflow)
+
+    # Runs whose owner does not work on them.
+
+    async def release_orphans(self) -> NoReturn:
+        """Release the runs of nodes that have left the cluster, and those that this node has lost, forever.
+
+        A node sees most departures. It searches for the others when it starts, and then at intervals that
+        grow with the number of nodes, so that the cluster as a whole does not search more often.
+        """
+        runner, search_at, compared_at = self._runner, 0.0, self._time()
+        while True:
+            self._has_orphans.clear()
+            paths, now = [*self._doubtful], self._time()
+            self._doubtful.clear()
+            try:
+                await for_each(self._release_own, paths)
+            except BaseException:
+                self.check(*paths)
+                raise
+            is_idle = not runner.runs and compared_at > now - _IDLE_S > self._worked_at
+            if now >= compared_at + POLL_S and not is_idle:
+                await self._compare_own()
+                compared_at = now
+            if self._membership.membership.joined:
+                for owner in tuple(self._gone):
+                    await self._release_all_of(owner)
+                if now >= search_at:
+                    await self._search_owners()
+                    spread = max(0.0, len(runner.nodes) / _SEARCHERS - 1) * 2 * runner.entropy.random()
+                    search_at = now + POLL_S * max(1.0, spread)
+            await wait_at_most(self._has_orphans, POLL_S)
+
+    async def _compare_own(self) -> None:
+        """Compare the runs in memory with those that the Store assigns to this node.
+
+        They differ if a claim has landed late, or if a run was changed and the message about it got lost.
+        """
+        runner = self._runner
+        known = {*runner.runs}
+        entries = await read_all(self._store, f"{self._keys.owned}{self._me}/")
+        owned = {path_in_index(entry.key): entry.value for entry in entries}
+        await for_each(runner.refresh, sorted(path for path in known if owned.get(path) != b""))
+        await for_each(self._release_own, [path for path in owned if path not in known][:PAGE])
+
+    async def _release_own(self, path: str) -> None:
+        runner = self._runner
+        if path in runner.runs or path in runner.claiming:
+            return
+        head, version = await runner.find(path)
+        if path in runner.runs or path in runner.claiming:
+            return
+        if head.owner == self._me:
+            await self._release(head, version, has_died=False)
+        elif head.ready:  # The dispatcher has passed it over while this node was still at it.
+            runner.announce(head)
+
+    async def _search_owners(self) -> None:
+        after = ""
+        while entries := (await self._store.scan(self._keys.owned, after=after, limit=1)).entries:
+            owner = entries[0].key[len(self._keys.owned) :].partition("/")[0]
+            await self._release_all_of(owner)
+            after = f"{self._keys.owned}{owner}0"  # "0" comes after "/": on to the next owner.
+
+    async def _release_all_of(self, owner: str) -> None:
+        """Release the runs of `owner` if it is no member. It stays in `_gone` until it has none."""
+        self._gone.pop(owner, None)
+        if owner == self._me or owner in self._membership.membership.view.members:
+            return
+        self._gone[owner] = None
+        prefix, after, ids = f"{self._keys.owned}{owner}/", "", [node.id for node in self._runner.nodes]
+        while True:
+            page = await self._store.scan(prefix, after=after, limit=PAGE)
+            if not (page.entries or after) or await self._membership.is_member(owner):
+                del self._gone[owner]
+                return
+            _log.info("the node %s is gone: its workflows continue elsewhere", owner)
+            has_died = await self._store.get(self._keys.shutdown(owner)) is None
+            for share in shares([entry.key for entry in page.entries], ids, self._me):
+                await for_each(partial(self._release_orphan, owner, has_died), share)
+            if not page.more:
+                return
+            after = page.entries[-1].key
+
+    async def _release_orphan(self, owner: str, has_died: bool, index: str) -> None:
+        head, version = await self._runner.find(path_in_index(index))
+        if head.owner == owner and (head.has_ended or not await self._predecessors.is_at_work(head)):
+            await self._release(head, version, has_died=has_died)
+
+    async def _release(self, head: Head, version: int, *, has_died: bool) -> None:
+        """Take a run from its owner. It goes ahead of the runs that have started since it began."""
+        if head.has_ended:
+            await self._clean_up(head, version)
+        elif head.status is Status.RUNNING:
+            takeovers = head.takeovers + 1 if has_died else 0
+            ready = replace(head.released(head.began), takeovers=takeovers, is_orphaned=True)
+            await self._make_ready(head, version, ready)
+
+    async def _clean_up(self, head: Head, version: int) -> None:
+        """Delete what a run that has ended does not need any more. Its owner had begun to do that."""
+        keys, path = self._keys, head.path
+        pages = [entry.key for entry in await read_all(self._store, keys.journal(path, head.turn))]
+        pieces = await stale_pieces(self._store, keys, path, head.arguments, head.result, head.journal)
+        index = keys.index(replace(head, status=Status.RUNNING))
+        await erase(self._store, [*pages, *pieces, index], (Check(keys.head(path), version),))
