@@ -1,4 +1,4 @@
-"""The same empty job on Coterie, Celery and DBOS, as processes for `tasks.py`.
+"""The same empty job on Coterie and on its peers, as processes for `tasks.py`.
 
     python -m benchmarks._task_programs SYSTEM work URL FILE   runs jobs; each adds to FILE how long it waited
     python -m benchmarks._task_programs SYSTEM send URL FILE   for each line `HOW COUNT`, starts so many jobs
@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from importlib import import_module
 from typing import Any
 
+import asyncpg
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
@@ -112,11 +113,51 @@ def dbos(url: str, *, works: bool) -> Senders:
     return {"": one_by_one(lambda sent: client.enqueue({"queue_name": "jobs", "workflow_name": "job"}, sent))}
 
 
+def pgqueuer(url: str, *, works: bool) -> Senders:
+    """Be a worker, or return what adds to its queue. It stores no results."""
+    module: Any = import_module("pgqueuer")
+    runner = asyncio.Runner(loop_factory=loop_factory)
+    queries = module.Queries(module.AsyncpgDriver(runner.run(asyncpg.connect(url.partition("?")[0]))))
+
+    async def take(found: Any) -> None:
+        job(float(found.payload))
+
+    if works:
+        runner.run(queries.install())
+        manager = module.QueueManager(queries)
+        manager.entrypoint("job")(take)
+        say("ready")
+        runner.run(manager.run(batch_size=IN_FLIGHT))
+    return {"": lambda count: runner.run(repeat(lambda: queries.enqueue("job", b"%f" % time.time()), count))}
+
+
+def procrastinate(url: str, *, works: bool) -> Senders:
+    """Be a worker, or return what adds to its queue. It stores no results."""
+    module: Any = import_module("procrastinate")
+    app = module.App(connector=module.PsycopgConnector(conninfo=url.partition("?")[0]))
+    runner = asyncio.Runner(loop_factory=loop_factory)
+
+    async def take(sent: float) -> None:
+        job(sent)
+
+    async def begin() -> None:
+        await app.open_async()
+        if works:
+            await app.schema_manager.apply_schema_async()
+            say("ready")
+            await app.run_worker_async(concurrency=12)
+
+    task = app.task(name="job")(take)
+    runner.run(begin())
+    return {"": lambda count: runner.run(repeat(lambda: task.defer_async(sent=time.time()), count))}
+
+
 if __name__ == "__main__":
     system, role, place, file = sys.argv[1:]
     waits = os.open(file, os.O_WRONLY | os.O_APPEND)
     with ExitStack() as held:
-        senders = {"coterie": coterie, "celery": celery, "dbos": dbos}[system](place, works=role == "work")
+        programs = {each.__name__: each for each in (coterie, celery, dbos, pgqueuer, procrastinate)}
+        senders = programs[system](place, works=role == "work")
         say("ready")
         for order in sys.stdin:
             how, _, number = order.rpartition(" ")

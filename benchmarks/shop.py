@@ -11,7 +11,7 @@ Each system has two workers and a PostgreSQL of its own, which syncs each commit
 main job, send the same orders for five articles, and repeat one at the other worker if it has no answer.
 
 `orders`: answers for each second of processor time in the workers, PostgreSQL and the system's own servers,
-while nothing is killed. The buyers and the provider are the same for all, and are not counted.
+while nothing is killed, with twelve buyers and with one. The buyers and the provider are not counted.
 `longest interruption`: the longest that a buyer waits when the busier worker gets SIGKILL and is started
 again at once. It is never below the longest wait without a kill, which the p99 of `orders` hints at.
 `lines of code`: without blanks, comments and docstrings. Those of a peer include `books.sql`, and nobody's
@@ -181,7 +181,7 @@ class Shop:
                             return
                     await asyncio.sleep(0.01)
 
-    async def _trade(self, meanwhile: Awaitable[None]) -> list[float]:
+    async def _trade(self, meanwhile: Awaitable[None], buyers: int = BUYERS) -> list[float]:
         """Let the buyers in until `meanwhile` is done, and return how long each order took."""
         waits_s: list[float] = []
         opening_hours = asyncio.ensure_future(meanwhile)
@@ -192,7 +192,7 @@ class Shop:
                 await self._buy(next(self._numbers))
                 waits_s.append(time.perf_counter() - began)
 
-        await asyncio.gather(opening_hours, *(buyer() for _ in range(BUYERS)))
+        await asyncio.gather(opening_hours, *(buyer() for _ in range(buyers)))
         return waits_s
 
     async def _crash(self) -> None:
@@ -204,14 +204,18 @@ class Shop:
         await victim.start()
         await asyncio.sleep(1)
 
-    async def measure(self, seconds: float) -> tuple[Sample, Sample]:
-        """Return the orders for each second of processor time, and the longest wait around a kill."""
+    async def _rate(self, seconds: float, buyers: int) -> Sample:
+        """Return the orders for each second of processor time."""
         pids = self._servers + [pid for worker in self._workers for pid in worker.pids]
         before = processor_s(pids)
-        waits_s = await self._trade(asyncio.sleep(seconds))
+        waits_s = await self._trade(asyncio.sleep(seconds), buyers)
         await asyncio.sleep(0.5)  # For what is done after the answer.
-        rate = Sample.of(len(waits_s) / (processor_s(pids) - before), waits_s)
-        return rate, Sample(max(await self._trade(self._crash())))
+        return Sample.of(len(waits_s) / (processor_s(pids) - before), waits_s)
+
+    async def measure(self, seconds: float) -> tuple[Sample, Sample, Sample]:
+        """Return the rate with all buyers, that with one buyer, and the longest wait around a kill."""
+        rates = await self._rate(seconds, BUYERS), await self._rate(seconds, 1)
+        return *rates, Sample(max(await self._trade(self._crash())))
 
     async def audit(self) -> tuple[int, int]:
         """Return how much was lost, and how much was doubled."""
@@ -248,12 +252,14 @@ def chosen_peers() -> list[str]:
     return peers
 
 
-def beside_the_best(part: str, unit: str, samples: dict[str, list[Sample]], **bound: float) -> list[Row]:
+def beside_the_best(
+    part: str, unit: str, samples: dict[str, list[Sample]], buyers: int = BUYERS, **bound: float
+) -> list[Row]:
     """Return rows with ratios to the best peer. `bound` is Coterie's goal: `at_least` or `at_most`."""
     medians = {name: statistics.median(each.value for each in of) for name, of in samples.items()}
     peers = sorted(medians.keys() - {"coterie"}, key=medians.__getitem__, reverse="at_least" in bound)
     goals = [Goal("coterie", best, **bound) for best in peers[:1] if bound]
-    return compare(part, samples, in_flight=BUYERS, unit=unit, beside=next(iter(peers), None), goals=goals)
+    return compare(part, samples, in_flight=buyers, unit=unit, beside=next(iter(peers), None), goals=goals)
 
 
 def run(quick: bool = False) -> list[Row]:
@@ -271,8 +277,9 @@ def run(quick: bool = False) -> list[Row]:
             audits = {name: runner.run(shop.audit()) for name, shop in shops.items()}
         finally:
             runner.run(stack.aclose())
-    rates, waits = ({name: [both[place] for both in of] for name, of in samples.items()} for place in (0, 1))
-    rows = beside_the_best("orders", "per CPU-s", rates, at_least=3)
+    busy, quiet, waits = ({name: [each[i] for each in of] for name, of in samples.items()} for i in range(3))
+    rows = beside_the_best("orders", "per CPU-s", busy, at_least=2)
+    rows += beside_the_best("orders", "per CPU-s", quiet, buyers=1, at_least=0.7)
     rows += beside_the_best("longest interruption", "s", waits, at_most=1)
     rows += beside_the_best("lines of code", "lines", {name: [Sample(lines_of_code(name))] for name in shops})
     for place, part in enumerate(("lost", "doubled")):

@@ -3,9 +3,10 @@
     python -m benchmarks.tasks [--quick] [--json]
 
 `empty jobs`: jobs for each second of processor time in the sender, the worker and the server together. Each
-system has processes and a server of its own, and stores its results. `outbox` starts each job in a
-transaction of SQLAlchemy, one after the other, as Celery and DBOS send theirs; `direct` has 64 calls of
-`start` in flight. Coterie and DBOS use PostgreSQL, and Celery uses Redis. `make bench` installs those two.
+system has processes and a server of its own. `outbox` starts each job in a transaction of SQLAlchemy, one
+after the other, as Celery and DBOS send theirs; `direct` has 64 calls of `start` in flight, as PgQueuer and
+Procrastinate have. Those two store no results. Celery uses Redis, and all others use PostgreSQL.
+`make bench` installs the peers.
 
 `an idle worker starts a job`: the time from before the sender's call to the first line of the function.
 `calls of a worker process`: `task.local` with `process=True`, beside the pool of the standard library, and
@@ -41,7 +42,7 @@ from ._task_programs import IN_FLIGHT, repeat
 __all__ = ["TITLE", "run"]
 
 TITLE = "Tasks: jobs for each second of processor time, and how soon they start"
-SERVERS = {"celery": "redis", "dbos": "postgres", "coterie": "postgres"}
+PEERS = ("celery", "dbos", "pgqueuer", "procrastinate")
 UNIT = "per CPU-s"
 
 
@@ -59,7 +60,7 @@ class System:
     """A server, a worker and a sender, which run until `stack` is closed."""
 
     def __init__(self, name: str, runner: asyncio.Runner, stack: ExitStack) -> None:
-        server = lab.start(SERVERS[name])
+        server = lab.start("redis" if name == "celery" else "postgres")
         runner.run(server.__aenter__())
         stack.callback(lambda: runner.run(server.__aexit__(None, None, None)))
         self._waits = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
@@ -109,8 +110,8 @@ class System:
 
 def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     """Measure the cost of jobs, and the time until they start."""
-    peers = [name for name in ("celery", "dbos") if find_spec(name)]
-    if missing := sorted({"celery", "dbos"} - {*peers}):
+    peers = [name for name in PEERS if find_spec(name)]
+    if missing := sorted({*PEERS} - {*peers}):
         sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make bench` installs them.\n")
     with ExitStack() as stack:
         ways = {name: (System(name, runner, stack), "") for name in peers}
@@ -125,6 +126,7 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
         )
         waits = {name: [system.wait(how, 9 if quick else 25)] for name, (system, how) in ways.items()}
     factors = [("outbox", "celery", 2), ("outbox", "dbos", 1.5), ("direct", "celery", 5)]
+    factors += [("direct", "pgqueuer", 1), ("direct", "procrastinate", 1)]
     goals = [
         Goal(f"coterie, {how}", of=peer, at_least=times) for how, peer, times in factors if peer in peers
     ]

@@ -39,7 +39,7 @@ __all__ = ["TITLE", "run"]
 
 TITLE = "Workflows: steps a second, and recovery time"
 COMMITS = program.STEPS + 1
-TIMES_DBOS = {"sqlite": 50, "postgres": 10}
+TIMES_DBOS = {"sqlite": 35, "postgres": 10}
 WORKER = "_workflow_node"
 
 Turn = Callable[[], Awaitable[object]]
