@@ -10,6 +10,19 @@ from typing import TYPE_CHECKING
 # isort: off
 
 # Blocks, settings and the cluster
+from ._core.work.processes import Job
+from ._core.errors import error_of_code
+from ._core.gateway.admin.schedules import schedules
+from ._core.gateway.admin.workflows import list_runs, show_run
+from ._core.work.workflows.steps import worker_step
+from ._core.work.workflows.workload import WORKERS
+from ._core.work.workflows.runs import Start
+from ._core.work.workflows.queues import ImplicitQueues
+from ._core.work.tables.steps import Once
+from ._core.work.tables.letters import apply_row, of_start
+from ._core.work.processes.link import ask_node, is_worker_process
+from ._core.work.processes import Workers
+from ._core.work.workflows.queues import run_queues_of
 from ._core.cli.output import Declared
 from ._core.kernel.node_lease import NodeLease
 from ._core.errors import most_similar
@@ -380,6 +393,7 @@ __all__ = [
     "UNENCODABLE",
     "UNREADABLE",
     "VIEWER",
+    "WORKERS",
     "Accepted",
     "Access",
     "Again",
@@ -476,9 +490,11 @@ __all__ = [
     "HasGroups",
     "Headers",
     "HttpError",
+    "ImplicitQueues",
     "Intent",
     "Inventory",
     "Isolation",
+    "Job",
     "Journal",
     "Json",
     "Key",
@@ -506,6 +522,7 @@ __all__ = [
     "NodeCredentials",
     "NodeLease",
     "NodeLeases",
+    "Once",
     "OpenEngines",
     "Opened",
     "Operation",
@@ -558,6 +575,7 @@ __all__ = [
     "SqlConnection",
     "SqlStep",
     "Staged",
+    "Start",
     "Started",
     "Status",
     "Step",
@@ -594,8 +612,10 @@ __all__ = [
     "Work",
     "WorkKind",
     "Worker",
+    "Workers",
     "action",
     "activities_by_node",
+    "apply_row",
     "arguments_in",
     "as_async",
     "as_bytes",
@@ -603,6 +623,7 @@ __all__ = [
     "as_json",
     "as_text",
     "aside",
+    "ask_node",
     "at_least",
     "backoff_s",
     "begin_messages",
@@ -657,6 +678,7 @@ __all__ = [
     "enter",
     "entries_prefix",
     "erase",
+    "error_of_code",
     "fail",
     "field_finder",
     "field_rules",
@@ -685,6 +707,7 @@ __all__ = [
     "is_panic",
     "is_plain",
     "is_tracing",
+    "is_worker_process",
     "joined",
     "json_line",
     "json_of",
@@ -695,6 +718,7 @@ __all__ = [
     "lane_of",
     "lease_lost",
     "leave",
+    "list_runs",
     "listed",
     "load_app",
     "load_reference",
@@ -713,6 +737,7 @@ __all__ = [
     "no_node",
     "no_partition",
     "note",
+    "of_start",
     "on_a_loop",
     "on_terminal",
     "open_engine",
@@ -749,8 +774,11 @@ __all__ = [
     "resumed_span",
     "return_to_children",
     "run_async",
+    "run_queues_of",
     "running_step_key",
+    "schedules",
     "setting",
+    "show_run",
     "shown",
     "signature_of",
     "span",
@@ -783,6 +811,7 @@ __all__ = [
     "within",
     "within_scope",
     "without_deadline",
+    "worker_step",
     "written_out",
 ]
 

@@ -45,6 +45,7 @@ def load_app(target: str) -> App:
             hint=_apps_of(module, where),
         )
     found.presence.target = target
+    found.presence.load()
     return found
 
 

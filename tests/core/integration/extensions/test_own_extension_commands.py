@@ -71,6 +71,7 @@ def test_an_option_comes_first_then_the_variable_then_the_file(monkeypatch: pyte
         found = coterie("config", "with_post.py", "--json", *options).json["capacity"]
         return found["value"], found["source"]
 
+    monkeypatch.delenv("COTERIE_TEST_SEED", raising=False)  # `make test-all` sets it, and it is no setting.
     assert capacity() == (10, "default")
     Path("coterie.toml").write_text("[post]\ncapacity = 3")
     assert capacity() == (3, "coterie.toml")

@@ -65,6 +65,8 @@ class Presence:
         """What each plain function runs within, on its thread or in its worker process."""
         self.imports: dict[str, str] = {}
         """The files of the modules that a worker process imports before those of its tasks, by name."""
+        self.loaders: list[Callable[[], None]] = []
+        """What finishes the app's declarations once the whole program is imported. See `load`."""
         self.check_engine: Callable[[], None] = lambda: None
         """Raises while this app must not reach a configured engine, as in the tests of a Django project."""
         self.target: str = "TARGET"
@@ -73,6 +75,11 @@ class Presence:
         self._connection = ExitStack()
         self._users = 0
         _ALL.add(self)
+
+    def load(self) -> None:
+        """Call the `loaders`. The command line and worker processes do so; a web server does not."""
+        for load in self.loaders:
+            load()
 
     def adopt(self, handle: T) -> T:
         """Return `handle`. If it has a `.sync`, that now leads to this app."""

@@ -12,7 +12,7 @@ import msgspec
 
 from ...errors import InvalidConfiguration, Outcome
 from ...kernel.error_registry import ErrorRegistry
-from ...kernel.synchronous import Presence, is_plain
+from ...kernel.synchronous import Presence
 from ...ports.codec import Codec
 from ...ports.context import Metadata, RunInfo
 
@@ -55,11 +55,6 @@ class Job:
         inner = inspect.unwrap(function)
         self.module: str = getattr(inner, "__module__", "")
         file = getattr(sys.modules.get(self.module), "__file__", None)
-        if not is_plain(function) or not inspect.isfunction(function):
-            raise InvalidConfiguration(
-                f"with process=True, the task {declared.name} must be a plain `def` function",
-                hint="for `async def`, or for a transaction, leave out process=True",
-            )
         if "<" in inner.__qualname__ or not file:
             raise InvalidConfiguration(
                 f"a worker process could not import the task {declared.name}",
@@ -70,6 +65,8 @@ class Job:
         self.function = function
         self.memory_mb = memory_mb
         self.id: str = ""
+        self.keeps_workers: bool = False
+        """Whether idle workers stay, because it takes long to prepare one."""
 
     def register(self, app: str) -> None:
         """Let a worker find it."""
@@ -123,6 +120,8 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     """The code, message, hint, outcome and traceback of its error."""
     is_last: bool = False
     """Whether the worker is unfit for another call."""
+    is_question: bool = False
+    """Whether the call goes on, and waits for the node's answer to `value`. See `ask_node`."""
 
 
 def framed(message: object) -> bytes:

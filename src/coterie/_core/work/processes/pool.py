@@ -8,11 +8,11 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
@@ -24,9 +24,10 @@ from ...ports.usage import Usage
 from ...ports.wire import Failure
 from .jobs import MAX_BYTES, NUMBER, Job, Program, Reply, Request, WorkerStep, framed
 
-__all__ = ["Workers"]
+__all__ = ["Answering", "Workers"]
 
 T = TypeVar("T")
+Answering: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 _IDLE_S = 60.0
 """After this time without calls, all the processes end."""
@@ -60,10 +61,13 @@ class _Worker(asyncio.Protocol):
             return False  # Without a measurement, only an unused worker is safe.
         return now_mb - self._fresh_mb <= _MAX_LEFTOVER * job.memory_mb
 
-    def call(self, request: Request) -> Awaitable[Reply | None]:
-        """Return the reply, or None if the worker dies."""
+    def call(self, request: Request | bytes) -> Awaitable[Reply | None]:
+        """Send a request, or the answer to a question. Return the reply, or None if the worker dies."""
         self._reply = asyncio.get_running_loop().create_future()
-        self.transport.write(framed(request))
+        if self.transport.is_closing():
+            self._tell(None)
+        else:
+            self.transport.write(framed(request))
         return self._reply
 
     def data_received(self, data: bytes) -> None:
@@ -126,8 +130,12 @@ class _Template:
 class Workers:
     """Runs up to `size` calls at a time. `program` says what the workers import, and how they log."""
 
-    def __init__(self, size: int, program: Program) -> None:
+    are_real: bool = True
+    """False in the simulator, whose workers get no signals and cannot ask their node."""
+
+    def __init__(self, size: int, program: Program, *, keeps_idle: bool = False) -> None:
         self.size: int = size
+        self._keeps_idle = keeps_idle
         self._program = program
         self._places = asyncio.Semaphore(size)
         self._calls = 0
@@ -144,9 +152,18 @@ class Workers:
         return Usage("workflows", "workers", min(self._calls, self.size), self.size)
 
     async def run(
-        self, job: Job, arguments: bytes, step: WorkerStep | None, first: int | None = None
+        self,
+        job: Job,
+        arguments: bytes,
+        step: WorkerStep | None,
+        first: int | None = None,
+        *,
+        answer: Answering | None = None,
     ) -> bytes:
-        """Return the result of a `Request`, or raise its error. Cancelling this kills the worker."""
+        """Return the result of a `Request`, or raise its error. Cancelling this kills the worker.
+
+        `answer` gets the questions that the function asks with `ask_node`.
+        """
         if len(arguments) > MAX_BYTES:
             raise TooLarge(f"the arguments of {job.declared.name} have more than {MAX_BYTES >> 20} MiB")
         if self._calls >= self.size + _MAX_WAITING:
@@ -156,10 +173,11 @@ class Workers:
         self._calls += 1
         try:
             async with self._places:
-                reply = await self._call(job, request)
+                reply = await self._call(job, request, answer)
         finally:
             self._calls, self._last_used = self._calls - 1, loop.time()
-            self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
+            if not self._keeps_idle:
+                self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
         if reply.failure is None:
             return reply.value
         code, message, hint, outcome, trace = reply.failure
@@ -169,10 +187,12 @@ class Workers:
             Failure(code, message, hint=hint, outcome=outcome, detail=reply.value, traceback=trace)
         )
 
-    async def _call(self, job: Job, request: Request) -> Reply:
+    async def _call(self, job: Job, request: Request, answer: Answering | None) -> Reply:
         worker = await self._free_worker(job)
         try:
             reply = await worker.call(request)
+            while reply is not None and reply.is_question:
+                reply = await worker.call(b"" if answer is None else await answer(reply.value))
         except BaseException:
             self._kill(worker)
             raise

@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import BinaryIO, NoReturn
+from typing import NoReturn
 
 import msgspec
 
@@ -33,13 +33,13 @@ from ...ports.codec import ENCODER
 from ...ports.context import CURRENT, Call, own_context
 from ...ports.system import SystemClock
 from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, Program, Reply, Request, framed
+from .link import Link
 
 __all__ = ["main", "reply_to"]
 
 _SCRIPT = "__coterie_main__"
 """The name of the node's main module here, so that what is under `if __name__ == "__main__"` does not run."""
 _PR_SET_PDEATHSIG = 1
-_read_request = msgspec.msgpack.Decoder(Request).decode
 
 
 def main() -> None:
@@ -54,6 +54,8 @@ def main() -> None:
     )
     try:
         _import(program := msgspec.json.decode(sys.argv.pop(), type=Program))
+        for presence in {job.declared.presence for job in JOBS.values()}:
+            presence.load()
         add_context()
         configure(program.log_level, program.log_format, program.node, own_process=True)
     except BaseException:  # noqa: BLE001 - the node reports it
@@ -108,18 +110,17 @@ def _fork(control: socket.socket, descriptor: int) -> int:
         # A child must not inherit the socket: while that is open, the node cannot see the worker die.
         null = os.open(os.devnull, os.O_RDONLY)
         os.register_at_fork(after_in_child=partial(os.dup2, null, descriptor, inheritable=False))
-        link = socket.socket(fileno=descriptor)
-        _work(link, link.makefile("rb"))
+        Link.current = Link(descriptor)
+        _work(Link.current)
     finally:
         os._exit(1)
 
 
-def _work(link: socket.socket, reader: BinaryIO) -> NoReturn:
-    while header := reader.read(NUMBER.size):
-        request = _read_request(reader.read(NUMBER.unpack(header)[0]))
+def _work(link: Link) -> NoReturn:
+    while (request := link.next_request()) is not None:
         reply = reply_to(JOBS[request.job], request)
         _flush()
-        link.sendall(framed(reply))
+        link.reply(reply)
     os._exit(0)
 
 

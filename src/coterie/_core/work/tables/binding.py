@@ -9,15 +9,12 @@ from typing import Literal, NamedTuple, TypeVar
 from ...errors import Unavailable
 from ...kernel import Runtime
 from ...kernel.error_registry import ErrorRegistry
-from ...kernel.executions import PLAIN
 from ...ports.threads import Threads
-from ...state.strong.draft import Draft
-from ..workflows import Runs
 from .connector import Connector, Dialect, Result
-from .letters import is_plain_start, lane_of, stage
+from .letters import apply_row, is_plain_start, lane_of
 from .schema import listed
 
-__all__ = ["HELD_LANES", "StuckRow", "TablesBinding"]
+__all__ = ["HELD_LANES", "KEPT_S", "StuckRow", "TablesBinding"]
 
 T = TypeVar("T")
 
@@ -26,7 +23,7 @@ HELD_LANES = "SELECT lane FROM coterie_outbox WHERE retry_at > 0"
 _ANSWER_S = 60.0
 _CLOSE_S = 1.0
 _LOOKS = 20
-_KEPT_S = 86_400
+KEPT_S = 86_400
 """A record stays at least this long, for the attempt of a node that was frozen before its transaction."""
 
 
@@ -82,9 +79,7 @@ class TablesBinding:
         first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
         for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
             if is_plain_start(self.runtime.app.payload_hook, bytes(body)):
-                stage(self.runtime, draft := Draft(self.runtime.ports.store), bytes(body))
-                await draft.prepare()
-                await self.runtime.bindings[Runs].commit(draft, PLAIN)  # It fails if the relay was faster.
+                await apply_row(self.runtime, bytes(body))
 
     def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:
         """Return the beginning of a statement that changes rows by their primary keys.
@@ -118,7 +113,7 @@ class TablesBinding:
 
     def next_check(self, needed_s: float = 0.0) -> int:
         """Return when to look whether a record is still needed, if it is for at least `needed_s`."""
-        return int(self.runtime.ports.clock.time() + needed_s) + _KEPT_S
+        return int(self.runtime.ports.clock.time() + needed_s) + KEPT_S
 
     async def clean(self) -> None:
         """Delete the records of steps whose work is gone. Age is no reason: a parked run may resume."""

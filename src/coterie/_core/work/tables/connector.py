@@ -106,8 +106,9 @@ class Connector(ABC):
         """Run blocking code without a thread, if `is_async`."""
         raise NotImplementedError
 
-    def check_outside(self) -> None:  # noqa: B027 - most libraries cannot tell
-        """Raise `InvalidArgument` if the running thread has an open transaction."""
+    def is_in_transaction(self) -> bool:
+        """Return whether the running thread has an open transaction. Most libraries cannot tell."""
+        return False
 
     @contextmanager
     def connected(self) -> Generator[OwnSql, None, None]:

@@ -14,6 +14,7 @@ from msgspec.structs import asdict
 from ...errors import NotFound
 from ...kernel import Runtime
 from ...kernel.authorization import Authorize
+from ...kernel.executions import PLAIN
 from ...kernel.telemetry.tracing import forwarded_metadata, resumed
 from ...ports import Entropy
 from ...ports.codec import PayloadHook
@@ -21,13 +22,22 @@ from ...ports.context import CURRENT, Call, Carrier, Metadata
 from ...ports.system import SystemClock, SystemEntropy
 from ...state.strong.draft import Draft
 from ...state.strong.staged import Destinations, Serialized
-from ..workflows import Handle, Queue, Starter, Workflow
+from ..workflows import Handle, Runs, Starter, Workflow
 from ..workflows.options import Options
 from ..workflows.payloads import check_size
 from ..workflows.signals import Message
 from ..workflows.workflow import defer_as_caller
 
-__all__ = ["Row", "arguments_in", "is_plain_start", "lane_of", "of_message", "of_signal", "of_start"]
+__all__ = [
+    "Row",
+    "apply_row",
+    "arguments_in",
+    "is_plain_start",
+    "lane_of",
+    "of_message",
+    "of_signal",
+    "of_start",
+]
 
 D = TypeVar("D")
 
@@ -160,26 +170,30 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
                     raise NotFound(f"this version of the program declares no {letter.name}")
                 destination.restore(content.payload).stage(draft)
                 return ""
-            workflow = _declared(runtime, Workflow, letter.name)
+            if (workflow := runtime.app.declared(Workflow).get(letter.name)) is None:
+                raise NotFound(f"this version of the program declares no workflow {letter.name!r}")
             if isinstance(content, _Start):
-                return _stage_start(runtime, draft, workflow, content).path
+                return _stage_start(draft, workflow, content).path
             (run := Handle(workflow, content.id)).staged(draft, content.message)
             return run.path
     finally:
         CURRENT.reset(before)
 
 
-def _stage_start(runtime: Runtime, draft: Draft, workflow: Workflow[..., Any], start: _Start) -> Handle[Any]:
-    chosen = asdict(start) | {"queue": _declared(runtime, Queue, start.queue) if start.queue else None}
+async def apply_row(runtime: Runtime, body: bytes) -> None:
+    """Commit what a row asks for. Does nothing if somebody else has just changed its run."""
+    stage(runtime, draft := Draft(runtime.ports.store), body)
+    await draft.prepare()
+    await runtime.bindings[Runs].commit(draft, PLAIN)
+
+
+def _stage_start(draft: Draft, workflow: Workflow[..., Any], start: _Start) -> Handle[Any]:
+    if (queue := workflow.runs().queues.get(start.queue)) is None and start.queue:
+        raise NotFound(f"this version of the program declares no queue {start.queue!r}")
+    chosen = asdict(start) | {"queue": queue}
     workflow.check(arguments := chosen.pop("arguments"))
     message = chosen.pop("message")
     given = asdict(workflow.arguments.decode(arguments))
     run = workflow.to_start((), given, Options(**chosen), message, start.id)
     defer_as_caller(draft, partial(workflow.runs().draft_start, start=run))
     return Handle(workflow, start.id)
-
-
-def _declared(runtime: Runtime, kind: type[Any], name: str) -> Any:
-    if (found := runtime.app.declared(kind).get(name)) is None:
-        raise NotFound(f"this version of the program declares no {kind.__name__.lower()} {name!r}")
-    return found

@@ -8,19 +8,25 @@ finds the result, or no attempt can commit any more.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import inspect
 import math
+import threading
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
+from types import MethodType
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
 
 import msgspec
 
 from ...errors import Diverged, InvalidArgument, InvalidConfiguration, Unavailable
-from ...kernel import Attempts
+from ...kernel import Attempts, Declarations
 from ...kernel.executions import (
     Ask,
+    Execution,
     Intent,
     NoEffects,
     RecordKind,
@@ -32,17 +38,19 @@ from ...kernel.executions import (
     revive,
     within_scope,
 )
-from ...kernel.synchronous import Synchronous, forms, in_thread, is_plain
+from ...kernel.synchronous import Synchronous, counts_as_async, forms, has_loop, in_thread, is_plain
 from ...ports.annotations import signature_of, type_of
+from ...ports.background import backoff_s
 from ...ports.codec import UNENCODABLE, Codec, PayloadHook, codec_for
-from ...ports.context import acting, bound
-from ..workflows.calls import Arguments, RunningStep, StepKind
+from ...ports.context import CURRENT, acting, bound
+from ...ports.system import SystemClock
+from ..workflows.calls import Arguments, Coro, RunningStep, StepKind
 from ..workflows.keys import Keys
 from ..workflows.records import UNDO, Cause, encode
-from .binding import TablesBinding
+from .binding import KEPT_S, TablesBinding
 from .connector import Connector, Dialect, Isolation, OwnSql, Sql, Trouble, trouble_of
 
-__all__ = ["SqlStep"]
+__all__ = ["Once", "SqlStep"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -56,6 +64,8 @@ _INSERT = {
     Dialect.MYSQL: f"INSERT IGNORE INTO {_ROW}",
     Dialect.SQLITE: f"INSERT OR IGNORE INTO {_ROW}",
 }
+_ATTEMPTS = 15
+"""How often a blocking call is tried: for about a minute."""
 _read_cause = msgspec.msgpack.Decoder(Cause).decode
 
 
@@ -68,13 +78,33 @@ class _Record(NamedTuple):
     at: int
 
 
+@dataclass
+class Once:
+    """A call of a transaction that commits once. See `SqlStep.once`."""
+
+    step: object
+    record: _Record
+    has_committed: bool = False
+    """Whether the call has returned, with its own result or with that of an earlier attempt."""
+
+
+_ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
+
+
 class SqlStep(StepKind, Synchronous, Generic[P, R]):
     """A transaction on the team's own tables. See `Tables.transaction`."""
 
     commits_elsewhere = True
 
     def __init__(
-        self, connector: Connector, function: Callable[..., Any], isolation: Isolation | None, idle_s: float
+        self,
+        app: Declarations,
+        source: str,
+        connector: Connector,
+        function: Callable[..., Any],
+        *,
+        isolation: Isolation | None,
+        idle_s: float,
     ) -> None:
         self.__name__: str = function.__name__
         self.__qualname__: str = function.__qualname__
@@ -97,26 +127,99 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         except InvalidConfiguration as error:
             hint = "in place of an object of an ORM, pass or return its primary key"
             raise InvalidConfiguration(f"{self.__name__}: {error.message}", hint=hint) from error
-        self._connector, self._function = connector, function
+        self._app, self._source, self._connector, self._function = app, source, connector, function
         self._isolation, self._idle_s, self._idle_ms = isolation, idle_s, str(math.ceil(idle_s * 1000))
+
+        def call(*args: Any, **kwargs: Any) -> object:
+            return self(*args, **kwargs)
+
+        # Celery looks here for the parameters of a task that is no function.
+        vars(call)["__signature__"] = self.__signature__
+        vars(self)["__call__"] = call
 
     def __repr__(self) -> str:
         return f"<transaction {self.__name__}>"
 
+    def __get__(self, instance: object, _owner: type | None = None) -> Any:
+        """Bind to an instance as a function does, as for a Celery task with `bind=True`."""
+        return self if instance is None else MethodType(self, instance)
+
     @property
     def sync(self) -> forms.BlockingSqlStep[P, R]:
         """The same for code that is not `async`, and has no open transaction."""
-        self._connector.check_outside()
+        if self._connector.is_in_transaction():
+            raise InvalidArgument(
+                "a transaction of Coterie commits by itself, so it cannot run within an open one",
+                hint="call it outside of atomic(); or make it a task, and start that with db.start",
+            )
         return cast("forms.BlockingSqlStep[P, R]", super().sync)
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run the transaction. In a step, a handler or other code that is repeated, it commits once."""
-        given = Arguments(args, kwargs)
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
+        """Run the transaction. In a step, a handler or other code that is repeated, it commits once.
+
+        Outside of an event loop, as when Celery calls it, a plain function blocks and returns its result.
+        """
+        if has_loop():
+            return self._call(Arguments(args, kwargs))
+        if not self.is_plain:
+            raise InvalidArgument(
+                f"{self.__name__}(...) is for async code, and would do nothing here",
+                hint=f"go through .sync: write {self.__name__}.sync(...)",
+            )
+        return cast("Coro[R]", self._call_blocking(*args, **kwargs))
+
+    @contextmanager
+    def once(self, key: str, run: str) -> Generator[Once, None, None]:
+        """Within the `with`, let a blocking call commit once for `key`.
+
+        Its record stays for as long as the `run` with this path. This needs no node, so it also works in
+        a worker process.
+        """
+        record_key = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
+        check_at = int(SystemClock().time()) + KEPT_S
+        record = _Record(record_key, self._source, Keys(self._app.name).head(run), check_at)
+        token = _ONCE.set(once := Once(self, record))
+        try:
+            yield once
+        finally:
+            _ONCE.reset(token)
+
+    def _call_blocking(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        if self._connector.is_in_transaction():  # It becomes a part of that.
+            with self._connector.connect() as sql:
+                return cast("R", sql.call(self._function, args, kwargs))
+        execution = None if (here := CURRENT.get(None)) is None else here.execution
+        if isinstance(execution, Execution) and not execution.repeatable:  # Its journal has to know.
+            return self.sync(*args, **kwargs)
+        once = _ONCE.get()
+        if once is None or once.step is not self or once.has_committed:
+            return self._commit_here(None, Arguments(args, kwargs))
+        result = self._commit_here(once.record, Arguments(args, kwargs))
+        once.has_committed = True
+        return result
+
+    def _commit_here(self, record: _Record | None, given: Arguments) -> R:
+        """Commit on the running thread. With a record, it is safe to try again even after an outage."""
+        retried = {Trouble.CONTENTION} if record is None else {Trouble.CONTENTION, Trouble.AWAY}
+        clock, failures, outcome = SystemClock(), 0, None
+        while outcome is None:
+            try:
+                outcome = self._transaction(record, given, clock.monotonic, self._app.payload_hook)
+            except Unavailable as error:
+                failures += 1
+                if failures >= _ATTEMPTS or trouble_of(error.__cause__ or error) not in retried:
+                    raise
+                threading.Event().wait(backoff_s(failures, first_s=0.01, longest_s=10.0))
+        if isinstance(outcome, Cause):
+            raise self._app.errors.from_failure(outcome.failure)
+        return self._decoded(outcome)
+
+    async def _call(self, given: Arguments) -> R:
         if isinstance(scope := current_scope(), NoEffects):
             raise scope.refusal()
         if (execution := recording()) is None:
             return self._decoded(await acting(self._run(None, given)))
-        ask = Ask(f"transaction {self.__qualname__}", digest_of((args, kwargs)))
+        ask = Ask(f"transaction {self.__qualname__}", digest_of((given.positional, given.keywords)))
         async with Intent(execution, ask, is_effect=True) as intent:
             if intent.record is None:
                 try:
@@ -256,3 +359,6 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             return self._result.decode(encoded)
         except InvalidArgument as error:
             raise Diverged(f"{self.__name__} has committed with a result of another type: {error}") from error
+
+
+counts_as_async(SqlStep.__call__)  # Only now, or `Synchronous` would refuse the calls that block.

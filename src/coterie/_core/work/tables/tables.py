@@ -86,7 +86,10 @@ class BaseTables:
         Range(1, 86_400).number("idle_s of a transaction", idle_s)
 
         def declare(function: Callable[..., Any]) -> SqlStep[..., Any]:
-            return self._app.presence.adopt(SqlStep(self.connector, function, isolation, idle_s))
+            step = SqlStep[..., Any](
+                self._app, self.source, self.connector, function, isolation=isolation, idle_s=idle_s
+            )
+            return self._app.presence.adopt(step)
 
         return declare if function is None else declare(function)
 

@@ -73,7 +73,9 @@ class WorkflowBlock(Block):
             modules = self.runtime.app.presence.imports | {job.module: job.file for job in jobs}
             config = self.runtime.config
             program = Program([*sys.path], modules, self.runtime.name, config.log_level, config.log_format)
-            self._workers = Workers(config.worker_count, program)
+            self._workers = Workers(
+                config.worker_count, program, keeps_idle=any(job.keeps_workers for job in jobs)
+            )
             self.runtime.bindings[Workers] = self._workers
         if self.runtime.node:
             self._runner = Runner(self.runtime, workflows)

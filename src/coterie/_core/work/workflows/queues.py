@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+from ...errors import InvalidConfiguration
 from ...kernel import Declarations, checked_name
 from ...kernel.rate import Rate
 from ...ports.ranges import Range
 
-__all__ = ["DEFAULT", "HIGHEST", "TICKS", "OwnDeclarations", "Queue", "queues_of", "served_as"]
+__all__ = [
+    "DEFAULT",
+    "HIGHEST",
+    "TICKS",
+    "ImplicitQueues",
+    "OwnDeclarations",
+    "Queue",
+    "run_queues_of",
+    "served_as",
+]
 
 DEFAULT = "default"
 """Stands for the runs without a queue, in the setting `queues`."""
 HIGHEST = 9
 """The highest priority. The lowest is -9."""
 _MAX_SLOTS = 10_000
+_MAX_IMPLICIT = 1000
 
 
 class Queue:
@@ -61,10 +72,43 @@ class OwnDeclarations(dict[str, Any]):
     """The tasks that Coterie has declared for an app, by name: one for each scheduled function."""
 
 
-def queues_of(app: Declarations) -> Mapping[str, Queue]:
-    """Return the queues that an app declares, and `TICKS` if it needs that."""
+class ImplicitQueues(dict[str, Queue]):
+    """The queues that an app has used without declaring them. They have no limits.
+
+    An app accepts those only if `are_allowed`, as it must for Celery, where a sender can name any queue.
+    """
+
+    are_allowed: bool = False
+
+
+class _AnyQueues(Mapping[str, Queue]):
+    """Has a queue for each valid name. It lists only those that are `declared`."""
+
+    def __init__(self, declared: Mapping[str, Queue], implicit: ImplicitQueues) -> None:
+        self._declared, self._implicit = declared, implicit
+
+    def __getitem__(self, name: str) -> Queue:
+        if (queue := self._declared.get(name) or self._implicit.get(name)) is not None:
+            return queue
+        if not name[:1].isalpha() or len(self._implicit) >= _MAX_IMPLICIT:
+            raise KeyError(name)
+        try:
+            return self._implicit.setdefault(name, Queue(name, _MAX_SLOTS))
+        except InvalidConfiguration:
+            raise KeyError(name) from None
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._declared)
+
+    def __len__(self) -> int:
+        return len(self._declared)
+
+
+def run_queues_of(app: Declarations) -> Mapping[str, Queue]:
+    """Return the queues of an app: those that it declares, `TICKS` if it needs that, and implicit ones."""
     own = {task.queue.name: task.queue for task in app.state(OwnDeclarations).values() if task.queue}
-    return {**app.declared(Queue), **own}
+    declared, implicit = {**app.declared(Queue), **own}, app.state(ImplicitQueues)
+    return _AnyQueues(declared, implicit) if implicit.are_allowed else declared
 
 
 def served_as(queue: str) -> str:

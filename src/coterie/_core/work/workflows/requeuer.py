@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import logging
 import math
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
@@ -59,17 +60,20 @@ class Requeuer:
         self._has_orphans = asyncio.Event()
         self._gone: dict[str, None] = {}
         """The nodes that have left the cluster, and may still own runs."""
-        self._doubtful: dict[str, None] = {}
-        """The paths of runs that this node may own, although it does not work on them."""
+        self._doubtful: dict[str, int] = {}
+        """The runs that this node may own, although it does not work on them. See `check`."""
         self._worked_at = -math.inf
 
     def look_for_timers(self) -> None:
         """Note that there may be a timer before the next poll."""
         self._has_timers.set()
 
-    def check(self, *paths: str) -> None:
-        """Soon release these runs if the Store assigns them to this node, and it does not work on them."""
-        self._doubtful |= dict.fromkeys(paths)
+    def check(self, path: str, *, unused_claim: int = 0) -> None:
+        """Soon release a run if the Store assigns it to this node, and it does not work on it.
+
+        `unused_claim` is the `Head.claims` of a claim that got no answer, so that no work has followed it.
+        """
+        self._doubtful[path] = unused_claim or self._doubtful.get(path, 0)
         self._has_orphans.set()
 
     def note_work(self) -> None:
@@ -138,12 +142,12 @@ class Requeuer:
         runner, search_at, compared_at = self._runner, 0.0, self._time()
         while True:
             self._has_orphans.clear()
-            paths, now = [*self._doubtful], self._time()
-            self._doubtful.clear()
+            doubtful, now, self._doubtful = self._doubtful, self._time(), {}
             try:
-                await for_each(self._release_own, paths)
+                await for_each(partial(self._release_own, unused_claims=doubtful), [*doubtful])
             except BaseException:
-                self.check(*paths)
+                for path, claim in doubtful.items():
+                    self.check(path, unused_claim=claim)
                 raise
             is_idle = not runner.runs and compared_at > now - _IDLE_S > self._worked_at
             if now >= compared_at + POLL_S and not is_idle:
@@ -170,7 +174,7 @@ class Requeuer:
         await for_each(runner.refresh, sorted(path for path in known if owned.get(path) != b""))
         await for_each(self._release_own, [path for path in owned if path not in known][:PAGE])
 
-    async def _release_own(self, path: str) -> None:
+    async def _release_own(self, path: str, unused_claims: Mapping[str, int] = {}) -> None:
         runner = self._runner
         if path in runner.runs or path in runner.claiming:
             return
@@ -178,7 +182,9 @@ class Requeuer:
         if path in runner.runs or path in runner.claiming:
             return
         if head.owner == self._me:
-            await self._release(head, version, has_died=False)
+            await self._release(
+                head, version, has_died=False, has_begun=unused_claims.get(path) != head.claims
+            )
         elif head.ready:  # The dispatcher has passed it over while this node was still at it.
             runner.announce(head)
 
@@ -214,13 +220,14 @@ class Requeuer:
         if head.owner == owner and (head.has_ended or not await self._predecessors.is_at_work(head)):
             await self._release(head, version, has_died=has_died)
 
-    async def _release(self, head: Head, version: int, *, has_died: bool) -> None:
+    async def _release(self, head: Head, version: int, *, has_died: bool, has_begun: bool = True) -> None:
         """Take a run from its owner. It goes ahead of the runs that have started since it began."""
         if head.has_ended:
             await self._clean_up(head, version)
         elif head.status is Status.RUNNING:
             takeovers = head.takeovers + 1 if has_died else 0
-            ready = replace(head.released(head.began), takeovers=takeovers, is_orphaned=True)
+            is_orphaned = has_begun or head.is_orphaned
+            ready = replace(head.released(head.began), takeovers=takeovers, is_orphaned=is_orphaned)
             await self._make_ready(head, version, ready)
 
     async def _clean_up(self, head: Head, version: int) -> None:

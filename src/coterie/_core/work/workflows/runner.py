@@ -313,7 +313,8 @@ class Runner(Runs):
             version = await committing
         except BaseException as error:
             if outcome_of(error) is Outcome.UNKNOWN:
-                self._requeuer.check(*needs)
+                for head in heads:
+                    self._requeuer.check(head.path, unused_claim=head.claims)
             raise
         finally:
             self.claiming.difference_update(needs)

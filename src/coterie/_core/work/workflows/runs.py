@@ -55,7 +55,7 @@ from .keys import Keys
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
-from .queues import Queue, queues_of, served_as
+from .queues import Queue, run_queues_of, served_as
 from .records import (
     ASIDE,
     CANCELLED,
@@ -154,7 +154,7 @@ class Runs:
         self.keys: Keys = Keys(runtime.app.name)
         self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
         self.queries: Collection[str] = runtime.app.declared(Query)
-        self.queues: Mapping[str, Queue] = queues_of(runtime.app)
+        self.queues: Mapping[str, Queue] = run_queues_of(runtime.app)
         self.errors: ErrorRegistry = runtime.app.errors
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations

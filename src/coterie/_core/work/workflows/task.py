@@ -75,6 +75,11 @@ class Task(Workflow[P, R]):
             raise InvalidConfiguration(
                 f'crashed of the task {name} is "again" or "fail", not {crashed!r:.60}'
             )
+        if process and not (is_plain(function) and inspect.isfunction(function)):
+            raise InvalidConfiguration(
+                f"with process=True, the task {self.name} must be a plain `def` function",
+                hint="for `async def`, or for a transaction, leave out process=True",
+            )
         self.keep_s, self.crashed = keep_s, crashed
         self.retry: Retry | None = retry
         self.errors: ErrorRegistry = ErrorRegistry()

@@ -15,7 +15,7 @@ from ...kernel import Runtime
 from ...kernel.questions import Question
 from ...ports.threads import SPARE_THREADS, ProgramThreads
 from ...ports.usage import Usage
-from .queues import DEFAULT, Queue, queues_of, served_as
+from .queues import DEFAULT, Queue, run_queues_of, served_as
 from .records import ASIDE, CANCELLED, Head
 
 __all__ = ["ASYNC", "MAX_RUNS", "STILL", "THREADS", "WORKERS", "Workload", "pool_for"]
@@ -56,7 +56,7 @@ class Workload:
         self._runs = runs
         self._config = runtime.config
         self._threads = runtime.bindings[ProgramThreads]
-        self._queues = queues_of(runtime.app)
+        self._queues = run_queues_of(runtime.app)
         self._used: Counter[str] = Counter()
         """By pool or queue."""
         self._time = runtime.ports.clock.monotonic
@@ -70,7 +70,9 @@ class Workload:
         """Called when a pool or a queue that was full has room."""
         self._threads.on_room = partial(self.count, (THREADS,), 0)
         names = dict.fromkeys((DEFAULT, *runtime.app.declared(Queue)))
-        if unknown := set(self._config.queue_names) - names.keys():
+        if unknown := [
+            name for name in self._config.queue_names if name != DEFAULT and name not in self._queues
+        ]:
             raise InvalidConfiguration(
                 f"the setting `queues` names {min(unknown)!r}, and the app declares no such queue",
                 hint=f"there are: {', '.join(names)}",

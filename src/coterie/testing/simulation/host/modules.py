@@ -31,7 +31,7 @@ __all__ = ["PrivateModules"]
 
 _OURS = __name__.partition(".")[0]
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
-_PER_HOST = (*djangos.PACKAGES, "prometheus_client.")
+_PER_HOST = (*djangos.PACKAGES, "prometheus_client.", "celery.", "kombu.", f"{_OURS}.celery.")
 """Installed packages in whose modules a program registers things, which it can do only once."""
 
 Copies: TypeAlias = dict[str, ModuleType]

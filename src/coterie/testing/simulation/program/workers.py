@@ -38,11 +38,13 @@ def workers_block(world: World, aim: Aim, exceptions: Exceptions) -> type[Block]
 
 
 class _SimulatedWorkers(Workers):
+    are_real = False
+
     def __init__(self, world: World, aim: Aim, exceptions: Exceptions) -> None:
         super().__init__(_WORKERS, Program([], {}))
         self._world, self._aim, self._exceptions = world, aim, exceptions
 
-    async def _call(self, job: Job, request: Request) -> Reply:
+    async def _call(self, job: Job, request: Request, _answer: object) -> Reply:
         host, name = socket.gethostname(), job.declared.name
         hit = self._aim.draw(host, f"the task {name}", (_DURING, _AFTER), brief=(_DURING, _AFTER))
         replies: list[Reply] = []

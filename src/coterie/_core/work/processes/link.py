@@ -1,0 +1,73 @@
+"""`Link`: a worker process's end of the socket to its node."""
+
+from __future__ import annotations
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from typing import ClassVar
+
+import msgspec
+
+from ...errors import NotRunning
+from .jobs import NUMBER, Reply, Request, framed
+
+__all__ = ["Link", "ask_node", "is_worker_process"]
+
+_read_request = msgspec.msgpack.Decoder(Request).decode
+
+
+class Link:
+    """Carries requests and replies, and between them the questions of the running call."""
+
+    current: ClassVar[Link | None] = None
+    """That of this process, if it is a worker."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._socket = socket.socket(fileno=descriptor)
+        self._reader = self._socket.makefile("rb")
+        self._is_in_call = False
+        self._has_asked = False
+        # Questions have a thread of their own. So they take turns, and no signal handler interrupts one.
+        self._asking = ThreadPoolExecutor(1, "coterie-link")
+
+    def next_request(self) -> Request | None:
+        """Wait for the next call. Return None once the node has gone."""
+        if not (message := self._receive()):
+            return None
+        self._is_in_call = True
+        return _read_request(message)
+
+    def reply(self, reply: Reply) -> None:
+        """End the call, after any question that is under way."""
+        self._is_in_call = False
+        if self._has_asked:
+            self._has_asked = False
+            self._asking.submit(bool).result()
+        self._socket.sendall(framed(reply))
+
+    def ask(self, question: bytes) -> bytes:
+        """Return the node's answer. Any thread may call this."""
+        self._has_asked = True
+        return self._asking.submit(self._exchange, question).result()
+
+    def _exchange(self, question: bytes) -> bytes:
+        if not self._is_in_call:
+            raise NotRunning("the task that has started this thread has ended")
+        self._socket.sendall(framed(Reply(question, is_question=True)))
+        return msgspec.msgpack.decode(self._receive(), type=bytes)
+
+    def _receive(self) -> bytes:
+        header = self._reader.read(NUMBER.size)
+        return header and self._reader.read(NUMBER.unpack(header)[0])
+
+
+def is_worker_process() -> bool:
+    """Return whether this process is a worker of a node."""
+    return Link.current is not None
+
+
+def ask_node(question: bytes) -> bytes:
+    """In a worker process, block until the `answer` of `Workers.run` has answered a question."""
+    if Link.current is None:
+        raise NotRunning("only a worker process has a node to ask")
+    return Link.current.ask(question)
