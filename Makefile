@@ -16,7 +16,7 @@ installed = $(1:%=.venv/.installed-%)
 PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/python-\1/p' pyproject.toml)
 FOR_SLOW := console-tools system-packages promtool tls-servers $(firstword $(PYTHONS)) $(lastword $(PYTHONS)) \
   $(addprefix server-,etcd kafka pgbouncer rabbitmq redis valkey)
-FOR_ALL := $(FOR_SLOW) $(PYTHONS) anvil client-generators integrations ledger-verifiers varnish \
+FOR_ALL := $(FOR_SLOW) $(PYTHONS) anvil celery-tests client-generators integrations ledger-verifiers varnish \
   $(addprefix server-,cassandra consul etcdutl hadoop lambda spark zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 
@@ -75,7 +75,7 @@ clean: ## Remove what the targets above have made
 $(call installed,run): pyproject.toml constraints.txt scripts/install.sh
 	@scripts/install.sh run && touch $@
 
-$(call installed,anvil client-generators console-tools peers): $(call installed,dev)
+$(call installed,anvil celery-tests client-generators console-tools peers): $(call installed,dev)
 $(call installed,ledger-verifiers): $(wildcard tests/ledger/integration/ledger/checker/*)
 .venv/.installed-%: $(call installed,run)
 	@scripts/install.sh $* && touch $@

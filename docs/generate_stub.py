@@ -47,7 +47,7 @@ LEFT_OUT = {
     "MergedMap": "description",
     "Query": "set",
     "Schedules": "definition_of records failing prefix_for",
-    "SqlStep": "attempt settle",
+    "SqlStep": "attempt settle once",
     "Starter": "staged check_staged",
     "StoredSchedule": "label run key first_record call_for",
     "StrongMap": "description after_edit",

@@ -161,6 +161,15 @@ install_integrations() {
   pip_install "$VENV" -c constraints.txt --group integrations
 }
 
+# Celery's own integration tests, from the source distribution of the installed version.
+install_celery_tests() {
+  local place=$VENV/celery-tests version
+  version=$("$BIN/python" -c 'import celery; print(celery.__version__)')
+  rm -rf "$place"
+  "$BIN/pip" download --quiet --disable-pip-version-check --no-deps --no-binary celery -d "$place" "celery==$version"
+  tar -xf "$place"/celery-*.tar.gz -C "$place" --strip-components 1 "celery-$version/t"
+}
+
 # The frameworks that the benchmarks compare with. A benchmark leaves out a peer whose server is missing.
 install_peers() {
   pip_install "$VENV" -c constraints.txt --group peers

@@ -34,6 +34,7 @@ MODULES = {
     "protobuf": "google.protobuf.descriptor_pb2",
     "sqlalchemy": "coterie._core.work.tables.sqlalchemy",
     "django": "coterie.django",
+    "celery": "coterie.celery",
     "rabbitmq": "coterie.engines.rabbitmq.queue",
     "cassandra": "coterie.engines.cassandra.session",
     "spanner": "coterie.engines.spanner.client",
@@ -84,6 +85,7 @@ CASES = [
         "sqlalchemy",
         "django_adapter/integration/project/test_django.py -k 'sqlite and test_database'",
     ),
+    case("celery", "sqlalchemy", "celery_adapter/integration/test_celery.py -k canvas"),
     case("otel", "", "system/integration/metrics/test_metrics_over_otlp.py"),
     case(
         "security",
@@ -105,7 +107,7 @@ IMPORT_ALL = """
 import importlib, pkgutil, coterie
 
 for module in pkgutil.iter_modules(coterie.__path__, "coterie."):
-    if module.name != "coterie.django":
+    if module.name not in {"coterie.celery", "coterie.django"}:
         importlib.import_module(module.name)
 """
 

@@ -31,6 +31,7 @@ MAY_ASK_THE_MACHINE += (
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += [
+    "celery",
     "django",
     "eth_account",
     "eth_utils",
@@ -38,7 +39,7 @@ EXTRAS += [
     "sqlalchemy",
     "watchfiles",
 ]
-NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
+NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("admin", "backend", "models", "setup", "simulation")}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
 

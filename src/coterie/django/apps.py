@@ -23,6 +23,7 @@ class CoterieConfig(AppConfig):
 
     name = "coterie.django"
     label = "coterie"
+    verbose_name = "Coterie"
 
     def __init__(self, *args: Any, **options: Any) -> None:
         _hand_over_to_simulator(sys.argv[1:])
@@ -35,9 +36,19 @@ class CoterieConfig(AppConfig):
                 hint="import it later, and not in the settings",
             )
         autodiscover_modules("tasks")
+        if _uses_celery():
+            import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
         backend = f"{self.name}.backend"  # It needs Django 6.
         if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
             import_module(backend).declare_queues()
+
+
+def _uses_celery() -> bool:
+    """Return whether Celery's broker is Coterie, by the variable or the settings that Celery reads."""
+    urls = (getattr(settings, name, "") for name in ("CELERY_BROKER_URL", "BROKER_URL"))
+    if url := os.environ.get("CELERY_BROKER_URL") or next(filter(None, urls), ""):
+        return str(url).startswith("coterie://")
+    return hasattr(settings, "COTERIE_CELERY")  # Then Celery has its settings elsewhere.
 
 
 def _hand_over_to_simulator(words: list[str]) -> None:

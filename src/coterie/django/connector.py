@@ -155,9 +155,5 @@ class DjangoConnector(Connector):
             raise
         return connection.connection, connection.close
 
-    def check_outside(self) -> None:
-        if in_transaction(self._of_thread()):
-            raise InvalidArgument(
-                "a transaction of Coterie commits by itself, so it cannot run within an open one",
-                hint="call it outside of atomic(); or make it a task, and start that with db.start",
-            )
+    def is_in_transaction(self) -> bool:
+        return in_transaction(self._of_thread())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db import models
 
-__all__ = ["Outbox", "Step"]
+__all__ = ["Outbox", "Run", "Schedule", "Step"]
 
 
 class Step(models.Model):
@@ -35,3 +35,19 @@ class Outbox(models.Model):
 
     class Meta:
         default_permissions = ()
+
+
+class Run(Outbox):
+    """Stands for the runs in the engine, in Django's admin and its permissions. It has no rows of its own."""
+
+    class Meta:
+        proxy = True
+        default_permissions = ("view", "change")
+
+
+class Schedule(Outbox):
+    """Stands for the schedules in the engine, as `Run` does for runs."""
+
+    class Meta:
+        proxy = True
+        default_permissions = ("view",)

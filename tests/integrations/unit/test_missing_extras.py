@@ -12,11 +12,11 @@ import importlib, sys
 
 class Missing:
     def find_spec(self, name, path, target=None):
-        if name in {"django", "grpc", "httpx", "pyspark"}:
+        if name in {"billiard", "celery", "kombu", "django", "grpc", "httpx", "pyspark"}:
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 sys.meta_path.insert(0, Missing())
-for module in ("django", "integrations.grpc", "integrations.spark", "integrations.yarn"):
+for module in ("celery", "django", "integrations.grpc", "integrations.spark", "integrations.yarn"):
     try:
         importlib.import_module(f"coterie.{module}")
     except ModuleNotFoundError as error:
@@ -28,4 +28,6 @@ for module in ("django", "integrations.grpc", "integrations.spark", "integration
 def test_the_error_names_the_extra() -> None:
     ran = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     hints = [line.partition(": ")[2] for line in ran.stdout.splitlines()]
-    assert hints == [f"pip install 'coterie[{extra}]'" for extra in ("django", "grpc", "spark", "yarn")]
+    assert hints == [
+        f"pip install 'coterie[{extra}]'" for extra in ("celery", "django", "grpc", "spark", "yarn")
+    ]

@@ -1,0 +1,206 @@
+"""`Broker`: how the messages and the commands of Celery reach the nodes, from any process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property, partial
+from typing import Any, ParamSpec, TypeVar
+
+import msgspec
+from celery.utils.functional import maybe_list
+from kombu.utils import json
+
+from coterie import App, Handle, Queue, Retry, StrongMap, Task, Workflow
+from coterie.errors import CoterieError, InvalidArgument
+from coterie.lowlevel import (
+    DAY_S,
+    AnyWorkflow,
+    ImplicitQueues,
+    Question,
+    Runs,
+    Start,
+    apply_row,
+    current,
+    has_loop,
+    is_worker_process,
+    of_start,
+    run_queues_of,
+)
+
+from . import requests
+from .execution import run_name
+from .messages import ORIGIN, Message, revoked_by
+
+__all__ = ["COMMAND", "Broker", "CeleryTask", "Loop"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+COMMAND = Question[str, str]("celery.control")
+"""A command of Celery, and the node's reply, both in JSON. A node that is not addressed replies nothing."""
+_REQUEUED = Retry(attempts=100)
+"""For a message that Celery puts back into its queue. A task's own retries are new messages."""
+_REVOKED_S = 400 * DAY_S
+"""How long a revocation is kept. It has to outlast the `eta` of its task."""
+
+
+class Loop:
+    """The event loop of a node or a connection."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+
+
+class Broker:
+    """The half of `CeleryWorker` that sends."""
+
+    def __init__(self, app: App, celery: Any) -> None:
+        self.app, self.celery = app, celery
+        self.revoked: StrongMap[bool] = app.map("celery-revoked", bool)
+        self._tasks: dict[str, CeleryTask] = {}
+        app.state(ImplicitQueues).are_allowed = True
+
+    def start(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Start a task or a workflow of Coterie from a Celery task, also in a worker process. This blocks."""
+        starter: Any = run.options() if isinstance(run, Workflow) else run
+        if is_worker_process():
+            row, handle = of_start(self.app.authorizer.enforce, starter, args, kwargs)
+            requests.ask(requests.Start(row.body))
+            return handle
+        return starter.workflow.handle(starter.sync.start(*args, **kwargs).id)  # type: ignore[no-any-return]
+
+    # What a framework may replace.
+
+    is_transactional: bool = False
+    """Whether `send` joins the open transaction."""
+
+    @property
+    def is_under_test(self) -> bool:
+        """Whether nodes share a test's connections, so that beat and Celery's worker signals stay off."""
+        return False
+
+    def send(self, message: Message) -> None:
+        """Start the run of a message. This blocks, and is never called on an event loop."""
+        if is_worker_process():
+            requests.ask(requests.Send(message))
+        else:
+            self.starter(message).sync.start(message)
+
+    # For the transport.
+
+    def publish(self, message: Message, headers: dict[str, Any]) -> None:
+        """Send a message with these headers, or keep it until the end of the task that it succeeds."""
+        origin = ORIGIN.get()
+        if origin is not None and origin.is_succeeded_by(headers):
+            origin.successors.append(message)
+            return
+        if origin and origin.is_transaction and not (origin.is_repeatable() or self.is_transactional):
+            raise InvalidArgument(
+                f"a transaction cannot send {message.task}: a rollback would not take that back",
+                hint="link it to the task, or put both into a chain",
+            )
+        try:
+            self._blocking(partial(self.send, message))
+        except Exception as error:
+            if origin is not None and not isinstance(error, InvalidArgument):
+                origin.failure = error
+            raise
+
+    def control(self, command: dict[str, Any]) -> list[object]:
+        """Send the nodes a command of Celery's remote control, and return their replies."""
+        text = json.dumps(command)
+        if is_worker_process():
+            replies = requests.ask(requests.Broadcast(text))
+        else:
+            replies = self._blocking(lambda: self.app.sync(self.broadcast)(text))
+        if command["method"] == "revoke":
+            for task_id in maybe_list(command["arguments"]["task_id"]) or ():
+                self._blocking(partial(self.celery.backend.mark_as_revoked, task_id, "revoked"))
+        return [json.loads(reply) for reply in replies]
+
+    async def broadcast(self, command: str) -> list[str]:
+        """Do as `control`, with JSON."""
+        for key in revoked_by(json.loads(command)):
+            await self.revoked.put(key, True, ttl_s=_REVOKED_S)
+        answers = await COMMAND.ask_all(current().bindings[Runs].runtime, command)
+        return [reply for reply in answers.answered.values() if reply]
+
+    def _blocking(self, work: Callable[[], R]) -> R:
+        """Return the result of `work`. Celery's client blocks even an event loop, so this has to as well."""
+        if not has_loop():
+            return work()
+        running = [call.bindings.get(Loop) for call in self.app.presence.running]
+        if any(each and each.loop is asyncio.get_running_loop() for each in running):
+            raise InvalidArgument(
+                "Celery's client would block the event loop that Coterie runs on",
+                hint="call it on a thread: await asyncio.to_thread(task.delay, ...)",
+            )
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(work).result()
+
+    def starter(self, message: Message) -> Any:
+        """Return what starts the run of a message."""
+        if (queue := self.queues.get(message.queue)) is None:
+            raise InvalidArgument(f"there are too many queues for another one, {message.queue!r}")
+        options = {"id": message.run_id, "at": message.eta, "queue": queue, "priority": message.priority}
+        return self.task(message.task).options(**options)  # type: ignore[arg-type]
+
+    @cached_property
+    def queues(self) -> Mapping[str, Queue]:
+        """The app's queues. Any name stands for one."""
+        return run_queues_of(self.app)
+
+    def task(self, name: str) -> CeleryTask:
+        """Return the task for a name. A sender need not have imported it."""
+        if name not in self._tasks:
+            self._tasks.setdefault(name, self.app.presence.adopt(CeleryTask(self, name)))
+        return self._tasks[name]
+
+    async def answer(self, start_limits: Callable[[requests.Limits], None], question: bytes) -> bytes:
+        """On a node, do what one of its worker processes has asked for."""
+        answer = requests.Answer()
+        try:
+            match requests.read_request(question):
+                case requests.Limits() as limits:
+                    start_limits(limits)
+                case requests.Send(message):
+                    await self.starter(message).start(message)
+                case requests.Start(row):
+                    await apply_row(current().bindings[Runs].runtime, row)
+                case requests.Broadcast(command):
+                    answer.replies = await self.broadcast(command)
+        except CoterieError as error:
+            answer.error = error.code, error.message, error.outcome
+        return msgspec.msgpack.encode(answer)
+
+    async def consume(self, message: Message) -> str:
+        """Run a message on the node of the calling code."""
+        raise NotImplementedError
+
+
+async def _signature(message: Message) -> str:
+    """What the run of a Celery task takes, and what it returns: Celery's state, such as `SUCCESS`."""
+    raise NotImplementedError
+
+
+class CeleryTask(Task[[Message], str]):
+    """The runs of one Celery task, under its own name."""
+
+    def __init__(self, broker: Broker, name: str) -> None:
+        super().__init__(
+            "celery", _signature, retry=_REQUEUED, repeatable=True, payload_hook=broker.app.payload_hook
+        )
+        self.name = self.base = run_name(name)
+        self.errors, self._broker = broker.app.errors, broker
+
+    async def call(self, arguments: dict[str, Any], key: str = "") -> str:
+        return await self._broker.consume(**arguments)
+
+    def runs(self) -> Runs:
+        return current().bindings[Runs]  # Only the nodes that run it have to declare it.
+
+    def to_start(self, *args: Any, **options: Any) -> Start:
+        # A message that is sent again may have other headers, such as a time. Its id alone identifies it.
+        return msgspec.structs.replace(super().to_start(*args, **options), digest=b"")

@@ -1,0 +1,156 @@
+"""`Consumer`: what a node does with the run of a Celery task, in place of Celery's worker."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, cast
+
+import msgspec
+from billiard.exceptions import Terminated
+from celery import states
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.utils.time import rate
+
+from coterie.errors import RateLimited, RemoteError
+from coterie.lowlevel import Job, Runtime, Workers, in_thread, patiently, step_here, worker_step
+
+from .broker import Broker
+from .execution import SOFT_LIMIT, Delivery, Outcome, execute, needs_process, report, transaction_of
+from .messages import Message, revocations_of
+from .requests import Limits
+
+__all__ = ["Active", "CeleryTaskError", "Consumer"]
+
+_LONGEST_WAIT_S = 1.0
+"""A task that its rate limit holds up for longer gives its slot back meanwhile."""
+
+
+class CeleryTaskError(Exception):
+    """A Celery task has failed. The message names its error, which Celery has logged and stored."""
+
+
+@dataclass(eq=False)
+class Active:
+    """A task that the node is working on, since `began` in seconds since 1970."""
+
+    delivery: Delivery
+    began: float
+    scope: asyncio.Timeout | None = None
+    """If it runs in a worker process, the end of this scope kills that."""
+    reason: Exception | None = None
+    timers: list[asyncio.TimerHandle] = field(default_factory=list)
+
+    def kill(self, reason: Exception) -> None:
+        """Kill its worker process, and let it fail for this reason. Nothing can stop a thread."""
+        if self.scope is not None and self.reason is None:
+            self.reason = reason
+            self.scope.reschedule(0)
+
+    def start_limits(self, limits: Limits) -> None:
+        """Start the clocks of its time limits."""
+
+        def interrupt() -> None:
+            with suppress(ProcessLookupError):
+                os.kill(limits.pid, SOFT_LIMIT)
+
+        kill = partial(self.kill, TimeLimitExceeded(limits.hard_s))
+        for seconds, action in ((limits.soft_s, interrupt), (limits.hard_s, kill)):
+            if seconds:
+                self.timers.append(asyncio.get_running_loop().call_later(seconds, action))
+
+
+class Consumer:
+    """Runs the messages of a broker on one node. `job` runs one in a worker process.
+
+    Celery's signals get it as their sender, where they expect `app` and `hostname`.
+    """
+
+    def __init__(self, broker: Broker, job: Job, runtime: Runtime) -> None:
+        self.broker, self._job, self.runtime, self.app = broker, job, runtime, broker.celery
+        self.hostname: str = f"celery@{runtime.name}"
+        self.began: float = runtime.ports.clock.time()
+        self.active: list[Active] = []
+        self.total: Counter[str] = Counter()
+        """How many tasks of each name it has begun."""
+        self._free_at: dict[str, float] = {}
+        """By task: when its rate limit lets the next one begin."""
+        self._promised_until: dict[str, float] = {}
+        """By task: until when its rate is used up by those that were told to come back later."""
+
+    async def consume(self, message: Message) -> str:
+        """Run a message, and return the state in which Celery has left it. Raises `CeleryTaskError`."""
+        task, step = self.app.tasks[message.task], step_here("a Celery task")
+        is_orphaned = step.run.head.is_orphaned
+        delivery = Delivery(message, self.hostname, is_redelivered=is_orphaned or step.attempt > 1)
+        if is_orphaned and not task.acks_late and transaction_of(task) is None:
+            lost = WorkerLostError(f"the node that had begun {message.task} has died or stopped")
+            outcome = await in_thread(report, self.app, delivery, lost)
+        else:
+            if await self._is_revoked(message):
+                delivery = msgspec.structs.replace(delivery, is_revoked=True)
+            else:
+                await self._wait_for_rate(task)
+            outcome = await self._execute(task, delivery)
+        for successor in outcome.successors:
+            await patiently(partial(self.broker.starter(successor).start, successor), self._random)
+        if outcome.requeue:  # Unlike a declared error, this one is retried.
+            raise RemoteError(outcome.error or "the task has rejected its message")
+        if outcome.state == states.FAILURE:
+            error = CeleryTaskError(outcome.error)
+            error.add_note(outcome.traceback)
+            raise error
+        return outcome.state
+
+    def _random(self) -> float:
+        return self.runtime.ports.entropy.random()
+
+    async def _is_revoked(self, message: Message) -> bool:
+        return any([await self.broker.revoked.get(key, False) for key in revocations_of(message)])
+
+    async def _wait_for_rate(self, task: Any) -> None:
+        """Keep to a task's `rate_limit`. As in Celery, that holds for each node."""
+        if self.app.conf.worker_disable_rate_limits or not (per_s := rate(task.rate_limit)):
+            return
+        now = asyncio.get_running_loop().time()
+        free_at = max(now, self._free_at.get(task.name, now))
+        if free_at - now > _LONGEST_WAIT_S:
+            back_at = max(free_at, self._promised_until.get(task.name, now))
+            self._promised_until[task.name] = back_at + 1 / per_s
+            raise RateLimited(f"its rate_limit is {task.rate_limit}", retry_after_s=back_at - now)
+        self._free_at[task.name] = free_at + 1 / per_s
+        await asyncio.sleep(free_at - now)
+
+    async def _execute(self, task: Any, delivery: Delivery) -> Outcome:
+        workers = self.runtime.bindings[Workers]
+        wants_process = delivery.message.has_time_limit or needs_process(task)
+        self.active.append(active := Active(delivery, self.runtime.ports.clock.time()))
+        self.total[task.name] += 1
+        try:
+            if wants_process and workers.size and workers.are_real:
+                return await self._execute_in_process(workers, task, active)
+            return await in_thread(execute, self.app, delivery, None)
+        finally:
+            self.active.remove(active)
+
+    async def _execute_in_process(self, workers: Workers, task: Any, active: Active) -> Outcome:
+        declared, answer = self._job.declared, partial(self.broker.answer, active.start_limits)
+        arguments = msgspec.msgpack.encode({"app": self.runtime.app.name, "delivery": active.delivery})
+        try:
+            async with asyncio.timeout(None) as active.scope:
+                result = await workers.run(self._job, arguments, worker_step(), answer=answer)
+                return cast("Outcome", declared.result.decode(result))
+        except (TimeoutError, RemoteError) as error:
+            reason = active.reason or WorkerLostError(str(error))
+        finally:
+            active.scope = None
+            for timer in active.timers:
+                timer.cancel()
+        if isinstance(reason, WorkerLostError) and transaction_of(task) is not None:
+            return Outcome(error=f"WorkerLostError: {reason}", requeue=True)
+        outcome = await in_thread(report, self.app, active.delivery, reason)
+        return Outcome(states.REVOKED) if isinstance(reason, Terminated) else outcome

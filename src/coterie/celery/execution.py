@@ -1,0 +1,189 @@
+"""Hands a message to Celery's own code. All of this blocks: it runs on a thread, or in a worker process."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import signal
+import traceback
+from base64 import b64decode
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from typing import Any, NoReturn
+
+import kombu
+import msgspec
+from billiard.einfo import ExceptionInfo
+from celery import signals, states
+from celery.app.trace import trace_task
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.worker import state
+from kombu.serialization import prepare_accept_content
+from kombu.utils import json
+from kombu.utils.imports import symbol_by_name
+
+from coterie.lowlevel import SqlStep, SystemClock, quoted
+
+from .messages import ORIGIN, Message, Origin
+
+__all__ = [
+    "SOFT_LIMIT",
+    "Delivery",
+    "Outcome",
+    "execute",
+    "needs_process",
+    "report",
+    "run_name",
+    "transaction_of",
+]
+
+SOFT_LIMIT = signal.SIGUSR1
+"""The signal by which a node tells a worker process that its task has reached the soft time limit."""
+
+
+class Delivery(msgspec.Struct, frozen=True):
+    """A message on the node that Celery knows as `hostname`."""
+
+    message: Message
+    hostname: str
+    is_redelivered: bool = False
+    is_revoked: bool = False
+
+    def request(self, celery: Any, **callbacks: Callable[..., None]) -> Any:
+        """Return Celery's `Request`. This decodes the body, if `accept_content` allows its format."""
+        sent = json.loads(self.message.content)
+        received = kombu.Message(
+            b64decode(sent["body"]),
+            content_type=sent["content-type"],
+            content_encoding=sent["content-encoding"],
+            headers=sent["headers"],
+            properties=sent["properties"],
+            delivery_info=sent["properties"]["delivery_info"] | {"redelivered": self.is_redelivered},
+            accept=prepare_accept_content(celery.conf.accept_content),
+        )
+        task = celery.tasks[self.message.task]
+        return symbol_by_name(task.Request)(
+            received, app=celery, task=task, hostname=self.hostname, **callbacks
+        )
+
+
+class Outcome(msgspec.Struct):
+    """How Celery has ended a task."""
+
+    state: str = states.FAILURE
+    error: str = ""
+    traceback: str = ""
+    requeue: bool = False
+    successors: list[Message] = []
+
+    def note_rejection(self, _logger: object, _errors: object, requeue: bool) -> None:
+        """Serve as the `on_reject` of a request."""
+        self.requeue = requeue
+
+    def note_error(self, error: BaseException, text: str = "") -> None:
+        """Note the error that the task has failed with, and its traceback if that is at hand as `text`."""
+        self.state, self.error = states.FAILURE, f"{type(error).__name__}: {error}"
+        self.traceback = text or "".join(traceback.format_exception(error))
+
+
+def run_name(task: str) -> str:
+    """Return the name of the runs of a Celery task. It has no slash, and no @ as for a version."""
+    return quoted(task).replace("@", "%40")
+
+
+def needs_process(task: Any) -> bool:
+    """Return whether a task runs in a worker process: under prefork, or to enforce its time limits."""
+    return bool("prefork" in str(task.app.conf.worker_pool) or task.time_limit or task.soft_time_limit)
+
+
+def transaction_of(task: Any) -> SqlStep[..., Any] | None:
+    """Return the `@db.transaction` that a task consists of, also below decorators that use `wraps`."""
+    found = task.run
+    while not isinstance(found, SqlStep | None):
+        found = found.__func__ if inspect.ismethod(found) else getattr(found, "__wrapped__", None)
+    return found
+
+
+def execute(celery: Any, delivery: Delivery, start_limits: Callable[[float, float], None] | None) -> Outcome:
+    """Run a task. `start_limits` gets its soft and its hard time limit in seconds, where 0 means none."""
+    celery.set_current()
+    outcome = Outcome()
+    try:
+        request = delivery.request(celery, on_reject=outcome.note_rejection)
+        if delivery.is_revoked:
+            state.revoked.add(request.id)
+        if request.revoked():  # Also if it has expired.
+            return Outcome(states.REVOKED)
+        signals.task_received.send(sender=None, request=request)
+        with _as_origin(delivery.message, request) as origin, _limited(request, start_limits):
+            outcome.successors = origin.successors
+            _trace(celery, request, outcome)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - raising it would run the task again
+        outcome.note_error(error)
+    return outcome
+
+
+def _trace(celery: Any, request: Any, outcome: Outcome) -> None:
+    """Do what a pool of Celery does with a request."""
+    request.on_accepted(os.getpid(), SystemClock().monotonic())
+    context = request.request_dict
+    context.update(request.message.payload[2] or {}, is_eager=False)
+    value, info, runtime_s, text = trace_task(
+        request.task, request.id, request.args, request.kwargs, context, app=celery, hostname=request.hostname
+    )
+    outcome.state = states.SUCCESS if info is None else info.state
+    if outcome.state == states.FAILURE:
+        outcome.note_error(info.retval, getattr(value, "traceback", ""))
+    request.on_success((info is not None, text if info is None else value, runtime_s))
+
+
+@contextmanager
+def _as_origin(message: Message, request: Any) -> Generator[Origin, None, None]:
+    with ExitStack() as stack:
+        origin = Origin(message.key, lambda: False, request)
+        if (transaction := transaction_of(request.task)) is not None:
+            run = f"{run_name(message.task)}/{quoted(message.run_id)}"
+            once = stack.enter_context(transaction.once(f"{message.task} {message.key}", run))
+            origin.is_transaction, origin.is_repeatable = True, lambda: once.has_committed
+        stack.callback(ORIGIN.reset, ORIGIN.set(origin))
+        yield origin
+
+
+@contextmanager
+def _limited(
+    request: Any, start_limits: Callable[[float, float], None] | None
+) -> Generator[None, None, None]:
+    hard_s = float(request.time_limits[0] or request.task.time_limit or 0)
+    soft_s = float(request.time_limits[1] or request.task.soft_time_limit or 0)
+    if start_limits is None or not (soft_s or hard_s):
+        yield
+        return
+
+    def interrupt(*_: object) -> NoReturn:
+        request.on_timeout(True, soft_s)
+        raise SoftTimeLimitExceeded
+
+    signal.signal(SOFT_LIMIT, interrupt)
+    try:
+        start_limits(soft_s, hard_s)
+        yield
+    finally:
+        signal.signal(SOFT_LIMIT, signal.SIG_IGN)
+
+
+def report(celery: Any, delivery: Delivery, error: Exception) -> Outcome:
+    """Tell Celery that a task was killed, so that it stores that, sends signals and calls errbacks."""
+    celery.set_current()
+    outcome = Outcome()
+    outcome.note_error(error)
+    try:
+        request = delivery.request(celery, on_reject=outcome.note_rejection)
+        if isinstance(error, TimeLimitExceeded):
+            request.on_timeout(False, error.args[0])
+        try:
+            raise error
+        except type(error):
+            request.on_failure(ExceptionInfo())
+    except Exception as trouble:  # noqa: BLE001 - raising it would run the task again
+        outcome.traceback += f"\nCelery could not be told:\n{''.join(traceback.format_exception(trouble))}"
+    return outcome

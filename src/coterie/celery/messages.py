@@ -1,0 +1,142 @@
+"""`Message`: a message of Celery as the argument of a run, and how it gets the id of that run.
+
+Work that sends messages may be repeated after a crash: a tick of beat, or the callbacks that follow a
+transaction. Its messages then get the same ids as before, so that each of them starts only one run.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+import msgspec
+from celery.utils.functional import maybe_list
+from kombu.utils import json
+
+from coterie.lowlevel import SystemEntropy
+
+__all__ = [
+    "ORIGIN",
+    "Message",
+    "Origin",
+    "digest",
+    "message_of",
+    "queue_name",
+    "revocations_of",
+    "revoked_by",
+]
+
+_NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_-]")
+
+
+class Message(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One message for a Celery task. The fields beside `content` are those that a node needs to route it."""
+
+    task: str
+    task_id: str
+    key: str
+    """What the message shares with its retries, and with nothing else. Celery lets programs reuse an id."""
+    queue: str
+    content: str
+    """The message of kombu, in JSON. Only the code that runs the task decodes its body."""
+    retries: int = 0
+    priority: int = 0
+    eta: datetime | None = None
+    has_time_limit: bool = False
+
+    @property
+    def run_id(self) -> str:
+        """The id of its run."""
+        return f"{self.key}.{self.retries}" if self.retries else self.key
+
+
+@dataclass
+class Origin:
+    """The work that is sending messages: a tick, or the task of the `Request` in `request`."""
+
+    key: str
+    is_repeatable: Callable[[], bool]
+    """Whether another attempt at this work would send the same messages from here on."""
+    request: Any = None
+    is_transaction: bool = False
+    successors: list[Message] = field(default_factory=list)
+    """The task's retry, or what replaces it. They wait for its end, so that no rollback takes them back."""
+    failure: Exception | None = None
+    """Why a message could not be sent. Celery's scheduler only logs that."""
+    _sent: Counter[str] = field(default_factory=Counter)
+
+    def is_succeeded_by(self, headers: dict[str, Any]) -> bool:
+        """Return whether the message with these headers takes the place of the running task."""
+        return self.request is not None and (
+            headers["id"] == self.request.id
+            or headers.get("replaced_task_nesting", 0) > self.request.replaced_task_nesting
+        )
+
+    def key_for(self, headers: dict[str, Any]) -> str | None:
+        """Return the key for a message, or None if it gets a random one."""
+        if self.request is not None:
+            retry = self.request.id, self.request.type, self.request.request_dict.get("retries", 0) + 1
+            if (headers["id"], headers["task"], headers.get("retries")) == retry:
+                return self.key
+        if not self.is_repeatable():
+            return None
+        self._sent[headers["task"]] += 1
+        return digest(self.key, headers["task"], self._sent[headers["task"]])
+
+
+ORIGIN: ContextVar[Origin | None] = ContextVar("coterie.celery.origin", default=None)
+
+
+def message_of(published: dict[str, Any], queue: str, priority: int) -> Message:
+    """Return the message for what kombu has published to a queue."""
+    headers, origin = published["headers"], ORIGIN.get()
+    task_id = str(headers["id"])
+    return Message(
+        task=headers["task"],
+        task_id=task_id,
+        key=(origin and origin.key_for(headers)) or f"{task_id[:40]}-{SystemEntropy().secret(6).hex()}",
+        queue=queue_name(queue),
+        content=json.dumps(published),
+        retries=headers.get("retries") or 0,
+        priority=priority,
+        eta=datetime.fromisoformat(headers["eta"]).astimezone() if headers.get("eta") else None,
+        has_time_limit=any(headers.get("timelimit") or ()),
+    )
+
+
+def revocations_of(message: Message) -> list[str]:
+    """Return the keys in the map of revocations that apply to a message: for its id, and for its stamps."""
+    keys = [digest(message.task_id)]
+    if '"stamps": {}' not in message.content:  # Most have none, and need no decoding.
+        stamps = json.loads(message.content)["headers"].get("stamps") or {}
+        keys += [digest(name, value) for name, values in stamps.items() for value in maybe_list(values) or ()]
+    return keys
+
+
+def revoked_by(command: dict[str, Any]) -> list[str]:
+    """Return the keys that a command adds to the map of revocations. See `revocations_of`."""
+    arguments = command["arguments"]
+    if command["method"] == "revoke":
+        return [digest(str(each)) for each in maybe_list(arguments["task_id"]) or ()]
+    if command["method"] == "revoke_by_stamped_headers":
+        return [
+            digest(name, each) for name, values in arguments["headers"].items() for each in maybe_list(values)
+        ]
+    return []
+
+
+def queue_name(name: str) -> str:
+    """Return Coterie's name for a queue of Celery: `mail.bulk` becomes `mail-bulk`."""
+    name = _NOT_IN_NAMES.sub("-", name)
+    return (name if name[:1].isalpha() else f"q{name}")[:64]
+
+
+def digest(*parts: object) -> str:
+    """Return a key that is the same for the same parts."""
+    return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()

@@ -1,0 +1,195 @@
+"""`CeleryWorker`: the declaration that makes an app the broker, the worker and the beat of a Celery app."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from types import ModuleType
+from typing import Any, cast
+
+from celery import signals
+from celery.app.trace import setup_worker_optimizations
+from celery.utils.functional import maybe_list
+
+from coterie import App, Lease, Queue, Task, Workflow
+from coterie.errors import InvalidConfiguration
+from coterie.lowlevel import (
+    THREADS,
+    WORKERS,
+    Extension,
+    Job,
+    Workers,
+    aside,
+    current,
+    in_thread,
+    is_worker_process,
+)
+
+from . import requests
+from .beat import Beat, LastRun
+from .broker import COMMAND, Broker, CeleryTask, Loop
+from .consumer import CeleryTaskError, Consumer
+from .control import reply_to
+from .execution import Delivery, Outcome, execute, needs_process
+from .messages import Message, queue_name
+from .options import check_options, log_ignored_options
+from .transport import BROKERS
+
+__all__ = ["CeleryWorker"]
+
+
+class CeleryWorker(Broker):
+    """Lets the nodes of `app` run the tasks and the schedule of `celery`, whose `broker_url` is `coterie://`.
+
+        app = App("shop")
+        worker = CeleryWorker(app, celery_app)
+
+    Every process that sends tasks has to import this declaration. In Django, the settings make it.
+    """
+
+    name = "celery"
+
+    def __init__(self, app: App, celery: Any) -> None:
+        app.use(CeleryBlock)
+        super().__init__(app, celery)
+        app.declare("Celery worker", self, CeleryWorker)
+        app.error(CeleryTaskError)
+        app.leader("celery-beat")(self._beat)
+        app.presence.loaders.append(self.load)
+        self.last_runs = app.map("celery-beat", LastRun)
+        signature = app.presence.adopt(Task[..., Outcome]("celery", _execute_in_process))
+        self.job: Job = Job(signature, _execute_in_process, memory_mb=0)
+        """What a worker process calls, for any task."""
+        self.job.keeps_workers = True
+        self.job.register(app.name)
+        self._is_loaded = self._has_initialized = False
+        self._declare("celery.backend_cleanup")  # Every Celery app has it, so a node knows that it has tasks.
+        BROKERS.pop(app.name, None)
+        BROKERS[app.name] = self
+
+    async def consume(self, message: Message) -> str:
+        return await current().bindings[Consumer].consume(message)
+
+    def load(self) -> None:
+        """Import and declare Celery's tasks, as its worker would. This also checks its options."""
+        if self._is_loaded:
+            return
+        self.celery.loader.init_worker()
+        setup_worker_optimizations(self.celery)  # It keeps the request of a base class with a `__call__`.
+        check_options(self.celery)
+        for name, task in self.celery.tasks.items():
+            self._declare(name).pool = WORKERS if needs_process(task) else THREADS
+        for name in sorted({*map(queue_name, self._named_queues())} - self.app.declared(Queue).keys()):
+            self.app.queue(name, concurrency=10_000)
+        vars(self).pop("queues", None)
+        self.app.presence.imports.update(self._modules())
+        self._is_loaded = True
+
+    def initialize(self, hostname: str) -> None:
+        """Send the signals with which Celery begins a worker and its processes, once in each process."""
+        if not (self._has_initialized or self.is_under_test):
+            self._has_initialized = True
+            sender = _Sender(self.celery, hostname)
+            signals.celeryd_init.send(sender=hostname, instance=sender, conf=self.celery.conf, options={})
+            signals.worker_init.send(sender=sender)
+            signals.celeryd_after_setup.send(sender=hostname, instance=sender, conf=self.celery.conf)
+            if is_worker_process() or "prefork" not in str(self.celery.conf.worker_pool):
+                signals.worker_process_init.send(sender=None)
+
+    def _declare(self, name: str) -> CeleryTask:
+        task = self.task(name)
+        task.job = self.job
+        if self.app.declared(Workflow).get(task.name) is not task:
+            self.app.declare("task", task, Workflow)
+        return task
+
+    def _named_queues(self) -> Iterator[str]:
+        """Yield the queues that the configuration names. The console lists only those."""
+        yield from self.celery.amqp.queues
+        routes = [
+            each for each in maybe_list(self.celery.conf.task_routes) or () if isinstance(each, Mapping)
+        ]
+        named = [
+            route.get("queue") for each in routes for route in each.values() if isinstance(route, Mapping)
+        ]
+        named += [getattr(task, "queue", None) for task in self.celery.tasks.values()]
+        yield from (each for each in named if isinstance(each, str))
+
+    def _modules(self) -> dict[str, str]:
+        """Return the files of the modules that hold this declaration or its apps, for worker processes."""
+        wanted = {id(self), id(self.app), id(self.celery)}
+        return {
+            name: file
+            for name, module in sys.modules.copy().items()
+            if type(module) is ModuleType and not name.startswith(("celery.", "__mp_"))
+            if (file := vars(module).get("__file__"))
+            and not wanted.isdisjoint(map(id, [*vars(module).values()]))
+        }
+
+    async def _beat(self, lease: Lease) -> None:
+        if not self.is_under_test:
+            await Beat(self.celery, self.last_runs, lease).run()
+
+
+@dataclass(eq=False)
+class _Sender:
+    """What the receivers of `worker_init` get in place of Celery's worker."""
+
+    app: Any
+    hostname: str
+    pool_cls: str = "solo"
+
+
+def _execute_in_process(app: str, delivery: Delivery) -> Outcome:
+    worker = cast("CeleryWorker", BROKERS[app])
+    worker.initialize(delivery.hostname)
+
+    def start_limits(soft_s: float, hard_s: float) -> None:
+        requests.ask(requests.Limits(os.getpid(), soft_s, hard_s))
+
+    return execute(worker.celery, delivery, start_limits)
+
+
+class CeleryBlock(Extension):
+    """Loads Celery's tasks before the node's runs begin, and sends the signals of a worker."""
+
+    name = "celery"
+    order = 38
+    _consumer: Consumer | None = None
+
+    async def open(self) -> None:
+        runtime, worker = self.runtime, self.runtime.app.declared(CeleryWorker)["celery"]
+        runtime.bindings[Loop] = Loop()
+        if runtime.node:
+            await aside(worker.load)
+            runtime.bindings[Consumer] = Consumer(worker, worker.job, runtime)
+
+    async def prepare(self) -> None:
+        consumer = self._consumer = self.runtime.bindings[Consumer]
+        worker = self.runtime.app.declared(CeleryWorker)["celery"]
+        workers = self.runtime.bindings[Workers]
+        forks = workers.size and workers.are_real and any(map(needs_process, worker.celery.tasks.values()))
+        if forks and not worker.app.presence.imports:
+            raise InvalidConfiguration(
+                "a worker process could not import the Celery app",
+                hint='declare CeleryWorker at the top level of a module, or set worker_pool = "threads"',
+            )
+        log_ignored_options(consumer.app)
+        await in_thread(worker.initialize, consumer.hostname)
+        COMMAND.answer(self.runtime, partial(reply_to, consumer))
+
+    async def run(self) -> None:
+        await self._send(signals.worker_ready)
+
+    async def retire(self) -> None:
+        await self._send(signals.worker_shutting_down, sig="SIGTERM", how="Warm", exitcode=0)
+
+    async def leave(self) -> None:
+        await self._send(signals.worker_shutdown)
+
+    async def _send(self, signal: Any, **details: object) -> None:
+        if self._consumer is not None and signal.receivers and not self._consumer.broker.is_under_test:
+            await aside(partial(signal.send, sender=self._consumer, **details))

@@ -1,0 +1,153 @@
+"""Runs and schedules in Django's admin, under Django's permissions.
+
+The data is in the engine, and not in tables. `Run` and `Schedule` are proxy models only so that they have a
+place in the admin's menu, and permissions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+from django.contrib import admin, messages
+from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.admin.options import get_content_type_for_model
+from django.core.exceptions import PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import URLPattern, path
+
+from coterie import StrongMap
+from coterie.errors import CoterieError, NotFound
+from coterie.lowlevel import Runs, Runtime, Status, current, list_runs, schedules, show_run
+
+from .models import Run, Schedule
+from .project import app
+
+__all__ = ["RunAdmin", "ScheduleAdmin"]
+
+_ROWS = 100
+_ACTIONS = {"retry": Runs.retry, "resume": Runs.resume, "cancel": Runs.cancel}
+_TIMES = ("started", "due", "ended", "next", "at")
+
+
+class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
+    """A page whose rows come from the engine. The usual views would use the table, so they are gone."""
+
+    def get_urls(self) -> list[URLPattern]:
+        name = f"{self.opts.app_label}_{self.opts.model_name}_changelist"
+        return [path("", self.admin_site.admin_view(self._page), name=name)]
+
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        return False
+
+    def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        return False
+
+    def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
+        """Return the name of a template with its context, or a response."""
+        raise NotImplementedError
+
+    def _page(self, request: HttpRequest) -> HttpResponse:
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        status = 200
+        try:
+            content = self.content(request)
+        except NotFound as error:
+            raise Http404(error.message) from error
+        except CoterieError as error:
+            messages.error(request, str(error))
+            content, status = ("base", {}), 503
+        if isinstance(content, HttpResponse):
+            return content
+        title = str(self.opts.verbose_name_plural).capitalize()
+        context = {**self.admin_site.each_context(request), "opts": self.opts, "title": title, **content[1]}
+        return TemplateResponse(request, f"admin/coterie/{content[0]}.html", context, status=status)
+
+
+@admin.register(Run)
+class RunAdmin(_EngineAdmin):
+    """Lists runs and shows one. The permission to change them allows a retry or a cancellation."""
+
+    def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
+        if not (run := request.GET.get("run")):
+            return "runs", self._list(request)
+        if request.method == "POST":
+            self._act(request, run, request.POST.get("action", ""))
+            return HttpResponseRedirect(request.get_full_path())
+        detail = _ask(show_run, run)
+        actions = [each.action for each in detail.choices if each.action in _ACTIONS]
+        if detail.status in {Status.DUE, Status.RUNNING}:
+            actions.append("cancel")
+        actions = actions if self.has_change_permission(request) else []
+        return "run", {"title": run, "run": _shown(detail), "actions": actions}
+
+    def _list(self, request: HttpRequest) -> dict[str, Any]:
+        chosen, search = request.GET.get("status", ""), request.GET.get("q", "")
+        statuses = tuple(each for each in Status if each == chosen) or tuple(Status)
+        found = _ask(list_runs, statuses=statuses, search=search, limit=_ROWS)
+        runs = [_shown(each) for each in found.runs]
+        return {
+            "runs": runs,
+            "more": found.more,
+            "statuses": [*map(str, Status)],
+            "chosen": chosen,
+            "search": search,
+        }
+
+    def _act(self, request: HttpRequest, run: str, action: str) -> None:
+        if action not in _ACTIONS or not self.has_change_permission(request):
+            raise PermissionDenied
+        try:
+            has_changed = _ask(lambda runtime: _ACTIONS[action](runtime.bindings[Runs], run))
+        except CoterieError as error:
+            messages.error(request, str(error))
+            return
+        if not has_changed:
+            messages.warning(request, f"The run has changed meanwhile, so there was nothing to {action}.")
+            return
+        messages.success(request, "The run is being cancelled." if action == "cancel" else "The run goes on.")
+        LogEntry.objects.create(
+            user_id=request.user.pk,
+            content_type=get_content_type_for_model(self.model),
+            object_repr=run[:200],
+            action_flag=CHANGE,
+            change_message=action,
+        )
+
+
+@admin.register(Schedule)
+class ScheduleAdmin(_EngineAdmin):
+    """Lists the app's schedules, and the entries of Celery's beat."""
+
+    def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]]:
+        own = [_shown(each) | {"last": each.history[-1:]} for each in _ask(schedules).schedules]
+        last_runs = app.declared(StrongMap).get("celery-beat")
+        entries = (
+            []
+            if last_runs is None
+            else [_shown(each.value) | {"name": each.key} for each in last_runs.sync.scan()]
+        )
+        return "schedules", {"schedules": own, "entries": entries}
+
+
+def _ask(query: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Return the answer of a query for operators, which takes a `Runtime` first."""
+
+    async def ask() -> Any:
+        if (runs := current().bindings.get(Runs)) is None:
+            raise NotFound("the project declares no tasks")
+        runtime: Runtime = runs.runtime
+        return await query(runtime, *args, **options)
+
+    blocking: Callable[[], Any] = app.sync(ask)
+    return blocking()
+
+
+def _shown(row: msgspec.Struct) -> dict[str, Any]:
+    """Return the fields of a row for a template, which shows times in the user's time zone."""
+    fields = msgspec.structs.asdict(row)
+    return fields | {name: datetime.fromtimestamp(fields[name], UTC) for name in _TIMES if fields.get(name)}

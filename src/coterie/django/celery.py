@@ -1,0 +1,96 @@
+"""Celery in a Django project: the settings declare the worker, and `.delay()` joins the open transaction."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import wraps
+from typing import Any
+
+from celery import current_app
+from celery.app.utils import find_app
+from celery.result import AsyncResult, ResultSet
+from django.apps import apps
+from django.db import connections
+
+from coterie.celery import CeleryWorker, Message
+from coterie.errors import InvalidArgument, InvalidConfiguration
+
+from .connections import close_with_thread, in_test_case, in_transaction, is_testing
+from .project import app, db
+
+__all__ = ["declare_worker"]
+
+_log = logging.getLogger("coterie.celery")
+
+
+class _Uncommitted(threading.local):
+    """The ids of the latest tasks that a thread has sent within its open transaction."""
+
+    def __init__(self) -> None:
+        self.ids: deque[str] = deque(maxlen=10_000)
+
+
+_uncommitted = _Uncommitted()
+
+
+class _DjangoWorker(CeleryWorker):
+    is_transactional = True
+
+    @property
+    def is_under_test(self) -> bool:
+        return is_testing()
+
+    def send(self, message: Message) -> None:
+        connection = connections[db.name]
+        if threading.current_thread() is not threading.main_thread():
+            close_with_thread(connection)
+        db.start(self.starter(message), message)
+        if connection.in_atomic_block and in_transaction(connection):
+            _uncommitted.ids.append(message.task_id)
+            if not in_test_case(connection):
+                connection.on_commit(_uncommitted.ids.clear)
+
+    def load(self) -> None:
+        if apps.is_installed("django_celery_beat") and "Persistent" in str(self.celery.conf.beat_scheduler):
+            _log.warning('the entries of django-celery-beat run only with CELERY_BEAT_SCHEDULER = "django"')
+        super().load()
+
+
+def declare_worker(target: str) -> None:
+    """Declare the Celery app at `target`, as for `celery -A`; without one, that which Django has imported."""
+    celery = find_app(target) if target else current_app._get_current_object()  # noqa: SLF001
+    if celery.main == "default" and not target:
+        raise InvalidConfiguration(
+            "the project's Celery app is not imported when Django starts",
+            hint='name it as for `celery -A`, in the setting COTERIE_CELERY = "mysite"',
+        )
+    _DjangoWorker(app, celery)
+    # Celery has no hook before a wait, and each result backend waits in its own way.
+    AsyncResult.get = AsyncResult.wait = _refusing_uncommitted(AsyncResult.get)
+    ResultSet.join_native = _refusing_uncommitted(ResultSet.join_native)
+
+
+def _refusing_uncommitted(wait: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(wait)
+    def checked(result: Any, *args: Any, **options: Any) -> Any:
+        is_open = _uncommitted.ids and in_transaction(connections[db.name])
+        if is_open and not set(_ids_behind(result)).isdisjoint(_uncommitted.ids):
+            raise InvalidArgument(
+                "this task begins only when the open transaction commits, so waiting for it would never end",
+                hint="wait after the end of atomic(); ATOMIC_REQUESTS and the admin open one for you",
+            )
+        return wait(result, *args, **options)
+
+    return checked
+
+
+def _ids_behind(result: Any) -> Iterator[str]:
+    """Yield the ids of the tasks that have to end before a result is there."""
+    while result is not None:
+        yield getattr(result, "id", "")
+        for member in getattr(result, "results", ()):
+            yield from _ids_behind(member)
+        result = result.parent

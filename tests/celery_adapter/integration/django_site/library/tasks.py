@@ -1,0 +1,61 @@
+"""Groups stand for books here, so that the app needs no migrations."""
+
+import os
+import time
+from pathlib import Path
+
+from celery import shared_task, signals
+from django.contrib.auth.models import Group
+from django.db import transaction
+
+from coterie.django import db
+
+
+def add_book(title):
+    Group.objects.create(name=f"{title} {Group.objects.filter(name__startswith=title).count() + 1}")
+    time.sleep(float(os.environ.get("SHELVING_S", "0")))
+
+
+@shared_task
+def shelve(title):
+    add_book(title)
+
+
+@shared_task(acks_late=True)
+def shelve_at_least_once(title):
+    add_book(title)
+
+
+@shared_task(bind=True)
+@db.transaction
+def shelve_once(self, title="untitled", retries=0, then=None):
+    add_book(title)
+    if then:
+        shelve_once.delay(then)
+    if self.request.retries < retries:
+        raise self.retry(countdown=0)
+
+
+@shared_task(bind=True)
+def retry_in_atomic(self):
+    with transaction.atomic():
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        add_book("retried")
+
+
+@shared_task
+def needs_a_file(name):
+    add_book(Path(name).read_text())
+
+
+@signals.worker_process_init.connect
+def report_to_sentry(**_):
+    if os.environ.get("WITH_BEAT"):
+        import sentry_sdk
+
+        def note(event, _hint):
+            with Path("sentry.txt").open("a") as file:
+                file.write(f"{event['extra']['celery-job']['task_name']}\n")
+
+        sentry_sdk.init("http://key@127.0.0.1:9/1", before_send=note)

@@ -1,0 +1,35 @@
+import os
+
+SECRET_KEY, DEBUG, ALLOWED_HOSTS, ROOT_URLCONF, STATIC_URL = "secret", True, ["*"], "mysite.urls", "/static/"
+INSTALLED_APPS = [
+    *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "messages", "sessions")),
+    "django.contrib.staticfiles",
+    "library",
+]
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.middleware.csrf.CsrfViewMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+_PROCESSORS = ["django.template.context_processors.request"]
+_PROCESSORS += [f"django.contrib.{name}.context_processors.{name}" for name in ("auth", "messages")]
+TEMPLATES = [
+    {
+        "BACKEND": "django.template.backends.django.DjangoTemplates",
+        "APP_DIRS": True,
+        "OPTIONS": {"context_processors": _PROCESSORS},
+    }
+]
+_OPTIONS = {"transaction_mode": "IMMEDIATE"}
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db", "OPTIONS": _OPTIONS}}
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
+if os.environ.get("WITH_BEAT"):
+    INSTALLED_APPS += ["django_celery_beat"]
+    CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
+    CELERY_BEAT_MAX_LOOP_INTERVAL = 0.1
+    CELERY_RESULT_BACKEND = "file://results"
+
+# The two settings.
+INSTALLED_APPS += ["coterie.django"]
+CELERY_BROKER_URL = "coterie://"

@@ -1,0 +1,122 @@
+"""The project in django_site/, which has changed two settings. Each test starts processes of its own."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+from console.console_lab import chromium, wait_until
+from playwright.sync_api import expect
+
+pytestmark = pytest.mark.slow
+
+SITE = Path(__file__).with_name("django_site")
+NODE = "-m django coterie run --http off --workers 1 --lease-s 2".split()  # noqa: SIM905
+SEED = """
+from django.contrib.auth.models import Permission, User
+from django_celery_beat.models import IntervalSchedule, PeriodicTask
+from library.tasks import needs_a_file, shelve
+
+User.objects.create_superuser("root", password="secret")
+viewer = User.objects.create_user("viewer", password="secret", is_staff=True)
+viewer.user_permissions.add(Permission.objects.get(codename="view_run"))
+needs_a_file.delay("title.txt")
+shelve.apply_async(["later"], countdown=3600)
+every = IntervalSchedule.objects.create(every=1, period="seconds")
+PeriodicTask.objects.create(name="restock", task=shelve.name, args='["tick"]', interval=every, one_off=True)
+"""
+
+
+class Site:
+    def __init__(self, folder: Path, **variables: str) -> None:
+        self.folder = folder
+        self._environment = os.environ | variables
+        self._environment |= {"PYTHONPATH": str(SITE), "DJANGO_SETTINGS_MODULE": "mysite.settings"}
+
+    def manage(self, *words: str, status: int = 0) -> str:
+        command = [sys.executable, "-m", "django", *words]
+        ran = subprocess.run(
+            command, cwd=self.folder, env=self._environment, capture_output=True, text=True, check=False
+        )
+        assert ran.returncode == status, ran.stdout + ran.stderr
+        return ran.stdout
+
+    @contextmanager
+    def started(self, *words: str, fds: tuple[int, ...] = ()) -> Iterator[None]:
+        command = [sys.executable, *words]
+        with subprocess.Popen(command, cwd=self.folder, env=self._environment, pass_fds=fds) as process:
+            try:
+                yield
+            finally:
+                process.terminate()
+
+    def books(self) -> list[str]:
+        with closing(sqlite3.connect(self.folder / "site.db")) as database:
+            return [name for (name,) in database.execute("SELECT name FROM auth_group ORDER BY name")]
+
+
+def test_the_tests_of_the_project_pass(tmp_path: Path) -> None:
+    Site(tmp_path).manage("test", "library")
+
+
+@pytest.mark.parametrize(("task", "status"), [("shelve_once", 0), ("shelve_at_least_once", 1)])
+def test_the_simulator_finds_a_doubled_row_unless_the_task_is_a_transaction(
+    tmp_path: Path, task: str, status: int
+) -> None:
+    options = "--universes 2 --time 10s --nodes 2 --faults kill --intensity 5 --shrink 0"
+    said = Site(tmp_path, TASK=task, SHELVING_S="1").manage("coterie", "sim", *options.split(), status=status)
+    assert ("always no_book_is_doubled" in said) == bool(status)
+
+
+@pytest.mark.servers("browser")
+def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_path: Path) -> None:
+    site = Site(tmp_path, WITH_BEAT="1")
+    (tmp_path / "results").mkdir()
+    site.manage("migrate")
+    site.manage("shell", "-c", SEED)
+    with socket.create_server(("127.0.0.1", 0)) as listening, site.started(*NODE), chromium() as browser:
+        options = f"--bind=fd://{listening.fileno()}", "--no-control-socket", "--threads=4"
+        application = "django.core.wsgi:get_wsgi_application()"
+        with site.started("-m", "gunicorn", *options, application, fds=(listening.fileno(),)):
+            pages = {}
+            for user in ("viewer", "root"):
+                page = browser.new_page(base_url=f"http://127.0.0.1:{listening.getsockname()[1]}")
+                page.goto("/admin/")
+                page.get_by_label("Username").fill(user)
+                page.get_by_label("Password").fill("secret")
+                page.get_by_role("button", name="Log in").click()
+                page.get_by_role("link", name="Runs", exact=True).click()
+                page.get_by_label("Status").select_option("failed")
+                page.get_by_role("button", name="Search").click()
+                page.wait_for_url("**status=failed")
+                failed = page.get_by_role("link", name="library.tasks.needs_a_file/")
+                wait_until(lambda page=page, failed=failed: page.reload() and failed.count())
+                failed.click()
+                expect(page.locator("#traceback")).to_contain_text("Path(name).read_text()")
+                pages[user] = page
+            viewer, root = pages.values()
+            assert (tmp_path / "sentry.txt").read_text() == "library.tasks.needs_a_file\n"
+
+            expect(viewer.get_by_role("button", name="Retry")).to_have_count(0)
+            token = next(each["value"] for each in viewer.context.cookies() if each["name"] == "csrftoken")
+            form = {"action": "retry", "csrfmiddlewaretoken": token}
+            assert viewer.request.post(viewer.url, form={**form}).status == 403
+            assert viewer.request.get("/admin/coterie/schedule/").status == 403
+
+            (tmp_path / "title.txt").write_text("mended")
+            root.get_by_role("button", name="Retry").click()
+            wait_until(lambda: site.books() == ["mended 1", "tick 1"])
+            root.goto("/admin/coterie/run/?status=due")
+            root.get_by_role("link", name="library.tasks.shelve/").click()
+            root.get_by_role("button", name="Cancel").click()
+            expect(root.get_by_text("is being cancelled")).to_be_visible()
+            wait_until(lambda: root.reload() and root.locator("#status").inner_text() == "cancelled")
+            root.goto("/admin/coterie/schedule/")
+            expect(root.get_by_role("row").filter(has_text="restock")).to_contain_text("sent")
