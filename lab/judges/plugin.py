@@ -17,7 +17,7 @@ from .actors import ActorJudge
 from .notebook import judge
 from .rates import not_judged
 from .topics import judge_topics
-from .watches import Journal, Schedules
+from .watches import Journal, RunRecords, Schedules
 
 _JOURNALS = ("reply/~", "journal/", "runs/log/", "topic/done/", "actor/step/")
 
@@ -29,6 +29,7 @@ class Judges(Plugin):
         super().__init__(stage)
         store, app = stage.engine.memory.store, stage.app
         store.follow(Schedules(store, app.name, stage.notebook))
+        store.follow(RunRecords(store, app.name, stage.notebook))
         for journal in _JOURNALS:
             store.follow(Journal(store, f"{app.name}/{journal}", stage.notebook))
         self._actors = ActorJudge(store, stage.notebook)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.kernel.executions import TRIES
@@ -9,10 +11,15 @@ from coterie._core.kernel.names import unquoted
 from coterie._core.ports.store import ChangeBatch
 from coterie._core.work.schedules import TickStatus
 from coterie._core.work.schedules.policy import read_record
+from coterie._core.work.workflows.keys import Keys
+from coterie._core.work.workflows.payloads import is_verbatim
+from coterie._core.work.workflows.records import UNTIL, read_head, read_journal
 from coterie.events.parked import BATCH, PARKED
 from coterie.testing.simulation.program.notebook import Notebook
 
-__all__ = ["Journal", "Schedules"]
+__all__ = ["Journal", "RunRecords", "Schedules"]
+
+_HEAD = re.compile(r"/run/[^~][^/]*/[^/]+/$")
 
 
 class Journal(MemoryWatch):
@@ -36,6 +43,38 @@ class Journal(MemoryWatch):
                 self._notebook.repeated_steps.append(f"step {step.lstrip('0')} of {execution}")
             else:
                 self._committed.add(change.key)
+
+
+class RunRecords(MemoryWatch):
+    """Notes the steps of runs whose record was replaced by another. A record is in the head, or in a page."""
+
+    __slots__ = ("_keys", "_notebook", "_turns")
+
+    def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
+        self._keys, self._notebook = Keys(app), notebook
+        super().__init__(store, self._keys.all)
+        self._turns: dict[str, tuple[str, dict[str, bytes]]] = {}
+        """By the prefix of the journal of an open turn: its run, and the details of its records."""
+
+    def offer(self, batch: ChangeBatch) -> None:
+        for change in batch.changes:
+            if change.value is None:
+                continue
+            if _HEAD.search(change.key):
+                head = read_head(change.value)
+                prefix = self._keys.journal(head.path, head.turn)
+                self._turns.setdefault(prefix, (head.path, {}))
+                self._note(prefix, head.journal)
+                if head.has_ended:
+                    del self._turns[prefix]
+            elif (prefix := change.key.rpartition("/")[0] + "/") in self._turns:
+                self._note(prefix, change.value)
+
+    def _note(self, prefix: str, journal: bytes) -> None:
+        path, details = self._turns[prefix]
+        for position, record in read_journal(journal).items() if journal and is_verbatim(journal) else ():
+            if not position.endswith(UNTIL) and details.setdefault(position, record.detail) != record.detail:
+                self._notebook.repeated_steps.append(f"step {record.name} of {path}")
 
 
 class Schedules(MemoryWatch):

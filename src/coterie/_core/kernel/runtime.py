@@ -235,7 +235,7 @@ class Runtime:
             await block.close()
 
     def pending(self) -> int:
-        """Return how many calls the node is answering."""
+        """Return how many calls the node is answering, and how many steps it is executing."""
         return sum(block.pending for block in self.blocks)
 
     def not_ready(self) -> list[str]:
@@ -320,7 +320,7 @@ class Block:
 
     @property
     def pending(self) -> int:
-        """How many calls the block is answering."""
+        """How many calls the block is answering, or how many steps it is executing."""
         return 0
 
     def not_ready(self) -> Iterable[str]:

@@ -234,7 +234,7 @@ class Node:
 
     @property
     def pending(self) -> int:
-        """How many calls are being answered."""
+        """How many calls and steps are in progress."""
         return self.runtime.pending() if self._started else 0
 
     @property

@@ -48,7 +48,7 @@ class Place:
         (folder / "ticking.py").write_text(PROGRAM)
         command = [sys.executable, "-m", "coterie", "run", "ticking.py", "--name", "one", "--http", "off"]
         self.node = subprocess.Popen(
-            [*command, "--json", "--until-eof"],
+            [*command, "--json", "--until-eof", "--drain-s", "1"],
             cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
         )  # fmt: skip
         assert self.node.stdout

@@ -106,7 +106,7 @@ def tick(stage: Stage) -> Runner:
         await job.trigger()
         async for _ in _polls():
             for last in (await job.history())[-1:]:
-                if last.status != "running":
+                if last.status not in {"waiting", "running"}:
                     return Ending(trial.result) if last.status == "done" else Ending(error=repr(last))
         raise AssertionError
 

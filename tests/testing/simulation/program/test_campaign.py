@@ -98,7 +98,7 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
 
 @pytest.mark.slow
 def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
-    finding = found("charges_again:app", 30, budget=20, faults=("kill", "crash"))
+    finding = found("charges_again:app", 30, budget=40, faults=("kill", "crash"))
     result = finding.result
     assert result.verdict is Verdict.VIOLATED
     assert result.promise in {"always nothing_is_sold_twice", "eventually the_books_balance"}

@@ -21,6 +21,7 @@ from ..processes import Program, Workers
 from .history import waiting_since
 from .keys import Keys, path_in_index
 from .queues import DEFAULT, OwnDeclarations, Queue
+from .records import read_head
 from .runner import RUNS, Runner
 from .runs import Runs
 from .task import Task
@@ -37,6 +38,10 @@ _MAX_QUEUED = 10_000
 def definitions_of(app: Declarations) -> Mapping[str, Workflow[..., Any]]:
     """Return all that can have runs, by name: an app's tasks and workflows, and its scheduled functions."""
     return {**app.declared(Workflow), **app.state(OwnDeclarations)}
+
+
+_MAX_BACKOFFS = 100
+"""Among how many of the next timers a test looks for tasks that wait for a retry."""
 
 
 class WorkflowBlock(Block):
@@ -103,11 +108,20 @@ class WorkflowBlock(Block):
             await self._runner.leave()
         await self.close()
 
+    @property
+    def pending(self) -> int:
+        return 0 if self._runner is None else sum(run.busy for run in self._runner.runs.values())
+
     async def unfinished(self) -> Iterable[str]:
         runs = self.runtime.bindings[Runs]
         found = [*(await Timers(runs.store, runs.clock, runs.keys.timers).due(1)).entries]
         for prefix in (runs.keys.ready, runs.keys.owned):
             found += (await runs.store.scan(prefix, limit=1)).entries
+        for entry in (await runs.store.scan(runs.keys.timers, limit=_MAX_BACKOFFS)).entries:
+            stored = await runs.store.get(runs.keys.head(path_in_index(entry.key)))
+            head = stored and read_head(stored.value)
+            if head and head.began and isinstance(runs.workflows.get(head.workflow), Task):  # A backoff.
+                found.append(entry)
         return [f"the run {path_in_index(entry.key)}" for entry in found]
 
     async def close(self) -> None:

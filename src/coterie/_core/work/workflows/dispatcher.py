@@ -14,7 +14,7 @@ import math
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
 from msgspec.structs import replace
 
@@ -22,14 +22,12 @@ from ...errors import Conflict, CorruptData, NotFound
 from ...ports.background import wait_at_most
 from .history import terminate
 from .keys import path_in_index
+from .node_runs import NodeRuns
 from .queues import Queue
 from .records import ASIDE, CANCELLED, Head, read_head
 from .runs import POLL_S, may_take
 from .slots import Slots
 from .workload import ASYNC
-
-if TYPE_CHECKING:
-    from .runner import Runner
 
 __all__ = ["PAGE", "Dispatcher", "for_each", "shares"]
 
@@ -49,7 +47,7 @@ _HEAD_START_S = 0.05
 class Dispatcher:
     """Takes ready runs for `runner`."""
 
-    def __init__(self, runner: Runner) -> None:
+    def __init__(self, runner: NodeRuns) -> None:
         self._runner = runner
         self._store, self._keys, self._workload = runner.store, runner.keys, runner.workload
         self._time = runner.runtime.ports.clock.monotonic

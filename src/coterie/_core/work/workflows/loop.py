@@ -102,8 +102,8 @@ class _Handle:
         self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
     ) -> None:
         self.callback: Callable[..., object] | None = callback
-        self.args = args
-        self.context = copy_context() if context is None else context
+        self.args: tuple[Any, ...] = args
+        self.context: Context = copy_context() if context is None else context
         self.repeats = 0
 
     def cancel(self) -> None:

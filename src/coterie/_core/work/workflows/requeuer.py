@@ -12,7 +12,7 @@ import logging
 import math
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from msgspec.structs import replace
 
@@ -25,13 +25,11 @@ from ...ports.background import wait_at_most
 from ...ports.store import Check
 from .dispatcher import PAGE, for_each, shares
 from .keys import path_in_index
+from .node_runs import NodeRuns
 from .ownership import stale_pieces
 from .predecessors import Predecessors
 from .records import Head, Status
 from .runs import POLL_S
-
-if TYPE_CHECKING:
-    from .runner import Runner
 
 __all__ = ["Requeuer"]
 
@@ -50,7 +48,7 @@ _IDLE_S = 60.0
 class Requeuer:
     """Makes runs ready, on behalf of `runner`."""
 
-    def __init__(self, runner: Runner, predecessors: Predecessors) -> None:
+    def __init__(self, runner: NodeRuns, predecessors: Predecessors) -> None:
         self._runner = runner
         self._store, self._keys, self._me = runner.store, runner.keys, runner.runtime.id
         self._predecessors = predecessors
@@ -233,7 +231,8 @@ class Requeuer:
     async def _clean_up(self, head: Head, version: int) -> None:
         """Delete what a run that has ended does not need any more. Its owner had begun to do that."""
         keys, path = self._keys, head.path
-        pages = [entry.key for entry in await read_all(self._store, keys.journal(path, head.turn))]
+        prefixes = keys.journal(path, head.turn), keys.output_pages(path)
+        pages = [entry.key for prefix in prefixes for entry in await read_all(self._store, prefix)]
         pieces = await stale_pieces(self._store, keys, path, head.arguments, head.result, head.journal)
         index = keys.index(replace(head, status=Status.RUNNING))
         await erase(self._store, [*pages, *pieces, index], (Check(keys.head(path), version),))

@@ -29,16 +29,17 @@ from ...state.strong.draft import Draft
 from .calls import Coro, RunningStep
 from .definition import WorkflowDefinition
 from .dispatcher import Dispatcher
+from .node_runs import NodeRuns
 from .payloads import INLINE_BYTES
 from .predecessors import Predecessors
 from .records import Head, Status, read_head
 from .requeuer import Requeuer
 from .run import Run, TaskRun
-from .runs import REFRESH, WAKE, Runs, Start, lenders_here
+from .runs import REFRESH, WAKE, Start, lenders_here
 from .slots import Slots
 from .task import Task
 from .workflow_run import WorkflowRun
-from .workload import MAX_RUNS, STILL, Workload
+from .workload import MAX_RUNS, STILL
 
 __all__ = ["RUNS", "Runner"]
 
@@ -62,16 +63,11 @@ _LEND_S = 1.0
 """How often a run tries to lend its slot, while something prevents that."""
 
 
-class Runner(Runs):
+class Runner(NodeRuns):
     """The runs that this node works on."""
 
     def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
         super().__init__(runtime, workflows)
-        self.runs: dict[str, Run] = {}
-        """By path."""
-        self.claiming: set[str] = set()
-        """The paths of the runs that it is about to work on, if a commit succeeds."""
-        self.workload: Workload = Workload(self.runs, runtime, workflows)
         self.events: Counter = Counter(
             "coterie_workflow_events_total",
             "Runs of workflows: started, adopted, and how they ended.",

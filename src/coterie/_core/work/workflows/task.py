@@ -80,7 +80,8 @@ class Task(Workflow[P, R]):
                 f"with process=True, the task {self.name} must be a plain `def` function",
                 hint="for `async def`, or for a transaction, leave out process=True",
             )
-        self.keep_s, self.crashed = keep_s, crashed
+        self.keep_s: float | None = keep_s
+        self.crashed: Literal["again", "fail"] = crashed
         self.retry: Retry | None = retry
         self.errors: ErrorRegistry = ErrorRegistry()
         """The errors that its app declares. The app sets this when it declares the task."""
