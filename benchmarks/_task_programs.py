@@ -29,6 +29,14 @@ from ._harness import loop_factory
 __all__ = ["IN_FLIGHT", "repeat"]
 
 IN_FLIGHT = 64
+CELERY_WORKER = [
+    "--quiet",
+    "worker",
+    "--concurrency=4",
+    "--loglevel=error",
+    "--without-mingle",
+    "--without-gossip",
+]
 
 Senders = dict[str, Callable[[int], object]]
 """What starts a number of jobs, by how it does that."""
@@ -60,16 +68,22 @@ def one_by_one(send: Callable[[float], object]) -> Callable[[int], object]:
     return lambda count: [send(time.time()) for _ in range(count)]
 
 
+def serve(app: App, config: NodeConfig) -> None:
+    """Run a node until the process is killed."""
+
+    async def work() -> None:
+        await Node(app, config).start()
+        say("ready")
+        await asyncio.Event().wait()
+
+    asyncio.Runner(loop_factory=loop_factory).run(work())
+
+
 def coterie(url: str, *, works: bool) -> Senders:
     """Be a node, or return what starts tasks: directly, and in a transaction on the engine's database."""
     app, metadata = App("bench"), sa.MetaData()
     engine = sa.create_engine(sa.make_url(url.partition("?")[0]).set(drivername="postgresql+psycopg"))
     db, task = app.sqlalchemy(engine, metadata), app.task(job)
-
-    async def work() -> None:
-        await Node(app, NodeConfig(engine=url, http="off")).start()
-        say("ready")
-        await asyncio.Event().wait()
 
     def through_the_outbox(sent: float) -> None:
         with Session(engine) as session, session.begin():
@@ -80,7 +94,7 @@ def coterie(url: str, *, works: bool) -> Senders:
 
     if works:
         metadata.create_all(engine)
-        asyncio.Runner(loop_factory=loop_factory).run(work())
+        serve(app, NodeConfig(engine=url, http="off"))
     held.enter_context(app.sync.connect(url))
     return {"outbox": one_by_one(through_the_outbox), "direct": directly}
 
@@ -93,9 +107,27 @@ def celery(url: str, *, works: bool) -> Senders:
     task = app.task(name="job")(job)
     if works:
         say("ready")
-        quiet = ["--loglevel=error", "--without-mingle", "--without-gossip"]
-        app.worker_main(["--quiet", "worker", "--concurrency=4", *quiet])
+        app.worker_main(CELERY_WORKER)
     return {"": one_by_one(task.delay)}
+
+
+def celery_on_redis(url: str, *, works: bool) -> Senders:
+    """Be Celery's own worker for the project in `_celery_job.py`, or return what sends to it."""
+    os.environ.update(BROKER=url.partition("?")[0], WAITS=file)
+    project = import_module(f"{__package__}._celery_job")
+    if works:
+        say("ready")
+        project.celery.worker_main(CELERY_WORKER)
+    return {"": one_by_one(project.task.delay)}
+
+
+def celery_on_coterie(url: str, *, works: bool) -> Senders:
+    """Be a node with as many worker processes for the same project, or return what sends to it."""
+    os.environ.update(BROKER="coterie://", COTERIE_ENGINE=url, WAITS=file)
+    project = import_module(f"{__package__}._celery_job")
+    if works:
+        serve(project.app, NodeConfig(engine=url, http="off", workers=4))
+    return {"": one_by_one(project.task.delay)}
 
 
 def dbos(url: str, *, works: bool) -> Senders:
@@ -156,7 +188,8 @@ if __name__ == "__main__":
     system, role, place, file = sys.argv[1:]
     waits = os.open(file, os.O_WRONLY | os.O_APPEND)
     with ExitStack() as held:
-        programs = {each.__name__: each for each in (coterie, celery, dbos, pgqueuer, procrastinate)}
+        systems = (coterie, celery, celery_on_redis, celery_on_coterie, dbos, pgqueuer, procrastinate)
+        programs = {each.__name__: each for each in systems}
         senders = programs[system](place, works=role == "work")
         say("ready")
         for order in sys.stdin:

@@ -8,6 +8,9 @@ after the other, as Celery and DBOS send theirs; `direct` has 64 calls of `start
 Procrastinate have. Those two store no results. Celery uses Redis, and all others use PostgreSQL.
 `make bench` installs the peers.
 
+`Celery's empty tasks`: one project without a result backend, with four worker processes. It runs on Redis
+with Celery's own worker, and on PostgreSQL with a node.
+
 `an idle worker starts a job`: the time from before the sender's call to the first line of the function.
 `calls of a worker process`: `task.local` with `process=True`, beside the pool of the standard library, and
 beside Dask and Ray if those are installed. `a map`: a million inputs, stored on SQLite, until their sum is
@@ -60,7 +63,7 @@ class System:
     """A server, a worker and a sender, which run until `stack` is closed."""
 
     def __init__(self, name: str, runner: asyncio.Runner, stack: ExitStack) -> None:
-        server = lab.start("redis" if name == "celery" else "postgres")
+        server = lab.start("redis" if name in ("celery", "celery_on_redis") else "postgres")
         runner.run(server.__aenter__())
         stack.callback(lambda: runner.run(server.__aexit__(None, None, None)))
         self._waits = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
@@ -133,6 +136,21 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     soon = [Goal(name, at_most=10) for name in ways if name not in peers]
     rows = compare("empty jobs", rates, unit=UNIT, goals=goals)
     return rows + compare("an idle worker starts a job", waits, unit="ms", goals=soon)
+
+
+def under_celery(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
+    """Measure one Celery project on Redis with Celery's worker, and on PostgreSQL with a node."""
+    with ExitStack() as stack:
+        systems = {name: System(f"celery_on_{name}", runner, stack) for name in ("redis", "coterie")}
+        for system in systems.values():
+            system.jobs("", 300)
+        rates = take_turns(
+            {f"on {name}": partial(system.rate, "", 1000) for name, system in systems.items()},
+            rounds=1 if quick else 3,
+            warm_up=0,
+        )
+    goal = Goal("on coterie", of="on redis", at_least=0.7)
+    return compare("Celery's empty tasks", rates, unit=UNIT, goals=[goal])
 
 
 def ray_rates(rounds: int) -> list[Sample]:
@@ -208,8 +226,8 @@ async def mapped(*, quick: bool) -> list[Row]:
 def run(quick: bool = False) -> list[Row]:
     """Measure all parts."""
     with asyncio.Runner(loop_factory=loop_factory) as runner:
-        rows = stored_jobs(runner, quick=quick) + runner.run(process_calls(quick=quick))
-        return rows + runner.run(mapped(quick=quick))
+        rows = stored_jobs(runner, quick=quick) + under_celery(runner, quick=quick)
+        return rows + runner.run(process_calls(quick=quick)) + runner.run(mapped(quick=quick))
 
 
 if __name__ == "__main__":

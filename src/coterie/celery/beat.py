@@ -47,7 +47,8 @@ class Beat:
     """Sends the tasks that are due, for as long as it holds `lease`."""
 
     def __init__(self, celery: Any, last_runs: StrongMap[LastRun], lease: Lease) -> None:
-        self.app, self._stored, self._lease = celery, last_runs, lease
+        self.app: Any = celery
+        self._stored, self._lease = last_runs, lease
         self._last_runs: dict[str, LastRun] = {}
         self.scheduler: Any = None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
@@ -17,6 +18,7 @@ from coterie.errors import CoterieError, InvalidArgument
 from coterie.lowlevel import (
     DAY_S,
     AnyWorkflow,
+    ErrorRegistry,
     ImplicitQueues,
     Question,
     Runs,
@@ -35,6 +37,8 @@ from .messages import ORIGIN, Message, revoked_by
 
 __all__ = ["COMMAND", "Broker", "CeleryTask", "Loop"]
 
+_log = logging.getLogger("coterie.celery")
+
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -42,6 +46,7 @@ COMMAND = Question[str, str]("celery.control")
 """A command of Celery, and the node's reply, both in JSON. A node that is not addressed replies nothing."""
 _REQUEUED = Retry(attempts=100)
 """For a message that Celery puts back into its queue. A task's own retries are new messages."""
+_AT_ONCE = 100
 _REVOKED_S = 400 * DAY_S
 """How long a revocation is kept. It has to outlast the `eta` of its task."""
 
@@ -50,14 +55,15 @@ class Loop:
     """The event loop of a node or a connection."""
 
     def __init__(self) -> None:
-        self.loop = asyncio.get_running_loop()
+        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
 
 
 class Broker:
     """The half of `CeleryWorker` that sends."""
 
     def __init__(self, app: App, celery: Any) -> None:
-        self.app, self.celery = app, celery
+        self.app: App = app
+        self.celery: Any = celery
         self.revoked: StrongMap[bool] = app.map("celery-revoked", bool)
         self._tasks: dict[str, CeleryTask] = {}
         app.state(ImplicitQueues).are_allowed = True
@@ -115,16 +121,24 @@ class Broker:
             replies = requests.ask(requests.Broadcast(text))
         else:
             replies = self._blocking(lambda: self.app.sync(self.broadcast)(text))
-        if command["method"] == "revoke":
+        # Within a task, Celery may be about to store another state, as for the body of a failed chord.
+        if command["method"] == "revoke" and ORIGIN.get() is None:
             for task_id in maybe_list(command["arguments"]["task_id"]) or ():
                 self._blocking(partial(self.celery.backend.mark_as_revoked, task_id, "revoked"))
         return [json.loads(reply) for reply in replies]
 
     async def broadcast(self, command: str) -> list[str]:
         """Do as `control`, with JSON."""
-        for key in revoked_by(json.loads(command)):
-            await self.revoked.put(key, True, ttl_s=_REVOKED_S)
-        answers = await COMMAND.ask_all(current().bindings[Runs].runtime, command)
+        runs, keys = current().bindings[Runs], revoked_by(json.loads(command))
+        for first in range(0, len(keys), _AT_ONCE):
+            await asyncio.gather(
+                *(self.revoked.put(key, True, ttl_s=_REVOKED_S) for key in keys[first : first + _AT_ONCE])
+            )
+        answers = await COMMAND.ask_all(runs.runtime, command)
+        if not answers.answered:
+            _log.warning(
+                "no node has answered Celery's command. Does this process have their COTERIE_ENGINE?"
+            )
         return [reply for reply in answers.answered.values() if reply]
 
     def _blocking(self, work: Callable[[], R]) -> R:
@@ -192,8 +206,10 @@ class CeleryTask(Task[[Message], str]):
         super().__init__(
             "celery", _signature, retry=_REQUEUED, repeatable=True, payload_hook=broker.app.payload_hook
         )
-        self.name = self.base = run_name(name)
-        self.errors, self._broker = broker.app.errors, broker
+        self.name: str = run_name(name)
+        self.base: str = self.name
+        self.errors: ErrorRegistry = broker.app.errors
+        self._broker = broker
 
     async def call(self, arguments: dict[str, Any], key: str = "") -> str:
         return await self._broker.consume(**arguments)

@@ -71,7 +71,10 @@ class Consumer:
     """
 
     def __init__(self, broker: Broker, job: Job, runtime: Runtime) -> None:
-        self.broker, self._job, self.runtime, self.app = broker, job, runtime, broker.celery
+        self.broker: Broker = broker
+        self.runtime: Runtime = runtime
+        self.app: Any = broker.celery
+        self._job = job
         self.hostname: str = f"celery@{runtime.name}"
         self.began: float = runtime.ports.clock.time()
         self.active: list[Active] = []

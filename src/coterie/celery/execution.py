@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 import signal
 import traceback
 from base64 import b64decode
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 import kombu
 import msgspec
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
-from celery.app.trace import trace_task
+from celery.app.trace import LOG_RECEIVED, trace_task
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.worker import state
+from kombu.exceptions import EncodeError
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
+from kombu.utils.encoding import ensure_bytes
 from kombu.utils.imports import symbol_by_name
 
 from coterie.lowlevel import SqlStep, SystemClock, quoted
@@ -36,6 +39,8 @@ __all__ = [
     "run_name",
     "transaction_of",
 ]
+
+_log = logging.getLogger("celery.worker.strategy")
 
 SOFT_LIMIT = signal.SIGUSR1
 """The signal by which a node tells a worker process that its task has reached the soft time limit."""
@@ -110,6 +115,13 @@ def execute(celery: Any, delivery: Delivery, start_limits: Callable[[float, floa
     outcome = Outcome()
     try:
         request = delivery.request(celery, on_reject=outcome.note_rejection)
+        data = {
+            "id": request.id,
+            "name": request.name,
+            "args": request.argsrepr,
+            "kwargs": request.kwargsrepr,
+        }
+        _log.info(LOG_RECEIVED, data, extra={"data": data})
         if delivery.is_revoked:
             state.revoked.add(request.id)
         if request.revoked():  # Also if it has expired.
@@ -137,13 +149,30 @@ def _trace(celery: Any, request: Any, outcome: Outcome) -> None:
     request.on_success((info is not None, text if info is None else value, runtime_s))
 
 
+class _Results(NamedTuple):
+    """Stores the result of a transaction as the task's result backend would."""
+
+    backend: Any
+
+    def encode(self, result: object) -> bytes:
+        try:
+            return cast("bytes", ensure_bytes(self.backend.encode(result)))
+        except EncodeError:  # Celery says so itself, unless the task's result is ignored.
+            return b""
+
+    def decode(self, encoded: bytes) -> object:
+        return self.backend.decode(encoded) if encoded else None
+
+
 @contextmanager
 def _as_origin(message: Message, request: Any) -> Generator[Origin, None, None]:
     with ExitStack() as stack:
         origin = Origin(message.key, lambda: False, request)
         if (transaction := transaction_of(request.task)) is not None:
             run = f"{run_name(message.task)}/{quoted(message.run_id)}"
-            once = stack.enter_context(transaction.once(f"{message.task} {message.key}", run))
+            once = stack.enter_context(
+                transaction.once(f"{message.task} {message.key}", run, _Results(request.task.backend))
+            )
             origin.is_transaction, origin.is_repeatable = True, lambda: once.has_committed
         stack.callback(ORIGIN.reset, ORIGIN.set(origin))
         yield origin

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TypeAlias
 
 import msgspec
@@ -49,7 +50,7 @@ class Answer(msgspec.Struct):
 
 
 _Request: TypeAlias = Limits | Send | Start | Broadcast
-read_request = msgspec.msgpack.Decoder(_Request).decode
+read_request: Callable[[bytes], _Request] = msgspec.msgpack.Decoder(_Request).decode
 
 
 def ask(request: _Request) -> list[str]:

@@ -35,7 +35,8 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
         if not BROKERS:
             raise InvalidConfiguration(
                 "the broker is coterie://, but this process has declared no CeleryWorker",
-                hint="import the module with CeleryWorker(app, celery_app); in Django, call django.setup()",
+                hint="import the module with CeleryWorker(app, celery_app). In Django, set CELERY_BROKER_URL "
+                "or COTERIE_CELERY in the settings that this process loads",
             )
         return BROKERS.get(self.connection.client.hostname) or [*BROKERS.values()][-1]
 
@@ -97,7 +98,12 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     Channel = _Channel
     driver_type = driver_name = "coterie"
-    polling_interval = 0.05
+    polling_interval: float = 0.05
+
+    @property
+    def default_connection_params(self) -> dict[str, object]:
+        """Nothing. With a default host, kombu would warn that the URL has none."""
+        return {}
 
 
 TRANSPORT_ALIASES["coterie"] = f"{__name__}:Transport"

@@ -14,7 +14,7 @@ from celery import signals
 from celery.app.trace import setup_worker_optimizations
 from celery.utils.functional import maybe_list
 
-from coterie import App, Lease, Queue, Task, Workflow
+from coterie import App, Lease, Queue, StrongMap, Task, Workflow
 from coterie.errors import InvalidConfiguration
 from coterie.lowlevel import (
     THREADS,
@@ -59,7 +59,7 @@ class CeleryWorker(Broker):
         app.error(CeleryTaskError)
         app.leader("celery-beat")(self._beat)
         app.presence.loaders.append(self.load)
-        self.last_runs = app.map("celery-beat", LastRun)
+        self.last_runs: StrongMap[LastRun] = app.map("celery-beat", LastRun)
         signature = app.presence.adopt(Task[..., Outcome]("celery", _execute_in_process))
         self.job: Job = Job(signature, _execute_in_process, memory_mb=0)
         """What a worker process calls, for any task."""

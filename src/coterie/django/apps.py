@@ -38,6 +38,8 @@ class CoterieConfig(AppConfig):
         autodiscover_modules("tasks")
         if _uses_celery():
             import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
+        elif "celery" in sys.modules:  # If it uses coterie:// after all, the transport says what is missing.
+            import_module("coterie.celery")
         backend = f"{self.name}.backend"  # It needs Django 6.
         if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
             import_module(backend).declare_queues()

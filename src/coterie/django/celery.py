@@ -10,6 +10,7 @@ from functools import wraps
 from typing import Any
 
 from celery import current_app
+from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from celery.result import AsyncResult, ResultSet
 from django.apps import apps
@@ -66,6 +67,12 @@ def declare_worker(target: str) -> None:
         raise InvalidConfiguration(
             "the project's Celery app is not imported when Django starts",
             hint='name it as for `celery -A`, in the setting COTERIE_CELERY = "mysite"',
+        )
+    names = [str(each.main) for each in _get_active_apps() if each.main != "default"]
+    if len(names) > 1 and not target:
+        raise InvalidConfiguration(
+            f"the project has several Celery apps: {', '.join(sorted(names))}",
+            hint='name the one that you give to `celery -A`, in the setting COTERIE_CELERY = "mysite"',
         )
     _DjangoWorker(app, celery)
     # Celery has no hook before a wait, and each result backend waits in its own way.

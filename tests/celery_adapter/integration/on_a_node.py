@@ -6,13 +6,16 @@ variable SHARD, such as "2/8", chooses a part of the tests.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context
+from functools import partial
 from typing import Any
 
 import pytest
+import redis
 from celery.contrib.testing import worker
 
 from coterie import App
@@ -24,6 +27,7 @@ from coterie.testing import Cluster
 def start_node(celery: Any, **_: object) -> Iterator[None]:
     app = App("suite")
     celery.conf.worker_pool = "threads"
+    logging.getLogger("celery").setLevel(logging.INFO)
     CeleryWorker(app, celery)
     context, cluster = Context(), Cluster(app, nodes=1, lease_s=60, workers=0).sync
     context.run(cluster.__enter__)
@@ -33,6 +37,8 @@ def start_node(celery: Any, **_: object) -> Iterator[None]:
         context.run(cluster.__exit__, None, None, None)
 
 
+# Some tests wait for longer than the default timeout of newer versions of redis-py.
+vars(redis)["StrictRedis"] = partial(redis.Redis, socket_timeout=None)
 if os.environ["TEST_BROKER"] == "coterie://":
     worker.start_worker = start_node
 

@@ -17,7 +17,16 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1800)]
 SUITE = Path(sys.prefix, "celery-tests")
 SHARDS = 10
 """The tests mostly sleep, so parts of them run side by side, each with a server of its own for results."""
-DIFFERENT: dict[str, str] = {}
+DIFFERENT = {
+    "test_tasks::test_expired": "it assumes that four tasks fill the pool, and a node has 32 threads",
+    "test_tasks::test_revoked_by_headers_simple_canvas": "it clears the worker's memory to end a revocation",
+    "test_tasks::test_revoked_by_headers_complex_canvas": "it clears the worker's memory to end a revocation",
+    "test_tasks::test_revoke_by_stamped_headers_no_match": "it compares the wording of the worker's reply",
+    "test_chain::test_chord_soft_timeout_recuperation": "a time limit needs a worker process, and this node "
+    "has none; test_celery.py tests the limits",
+    "test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication[redis-group-ids]": "it is for "
+    "RabbitMQ, and Celery expects it to fail on Redis as well",
+}
 """The tests that fail on a node, each with the reason."""
 
 
@@ -26,8 +35,9 @@ async def run_shard(number: int, folder: Path) -> str:
         host, port = str(results.addresses[0]).split(":")
         variables = {"TEST_BROKER": "coterie://", "TEST_BACKEND": f"redis://{host}:{port}"}
         variables |= {"REDIS_HOST": host, "REDIS_PORT": port, "SHARD": f"{number}/{SHARDS}"}
-        options = ["-p", "on_a_node", "-p", "no:cacheprovider", "-c", os.devnull, f"--rootdir={SUITE}"]
-        options += ["-v", "--tb=short", "--force-reruns=1", "-W", "ignore"]
+        options = ["-p", "on_a_node", "-p", "celery.contrib.pytest", "-p", "no:cacheprovider"]
+        options += ["-c", os.devnull, f"--rootdir={SUITE}"]
+        options += ["-o", "python_classes=test_*", "-v", "--tb=short", "--force-reruns=1", "-W", "ignore"]
         with (log := folder / f"{number}.txt").open("wb") as output:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", "pytest", *options),

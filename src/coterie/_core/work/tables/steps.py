@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from types import MethodType
-from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, Generic, NamedTuple, ParamSpec, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -78,12 +78,21 @@ class _Record(NamedTuple):
     at: int
 
 
+class ResultFormat(Protocol):
+    """How the result of a blocking call is stored, for a later attempt that finds the record."""
+
+    def encode(self, result: Any, /) -> bytes: ...
+
+    def decode(self, encoded: bytes, /) -> Any: ...
+
+
 @dataclass
 class Once:
     """A call of a transaction that commits once. See `SqlStep.once`."""
 
     step: object
     record: _Record
+    results: ResultFormat
     has_committed: bool = False
     """Whether the call has returned, with its own result or with that of an earlier attempt."""
 
@@ -169,16 +178,16 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         return cast("Coro[R]", self._call_blocking(*args, **kwargs))
 
     @contextmanager
-    def once(self, key: str, run: str) -> Generator[Once, None, None]:
+    def once(self, key: str, run: str, results: ResultFormat) -> Generator[Once, None, None]:
         """Within the `with`, let a blocking call commit once for `key`.
 
         Its record stays for as long as the `run` with this path. This needs no node, so it also works in
-        a worker process.
+        a worker process. The record has the call's result in the format of `results`.
         """
         record_key = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
         check_at = int(SystemClock().time()) + KEPT_S
         record = _Record(record_key, self._source, Keys(self._app.name).head(run), check_at)
-        token = _ONCE.set(once := Once(self, record))
+        token = _ONCE.set(once := Once(self, record, results))
         try:
             yield once
         finally:
@@ -194,17 +203,26 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         once = _ONCE.get()
         if once is None or once.step is not self or once.has_committed:
             return self._commit_here(None, Arguments(args, kwargs))
-        result = self._commit_here(once.record, Arguments(args, kwargs))
+        result = self._commit_here(once, Arguments(args, kwargs))
         once.has_committed = True
         return result
 
-    def _commit_here(self, record: _Record | None, given: Arguments) -> R:
+    def _commit_here(self, once: Once | None, given: Arguments) -> R:
         """Commit on the running thread. With a record, it is safe to try again even after an outage."""
-        retried = {Trouble.CONTENTION} if record is None else {Trouble.CONTENTION, Trouble.AWAY}
-        clock, failures, outcome = SystemClock(), 0, None
+        retried = {Trouble.CONTENTION} if once is None else {Trouble.CONTENTION, Trouble.AWAY}
+        clock, hook, failures, outcome = SystemClock(), self._app.payload_hook, 0, None
+        returned: list[R] = []
+
+        def encode_result(result: R) -> bytes:
+            returned.append(result)
+            return b"" if once is None else once.results.encode(result)
+
         while outcome is None:
+            returned.clear()
             try:
-                outcome = self._transaction(record, given, clock.monotonic, self._app.payload_hook)
+                outcome = self._transaction(
+                    once.record if once else None, given, clock.monotonic, hook, encode_result
+                )
             except Unavailable as error:
                 failures += 1
                 if failures >= _ATTEMPTS or trouble_of(error.__cause__ or error) not in retried:
@@ -212,7 +230,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                 threading.Event().wait(backoff_s(failures, first_s=0.01, longest_s=10.0))
         if isinstance(outcome, Cause):
             raise self._app.errors.from_failure(outcome.failure)
-        return self._decoded(outcome)
+        return returned[0] if returned or once is None else cast("R", once.results.decode(outcome))
 
     async def _call(self, given: Arguments) -> R:
         if isinstance(scope := current_scope(), NoEffects):
@@ -273,7 +291,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         async for _ in Attempts(binding.runtime.ports.entropy):
             try:
                 with within_scope(only_sql):
-                    outcome = await run(partial(self._transaction, record, given, time, hook))
+                    outcome = await run(partial(self._transaction, record, given, time, hook, self._encoded))
             except Unavailable as error:
                 if error.__cause__ is None or trouble_of(error.__cause__) is not Trouble.CONTENTION:
                     raise
@@ -284,7 +302,12 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         raise Unavailable(f"{self.__name__} has met a deadlock or a conflict at each attempt")
 
     def _transaction(
-        self, record: _Record | None, given: Arguments, time: Callable[[], float], hook: PayloadHook
+        self,
+        record: _Record | None,
+        given: Arguments,
+        time: Callable[[], float],
+        hook: PayloadHook,
+        encode_result: Callable[[R], bytes],
     ) -> bytes | Cause:
         """Do one transaction. Return its result, or the error with which the step was given up."""
         with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic(self._isolation):
@@ -295,7 +318,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             if record is None and self._connector.dialect is Dialect.POSTGRESQL:
                 sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
             with self._too_slow(time):
-                encoded = self._encoded(sql.call(self._function, given.positional, given.keywords))
+                encoded = encode_result(sql.call(self._function, given.positional, given.keywords))
                 update = "UPDATE coterie_step SET result = :result WHERE step_key = :key AND failure IS NULL"
                 if (
                     record is not None

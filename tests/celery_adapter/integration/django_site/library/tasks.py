@@ -36,6 +36,14 @@ def shelve_once(self, title="untitled", retries=0, then=None):
         raise self.retry(countdown=0)
 
 
+@shared_task
+@db.transaction
+def replace_all(title):
+    deleted = Group.objects.all().delete()
+    add_book(title)
+    return deleted
+
+
 @shared_task(bind=True)
 def retry_in_atomic(self):
     with transaction.atomic():

@@ -41,6 +41,10 @@ class TaskTests(TestCase):
             tasks.shelve_once.delay(colour="red")
         assert self.books_after(tasks.shelve_once.delay) == ["called 1", "eager 1", "untitled 1"]
 
+    def test_a_transaction_may_return_what_celery_accepts(self):
+        assert tasks.replace_all("called") == (0, {})
+        assert self.books_after(lambda: tasks.replace_all.delay("sent")) == ["sent 1"]
+
     def test_waiting_within_the_transaction_raises(self):
         with transaction.atomic():
             for result in (
