@@ -30,6 +30,8 @@ from ._core.work.schedules import SchedulePolicy, Tick
 from ._core.work.workflows import (
     Batch,
     Handle,
+    Output,
+    OutputItem,
     Query,
     Queue,
     RunStatus,
@@ -63,6 +65,8 @@ __all__ = [
     "MapChange",
     "Node",
     "NodeConfig",
+    "Output",
+    "OutputItem",
     "PayloadCodec",
     "Principal",
     "Query",

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 # isort: off
 
 # Blocks, settings and the cluster
+from ._core.work.workflows.calls import FinalError
+from ._core.work.workflows.body import is_in_body
 from ._core.work.processes import Job
 from ._core.errors import error_of_code
 from ._core.gateway.admin.schedules import schedules
@@ -475,6 +477,7 @@ __all__ = [
     "FeedWatch",
     "Fence",
     "File",
+    "FinalError",
     "FinalStep",
     "Find",
     "Finding",
@@ -702,6 +705,7 @@ __all__ = [
     "is_cancelled",
     "is_host",
     "is_immutable",
+    "is_in_body",
     "is_model",
     "is_outage",
     "is_panic",

@@ -15,6 +15,7 @@ app = App("shop")
 mail = app.queue("mail", concurrency=10, per_node=4)
 heavy = app.queue("heavy", concurrency=2)
 source = app.query("source", str)
+log = app.output("log", str)
 calls: Counter[str] = Counter()
 
 
@@ -31,7 +32,9 @@ def send_invoice(order: int, to: str) -> None:
 @app.task(queue=heavy)
 async def import_file(path: str) -> None:
     await source.report(f"https://files.example/{path}")
-    await asyncio.sleep(3600)
+    for number in range(3600):
+        await log.write(f"row {number}\n")
+        await asyncio.sleep(1)
 
 
 @app.task(retry=Retry(attempts=1))

@@ -362,6 +362,9 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         page.goto(f"{office.url()}/console/#workflows?run={importing}")
         reported = f"https://files.example/uploads/{importing.partition('/')[2]}.csv"
         expect(page.get_by_role("link", name=reported)).to_have_attribute("href", reported)
+        output = page.locator("pre", has_text="row 0")
+        rows = output.inner_text().count("row")
+        expect(output).to_contain_text(f"row {rows + 1}")
 
         page.get_by_role("link", name="Overview").click()
         charts = ["Runs/s", "Failed", "Median", "p99", "Loop lag"]

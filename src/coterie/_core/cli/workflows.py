@@ -25,6 +25,7 @@ from ..gateway.admin.workflows import (
     WorkflowName,
     list_runs,
     run_counts,
+    run_output,
     run_values,
     runs_of,
     show_run,
@@ -152,11 +153,12 @@ def show(program: Program, run: str) -> None:
         coterie workflows show shop:app checkout/order-7 --json
     """
 
-    async def read(runtime: Runtime) -> tuple[RunDetail, RunValues]:
-        return await show_run(runtime, run), await run_values(runtime, run)
+    async def read(runtime: Runtime) -> tuple[RunDetail, RunValues, dict[str, str]]:
+        return await show_run(runtime, run), await run_values(runtime, run), await run_output(runtime, run)
 
-    found, texts = program.run(read)
+    found, texts, outputs = program.run(read)
     values = {name: json.loads(text) for name, text in msgspec.structs.asdict(texts).items()}
+    values["outputs"] = outputs
     if program.json:
         print_json(msgspec.structs.asdict(found) | values)
         return

@@ -20,9 +20,11 @@ async def follow(store: Store, prefix: str, apply: Callable[[ChangeBatch], objec
     raise Unavailable(f"the engine has ended the watch of {prefix!r}", outcome=Outcome.NOT_APPLIED)
 
 
-async def pages(store: Store, prefix: str, *, size: int = 200) -> AsyncIterator[Sequence[Entry]]:
+async def pages(
+    store: Store, prefix: str, *, after: str = "", size: int = 200
+) -> AsyncIterator[Sequence[Entry]]:
     """Yield the entries under `prefix`, `size` at a time, for when they may not all fit in memory."""
-    page = await store.scan(prefix, limit=size)
+    page = await store.scan(prefix, after=after, limit=size)
     yield page.entries
     while page.more:
         page = await store.scan(prefix, after=page.entries[-1].key, limit=size)

@@ -10,7 +10,7 @@ from coterie._core.state.coordination.declarations import NamedLocks
 from coterie._core.state.coordination.leaders import LeaderFunction
 from coterie._core.state.strong import StrongMap
 from coterie._core.work.schedules import Schedule
-from coterie._core.work.workflows import Query, Queue, Signal, Workflow
+from coterie._core.work.workflows import Output, Query, Queue, Signal, Workflow
 
 from .changes import Change, Verdict, changes_of_type, outline
 from .program import supports_for
@@ -134,10 +134,11 @@ def _signals_and_queries(old: App, new: App) -> Iterator[Change]:
     for name in old.declared(Signal).keys() & new.declared(Signal).keys():
         before, after = old.declared(Signal)[name].codec.info, new.declared(Signal)[name].codec.info
         yield from changes_of_type(f"the signal {name!r}", before, after)
-    shown, shows = (
-        {name: query.codec.info for name, query in app.declared(Query).items()} for app in (old, new)
-    )
-    yield from _stored("query", shown, shows)
+    for kind, declared in (("query", Query), ("output", Output)):
+        shown, shows = (
+            {name: each.codec.info for name, each in app.declared(declared).items()} for app in (old, new)
+        )
+        yield from _stored(kind, shown, shows)
 
 
 def _queues(old: App, new: App) -> Iterator[Change]:

@@ -24,6 +24,7 @@ from ...work.workflows.history import (
     read_run,
     waiting_since,
 )
+from ...work.workflows.output_log import stored_items
 from ...work.workflows.payloads import pieces_of
 from ...work.workflows.records import read_detail, read_journal
 from ...work.workflows.replay import Replayed, replay
@@ -45,6 +46,7 @@ __all__ = [
     "list_runs",
     "notes_of",
     "run_counts",
+    "run_output",
     "run_values",
     "runs_of",
     "show_run",
@@ -56,6 +58,8 @@ _AT_ONCE = 50
 _BAR = 20
 _MAX_COUNTED = 1000
 _MAX_WAITING = 10_000
+_MAX_OUTPUT = 8000
+"""How many characters of an output are shown."""
 _MAX_ENTRIES = 50
 """How much of a journal is read for a row of a list."""
 _MAX_ARGUMENTS = 200
@@ -316,6 +320,25 @@ async def run_values(runtime: Runtime, run: str) -> RunValues:
     queries = {name: _plain(value) for name, value in (await queries_of(runs, run)).items()}
     values = _plain(head.arguments), _plain(head.result) if head.status is Status.DONE else None, queries
     return RunValues(*(shown(runs.runtime, _json(each)) for each in values))
+
+
+@query("workflows show", data=True)
+async def run_output(runtime: Runtime, run: str) -> dict[str, str]:
+    """Return the end of each output of a run, without what was retracted. Other values than text are JSON."""
+    outputs: dict[str, list[tuple[str, bytes]]] = {}
+    for item in await stored_items(runs_of(runtime), run):
+        kept = outputs.setdefault(item.output, [])
+        if item.value is None:
+            kept[:] = [each for each in kept if each[0] != item.step]
+        else:
+            kept.append((item.step, item.value))
+    return {name: _output_text([value for _, value in kept]) for name, kept in outputs.items()}
+
+
+def _output_text(encoded: list[bytes]) -> str:
+    values = map(_plain, encoded[-_MAX_OUTPUT:])
+    text = "".join(each if isinstance(each, str) else _json(each) + "\n" for each in values)
+    return "…" * (max(len(text), len(encoded)) > _MAX_OUTPUT) + text[-_MAX_OUTPUT:]
 
 
 def _arguments(runs: Runs, head: Head) -> str | None:

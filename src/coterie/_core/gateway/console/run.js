@@ -90,7 +90,7 @@ export function runPanel(path) {
           ),
         }),
         run.traceback && block(run.traceback),
-        showsValues() && values(run),
+        showsValues() && [declares("output") && outputs(run), values(run)],
       ),
     ]),
     footer(cli("workflows show", path), askForValues("Show its values")),
@@ -110,6 +110,13 @@ function values({ run, status }) {
       Result: status === "done" && jsonBlock(found.result),
       Reported: found.queries !== "{}" && [jsonBlock(found.queries), linksIn(found.queries ?? "")],
     }),
+  );
+}
+
+/** @param {RunDetail} run */
+function outputs({ run, status }) {
+  return loaded(live("run_output", { run }, { everyS: status === "running" ? 0.25 : 2 }), (found) =>
+    facts(Object.fromEntries(Object.entries(found).map(([name, text]) => [`Output ${name}`, block(text)]))),
   );
 }
 

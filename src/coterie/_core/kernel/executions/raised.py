@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -58,11 +59,15 @@ def preserve(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
     fields = {name: each for name in _FIELDS if (each := getattr(error, name, None)) is not None}
     attributes = {name: part(each) for name, each in (fields | vars(error)).items()}
     cause = part(error.__cause__ if depth and isinstance(error.__cause__, Exception) else None)
-    return msgspec.msgpack.encode((_name_of(type(error)), [*map(part, error.args)], attributes, cause))
+    names = [_name_of(type(error)), *map(_name_of, type(error).__bases__)]
+    return msgspec.msgpack.encode((names, [*map(part, error.args)], attributes, cause))
 
 
-def revive(preserved: bytes, execution: Execution) -> Exception:
-    """Return a copy of an error that was preserved. If there can be none, the execution diverges."""
+def revive(preserved: bytes, execution: Execution | None = None) -> Exception:
+    """Return a copy of an error that was preserved. If there can be none, raise `Diverged`.
+
+    An `execution` diverges if its code uses a part that could not be stored. Without one, that part is None.
+    """
 
     def value(part: tuple[str, Any]) -> Any:
         how, kept = part
@@ -70,18 +75,20 @@ def revive(preserved: bytes, execution: Execution) -> Exception:
             return revive(kept, execution)
         if how == "errors":
             return [revive(each, execution) for each in kept]
-        return kept if how == "whole" else _NotKept(kept, execution)
+        if how == "whole":
+            return kept
+        return None if execution is None else _NotKept(kept, execution)
 
-    name, parts, attributes, cause = msgspec.msgpack.decode(preserved)
-    kinds: list[type[Exception]] = [Exception]
-    while kinds and _name_of(kinds[-1]) != name:
-        kinds.extend(kinds.pop().__subclasses__())
+    (name, *bases), parts, attributes, cause = msgspec.msgpack.decode(preserved)
+    kinds = [each for each in _subclasses(Exception) if _name_of(each) == name]
+    kinds.sort(key=lambda each: [*map(_name_of, each.__bases__)] == bases)  # Two may have the same name.
     arguments = tuple(map(value, parts))
     try:
         error = kinds[-1].__new__(kinds[-1], *arguments)  # `__init__` may take anything.
     except (IndexError, TypeError, ValueError):
         refusal = Diverged(f"a function has raised {name} before, which cannot be made again", hint=_CATCH)
-        execution.stop(refusal)
+        if execution is not None:
+            execution.stop(refusal)
         raise refusal from None
     error.args, error.__cause__ = arguments, value(cause)
     for key, each in attributes.items():
@@ -92,6 +99,12 @@ def revive(preserved: bytes, execution: Execution) -> Exception:
     if isinstance(error, CoterieError):
         error.outcome = Outcome(str(error.outcome))
     return error
+
+
+def _subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
+    yield kind
+    for each in kind.__subclasses__():
+        yield from _subclasses(each)
 
 
 def _name_of(kind: type) -> str:

@@ -26,6 +26,7 @@ from coterie._core.state.strong.values import Item
 from coterie._core.work.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.work.workflows.batch import Progress
 from coterie._core.work.workflows.calls import StepCall
+from coterie._core.work.workflows.outputs import Output, OutputItem
 from coterie._core.work.workflows.queries import Query
 from coterie._core.work.workflows.queues import Queue
 from coterie._core.work.workflows.records import Status
@@ -263,6 +264,10 @@ class BlockingQuery(_Form, Generic[_R]):
     def reported(self) -> _R | None:
         """Return what the running step has last reported, also in an earlier attempt or on another node."""
 
+class BlockingOutput(_Form, Generic[_R]):
+    def write(self, value: _R) -> None:
+        """Append a value of up to 32 KiB to the output of the run, from within a step or a task."""
+
 class BlockingLockable(_Form):
     @property
     def name(self) -> str: ...
@@ -309,6 +314,8 @@ class BlockingHandle(_Form, Generic[_R]):
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
     def follow(self, query: Query[_A]) -> Iterator[_A]:
         """Yield the run's answer to `query` and each change, until the run ends or is parked."""
+    def read(self, output: Output[_A], *, after: int | str | None = None) -> Iterator[OutputItem[_A]]:
+        """Yield the items of an output in order, as steps write them, until the run ends or is parked."""
     def retry(self) -> None:
         """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
     def fork(self, step: str, *, id: str = "") -> BlockingHandle[_R]:

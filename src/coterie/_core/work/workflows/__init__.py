@@ -7,6 +7,7 @@ recorded, and waits.
 from .batch import Batch, Progress
 from .block import WorkflowBlock
 from .branches import first, gather, uninterrupted
+from .outputs import Output, OutputItem
 from .queries import Query
 from .queues import Queue
 from .records import Head, Status
@@ -23,6 +24,8 @@ __all__ = [
     "Batch",
     "Handle",
     "Head",
+    "Output",
+    "OutputItem",
     "Progress",
     "Query",
     "Queue",

@@ -26,7 +26,7 @@ from .positions import Positions
 from .records import FOREVER_S, Head
 from .signals import Signal
 
-__all__ = ["UNDO_SCOPES", "Body", "Continue", "Ended", "body_here"]
+__all__ = ["UNDO_SCOPES", "Body", "Continue", "Ended", "body_here", "is_in_body"]
 
 R = TypeVar("R")
 
@@ -332,6 +332,11 @@ class Body:
         if self.is_cancelled or self.loop.has_cancelled_a_task:
             return ""
         return next((name for name, each in self._expected if _is_unstarted(each)), "")
+
+
+def is_in_body() -> bool:
+    """Return whether the calling code is the body of a workflow, where it may call `step`."""
+    return (here := CURRENT.get(None)) is not None and isinstance(here.execution, Body)
 
 
 def body_here(what: str) -> Body:

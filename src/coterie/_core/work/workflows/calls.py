@@ -12,7 +12,7 @@ import msgspec
 
 from ...errors import Diverged, Outcome, Parked
 from ...kernel import SelfRecording
-from ...kernel.executions import Failed
+from ...kernel.executions import Execution, Failed
 from ...kernel.retry import Retry
 from ...ports.codec import Codec, is_immutable
 from ...ports.context import RunInfo
@@ -23,6 +23,7 @@ from .signals import Signal
 __all__ = [
     "Arguments",
     "Coro",
+    "FinalError",
     "Recorded",
     "RunningStep",
     "SleepCall",
@@ -36,6 +37,17 @@ __all__ = [
 R = TypeVar("R")
 Coro: TypeAlias = Coroutine[Any, Any, R]
 """Unlike with `Awaitable`, type checkers report one that nobody awaits."""
+
+
+class FinalError(Exception):
+    """A step raises this to fail with `error` at once, as if the app had declared that.
+
+    The body gets a copy of `error` that has its type, and those of its attributes that are plain values.
+    """
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(error)
+        self.error: Exception = error
 
 
 class Arguments(msgspec.Struct, frozen=True):
@@ -160,6 +172,10 @@ class RunOfStep(Protocol):
         """Store the run's answer to a query, and note that the step with this key has given it."""
         ...
 
+    async def write_output(self, step: RunningStep, output: str, value: bytes) -> None:
+        """Append a value to one of the run's outputs."""
+        ...
+
     async def reported(self, key: str, query: str) -> bytes | None:
         """Return the last answer that the step with this key has given to a query."""
         ...
@@ -172,6 +188,8 @@ class RunningStep(msgspec.Struct, frozen=True):
     run: RunOfStep
     call: StepCall
     attempt: int = 1
+    execution: Execution | None = None
+    """That of the attempt. It knows when the function has returned or failed."""
 
     @property
     def run_info(self) -> RunInfo:

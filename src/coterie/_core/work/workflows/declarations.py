@@ -13,6 +13,7 @@ from ...kernel.synchronous import as_async
 from ...ports.context import RunInfo
 from .calls import Coro
 from .failures import FailureHooks
+from .outputs import Output
 from .queries import Query
 from .queues import Queue
 from .signals import Signal
@@ -211,6 +212,10 @@ class WorkflowDeclarations(Declarations):
     def query(self, name: str, tp: type[R]) -> Query[R]:
         """Declare a query: a value of type `tp`, such as progress, that a run publishes for others."""
         return self.declare("query", Query(name, tp))
+
+    def output(self, name: str, tp: type[R]) -> Output[R]:
+        """Declare an output: a stream of values of type `tp`, such as tokens, that a run's steps write."""
+        return self.declare("output", Output(name, tp))
 
     def queue(
         self,

@@ -313,6 +313,7 @@ async def _terminate(runs: Runs, path: str) -> bool:
             await runs.tell_owner(head)
             await run.load()
             await run.load_answers()
+            await run.load_output()
             error = "was terminated without being undone"
             await run.end(status=Status.CANCELLED, cause=cause, error=error, journal=run.history())
             if head.slot:

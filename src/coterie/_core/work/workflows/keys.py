@@ -1,8 +1,8 @@
 """Under which keys the Store keeps the runs of workflows.
 
-What a caller may watch lies below `<app>/run/`: each run's head, its answers to queries, and its mailbox.
-All else lies below `<app>/runs/`, so that an engine need not log its changes. There, one index entry says
-where a run is:
+What a caller may watch lies below `<app>/run/`: each run's head, its answers to queries, the tip of its
+outputs, and its mailbox. All else lies below `<app>/runs/`, so that an engine need not log its changes.
+There, one index entry says where a run is:
 
     timer/<time>/<run>           it waits for that time
     ready/<queue>/<time>/<run>   it waits for a node; see `Head.ready_queue`
@@ -65,6 +65,22 @@ class Keys:
     def answers(self, path: str) -> str:
         """Return the key of a run's answers to queries. A watch of the head covers it too."""
         return f"{self.heads}{path}/answers"
+
+    def output_tip(self, path: str) -> str:
+        """Return the key of the state of a run's outputs. A watch of the head covers it too."""
+        return f"{self.heads}{path}/output"
+
+    def output_pages(self, path: str) -> str:
+        """Return what the keys of the pages of a run's outputs begin with."""
+        return f"{self._rest}output/{path}/"
+
+    def output_page(self, path: str, last: int) -> str:
+        """Return the key of the page whose last item has this id."""
+        return f"{self.output_pages(path)}{last:012}"
+
+    def output_archive(self, path: str) -> str:
+        """Return what the keys of the pieces of a large archive of outputs begin with."""
+        return f"{self._rest}archive/{path}/"
 
     def journal(self, path: str, turn: int) -> str:
         """Return what the keys of the pages of a turn begin with."""

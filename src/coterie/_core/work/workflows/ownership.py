@@ -31,6 +31,7 @@ from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put, Store, version_of
 from .keys import Keys
 from .loop import Stuck
+from .output_log import OutputWriter, Tip, read_items, read_tip
 from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim, pieces_of
 from .records import (
     UNTIL,
@@ -73,6 +74,8 @@ class OwnedRun:
     fences: tuple[Fence, ...] = ()
     is_branching: bool = False
     """Whether calls are in progress in tasks of their own."""
+    output: OutputWriter | None = None
+    """What appends to the run's outputs, once a step has written to one."""
     _has_warned = False
 
     def __init__(self, runs: Runs, head: Head, version: int) -> None:
@@ -368,18 +371,45 @@ class OwnedRun:
         encoded = {name: self.runs.payload_hook.encode(value) for name, value in self.answers.items()}
         return Put(self.runs.keys.answers(self.path), encode(encoded), lease)
 
+    async def load_output(self) -> None:
+        """Continue the run's outputs, and retract what unfinished steps have written. Call `load` first."""
+        entry = await self.answer(partial(self.runs.store.get, self.runs.keys.output_tip(self.path)))
+        if entry is not None:
+            self.output = OutputWriter(self, tip := read_tip(entry.value))
+            if tip.archive:
+                await self.output.begin_again(
+                    await self.answer(partial(read_items, self.runs, self.path, tip))
+                )
+            else:
+                await self.output.retract()
+
+    def step_id(self, position: str) -> str:
+        """Return what identifies a step in the run's outputs."""
+        return f"{self.head.turn}:{position}"
+
+    def is_finished(self, step: str) -> bool:
+        """Return whether the step with this `step_id` will not run again, even after a crash."""
+        turn, _, position = step.partition(":")
+        return int(turn) != self.head.turn or (position in self.records and position not in self._unstored)
+
+    async def _archive_output(self, tip: Tip, lease: int) -> Put:
+        """Return the write of the run's outputs as one value that expires."""
+        keys, items = self.runs.keys, await self.answer(partial(read_items, self.runs, self.path, tip))
+        archive = await self._keep(encode(items), "the output", lease, keys.output_archive(self.path))
+        return Put(keys.output_tip(self.path), encode(replace(tip, open=(), archive=archive)), lease)
+
     async def mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
         """Return the pending signals, and a check that fails if they change."""
         key = self.runs.keys.mail(self.path)
         entry = await self.answer(partial(self.runs.store.get, key))
         return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
 
-    async def _keep(self, value: bytes, what: str, lease: int = 0) -> bytes:
+    async def _keep(self, value: bytes, what: str, lease: int = 0, under: str = "") -> bytes:
         """Return what to keep of a value; raise `Stuck` if it is too large."""
         if self.payloads.is_plain(value):
             return value
         try:
-            return await self.answer(partial(self.payloads.keep, value, lease))
+            return await self.answer(partial(self.payloads.keep, value, lease, under))
         except InvalidArgument as error:
             raise Stuck(f"{what} cannot be stored: {error}") from error
         except Conflict:
@@ -423,7 +453,8 @@ class OwnedRun:
         """Return False if the run's mailbox has changed, or the lease for its head was lost."""
         retention = self.runs.retention_of(ended)
         try:
-            if ended.keep_s == 0 and ended.status is Status.DONE and (ending := await self._discard(mailbox)):
+            is_unwanted = ended.keep_s == 0 and ended.status is Status.DONE and self.output is None
+            if is_unwanted and (ending := await self._discard(mailbox)):
                 later: Sequence[str] = ()
             else:
                 lease = retention.at_hand() or await self.answer(retention.lease)
@@ -457,6 +488,9 @@ class OwnedRun:
         kept = await self._keep(result, "the result of the run", lease)
         journal = ended.journal and await self._keep(ended.journal, "the journal", lease)
         garbage = await self._garbage(arguments, kept, journal)
+        if self.output is not None:
+            entries = await self.answer(partial(read_all, self.runs.store, keys.output_pages(self.path)))
+            garbage += (entry.key for entry in entries)
         # While there may be pages to delete, the owner says under which index entry.
         ended = replace(
             ended, arguments=arguments, result=kept, journal=journal, owner=ended.owner if garbage else ""
@@ -465,6 +499,8 @@ class OwnedRun:
         puts, deletes, checks = ending.puts, ending.deletes, (*ending.checks, mailbox)
         if self.answers:
             puts += (self._put_answers(lease),)
+        if self.output is not None:
+            puts += (await self._archive_output(self.output.tip, lease),)
         if mailbox.version != ABSENT:
             deletes += (mailbox.key,)
         if ended.parent is not None:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
-from ...errors import InvalidArgument
+from ...errors import Diverged, InvalidArgument
 from ...kernel import StepRecord
 from ...kernel.error_registry import ErrorRegistry
+from ...kernel.executions import revive
 from .body import Body
 from .calls import Recorded, StepCall, UndoCall, WaitCall
 from .loop import Stuck
-from .records import CANCEL, UNDO, Detail, Head, read_detail, step_numbers
+from .records import CANCEL, UNDO, Cause, Detail, Head, read_detail, step_numbers
 
 __all__ = ["Playback"]
 
@@ -96,7 +98,13 @@ class Playback:
         if detail.cause is None:
             self.body.answer(call, detail.at, _result(call, record), None)
         else:
-            self.body.answer(call, detail.at, None, self._errors.from_failure(detail.cause.failure))
+            self.body.answer(call, detail.at, None, self._error_of(detail.cause))
+
+    def _error_of(self, cause: Cause) -> Exception:
+        if cause.preserved:
+            with suppress(Diverged):  # This version of the program no longer has its class.
+                return revive(cause.preserved)
+        return self._errors.from_failure(cause.failure)
 
     def _match(self, position: str, record: StepRecord, detail: Detail) -> None:
         """Deliver a record, or note how it differs. Later ones may still match, and need their undo."""

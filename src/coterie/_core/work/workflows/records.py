@@ -14,6 +14,7 @@ import msgspec
 
 from ...errors import InvalidArgument, Outcome, RemoteError
 from ...kernel import StepRecord
+from ...kernel.executions import preserve
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import Carrier, RunInfo
@@ -105,6 +106,17 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the step may have had an effect before, although a declared error keeps its own outcome."""
     traceback: str = ""
     """The end of its traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
+    preserved: bytes = b""
+    """The error with its type and attributes, if a step has raised it as a `FinalError`."""
+
+    def preserving(self, error: Exception) -> Cause:
+        """Return this cause with a copy of the error, unless that is too large."""
+        preserved = preserve(error)
+        return (
+            msgspec.structs.replace(self, preserved=preserved)
+            if len(preserved) <= _MAX_DETAIL_BYTES
+            else self
+        )
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:

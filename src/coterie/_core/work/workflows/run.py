@@ -49,11 +49,12 @@ from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call, Carrier, Isolated, Metadata, own_context
 from ...ports.stepping import within
 from ...ports.store import Commit
-from .calls import RunningStep, StepCall, StepKind
+from .calls import FinalError, RunningStep, StepCall, StepKind
 from .definition import WorkflowDefinition
 from .failures import report_failure
 from .kinds import kind_of
 from .loop import Stuck
+from .output_log import OutputWriter, Tip
 from .ownership import OwnedRun
 from .payloads import check_size
 from .player import Left
@@ -182,6 +183,8 @@ class Run(OwnedRun):
             CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
             if self._saving is not None:
                 await cancel_and_wait([self._saving])
+            if self.output is not None:
+                await self.output.close()
 
     async def _recover(self) -> None:
         """Load what earlier owners recorded, and finish what they left half done."""
@@ -192,6 +195,8 @@ class Run(OwnedRun):
         if self.runs.queries:
             await self.load_answers()
         await self.load()
+        if self.runs.outputs:
+            await self.load_output()
         if self.head.takeovers > _MAX_TAKEOVERS:
             if (recorded := len(self.records) + len(self.journal.keys)) <= self.head.recorded:
                 raise Stuck(f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run")
@@ -249,6 +254,26 @@ class Run(OwnedRun):
             if is_cancelled():
                 raise
 
+    async def write_output(self, step: RunningStep, output: str, value: bytes) -> None:
+        """Implement `RunOfStep.write_output`."""
+        position = step.key.removeprefix(self.journal.prefix)
+        kind = kind_of(step.call.undo if position.endswith(UNDO) else step.call.function)
+        if kind.records_itself or kind.commits_elsewhere:
+            raise InvalidArgument(
+                f"a transaction cannot write to the output {output!r}, because it may run several times",
+                hint="write in another step",
+            )
+        self.output = self.output or OutputWriter(self, Tip())
+        while self.output.is_full:
+            await self.output.flush()
+        if step.execution is None or step.execution.has_left or position in self.records:
+            raise InvalidArgument(f"the step {step.call.name!r} has ended, so it cannot write to {output!r}")
+        self.output.write(output, self.step_id(position), value)
+
+    async def _retract_output(self, position: str) -> None:
+        if self.output is not None:
+            await self.output.retract(self.step_id(position))
+
     # One step.
 
     async def execute(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
@@ -283,6 +308,7 @@ class Run(OwnedRun):
                 return verdict
             if isinstance(error := verdict.error, Lost | Left | Stuck):
                 raise error
+            await self._retract_output(position)
             self.has_stray_keys |= execution.has_called
             if kind.records_itself and (found := await self.committed(position)) is not None:
                 return await self._concluded(found)
@@ -353,7 +379,8 @@ class Run(OwnedRun):
 
         Returns None if it has committed in another database after all. One more attempt gets its result.
         """
-        call, kind, failure = attempt.call, attempt.kind, verdict.error
+        call, kind = attempt.call, attempt.kind
+        failure = verdict.error.error if isinstance(verdict.error, FinalError) else verdict.error
         if kind.parks(verdict, has_effects=attempt.execution.has_effects):
             if isinstance(failure, Parked) and not verdict.tries.deaths:
                 raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
@@ -365,6 +392,8 @@ class Run(OwnedRun):
         if attempt.undoes:
             raise Stuck(f"the step {call.name!r} could not be undone: {text_of(failure)}") from failure
         cause = self._cause(call, kind, failure, unsure=unsure)
+        if isinstance(verdict.error, FinalError):
+            cause = cause.preserving(verdict.error.error)
         has_acted = await self.settle(call, cause)
         if has_acted and kind.commits_elsewhere:
             return None
@@ -388,6 +417,7 @@ class Run(OwnedRun):
         if (found := self.records.get(call.position)) is not None:
             await self.save()
             return await self._concluded(found)
+        await self._retract_output(call.position)
         self.has_stray_keys |= unsure
         if unsure and not call.is_transaction:  # None of its commits may land after its undo.
             await self.save()
@@ -493,7 +523,7 @@ class _Attempt:
         """Call the function, until a time of the loop's clock at the latest. Return the step's record."""
         run, call, execution, runtime = self.run, self.call, self.execution, self.run.runs.runtime
         number = execution.pages.tries.failures + 1
-        step = RunningStep(execution.pages.prefix[:-1], run, call, number)
+        step = RunningStep(execution.pages.prefix[:-1], run, call, number, execution)
         scope = _RecordingStep(self, number) if self.kind.records_itself else execution
         span, context = stepping(trace, self.name, number), run.head.context
         metadata = Metadata(context).with_trace(span.carrier) if span.carrier or context else None
@@ -501,6 +531,8 @@ class _Attempt:
         function = call.undo if self.undoes else call.function
         with span, runtime.operations.begin("undo" if self.undoes else "step", call.name, function):
             result = await execution.run(partial(self._work, step, until), self._is_answer)
+        if run.output is not None:
+            await run.output.flush()
         try:
             check_size(encoded := b"" if self.undoes else encode_result(call.result, result))
         except (*UNENCODABLE, InvalidArgument) as error:
@@ -531,8 +563,8 @@ class _Attempt:
         """Return whether another attempt would end in the same way, as after any end of a child."""
         if isinstance(error, Lost | Left | Stuck) or self.kind.is_a_run or self.run.runs.errors.find(error):
             return True
-        if isinstance(error, RemoteError):
-            return False
+        if isinstance(error, RemoteError | FinalError):
+            return isinstance(error, FinalError)
         return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
 
 

@@ -53,6 +53,7 @@ from .calls import Coro, RunningStep
 from .definition import WorkflowDefinition
 from .keys import Keys
 from .options import Options
+from .outputs import Output
 from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
 from .queues import Queue, run_queues_of, served_as
@@ -154,6 +155,7 @@ class Runs:
         self.keys: Keys = Keys(runtime.app.name)
         self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
         self.queries: Collection[str] = runtime.app.declared(Query)
+        self.outputs: Collection[str] = runtime.app.declared(Output)
         self.queues: Mapping[str, Queue] = run_queues_of(runtime.app)
         self.errors: ErrorRegistry = runtime.app.errors
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
@@ -270,6 +272,7 @@ class Runs:
                 if found:  # The new run takes its place.
                     await self._check_replaceable(found)
                     draft.delete(self.keys.answers(found.path))
+                    draft.delete(self.keys.output_tip(found.path))
                     draft.delete(self.keys.mail(found.path))
                 head = await self.new_head(start)
                 head = self._claimed_at_start(head) if claim else head
@@ -543,8 +546,8 @@ class Runs:
                     return head
         raise AssertionError("changes never end")
 
-    async def _changes(self, path: str) -> AsyncGenerator[Change, None]:
-        """Yield the current head and answers of a run, and then every change to them."""
+    async def changes(self, path: str) -> AsyncGenerator[Change, None]:
+        """Yield the current head of a run and the entries beside it, and then every change to them."""
         key, failures = self.keys.head(path), 0
         while True:
             with suppress(Unavailable):
@@ -556,7 +559,7 @@ class Runs:
                         for change in sorted(batch.changes, key=lambda change: change.key, reverse=True):
                             if change.key == key and change.value is None:
                                 raise _no_run(path)
-                            yield change  # The last answer comes before the end.
+                            yield change  # The last answers and items come before the end.
             failures += 1
             await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=1.0))
 
@@ -575,7 +578,7 @@ class Runs:
     async def follow(self, path: str, query: str) -> AsyncIterator[bytes]:
         """Yield a run's answers to a query, until it ends or is parked."""
         last = None
-        async with aclosing(self._changes(path)) as changes:
+        async with aclosing(self.changes(path)) as changes:
             async for change in changes:
                 if change.value is None:
                     continue
@@ -584,12 +587,12 @@ class Runs:
                     if answer is not None and answer != last:
                         last = answer
                         yield answer
-                elif read_head(change.value).is_settled:
+                elif change.key == self.keys.head(path) and read_head(change.value).is_settled:
                     return
 
     async def heads(self, path: str) -> AsyncGenerator[Head, None]:
         """Yield the state of a run and each change, until it ends or is parked."""
-        async with aclosing(self._changes(path)) as changes:
+        async with aclosing(self.changes(path)) as changes:
             async for change in changes:
                 if change.value is not None and change.key == self.keys.head(path):
                     yield (head := read_head(change.value))

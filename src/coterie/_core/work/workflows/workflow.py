@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import aclosing
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import islice
@@ -44,6 +45,8 @@ from .calls import Coro
 from .definition import WorkflowDefinition
 from .history import Filter, find_runs, fork, terminate
 from .options import Options, check_attributes
+from .output_log import follow_output
+from .outputs import Output, OutputItem
 from .payloads import is_verbatim
 from .queries import Query
 from .queues import Queue
@@ -65,6 +68,7 @@ Ts = TypeVarTuple("Ts")
 _AT_ONCE = 100
 """How many runs `start_many` starts at the same time."""
 _MAX_FOUND = 10_000
+_MAX_ID_DIGITS = 12
 _WAITED = (DeadlineExceeded,)
 """That a run has not ended in time is no outage: code may catch it, and go on."""
 _MAX_STAGED_BYTES = 32_000
@@ -224,6 +228,23 @@ class Handle(Synchronous, Generic[R]):
         """
         async for shown in (await self._runs()).follow(self.path, query.name):
             yield query.codec.decode(shown)
+
+    async def read(
+        self, output: Output[A], *, after: int | str | None = None
+    ) -> AsyncIterator[OutputItem[A]]:
+        """Yield the items of an output in order, as steps write them, until the run ends or is parked.
+
+        It begins with the first item, or `after` the one with that id. That may be given as text, such as
+        the header `Last-Event-ID`. Reading also works after the run has ended, for as long as it is kept.
+        """
+        if not (text := str(after or 0)).isdecimal() or len(text) > _MAX_ID_DIGITS:
+            raise InvalidArgument(f"after= takes the id of an item, not {after!r:.60}")
+        async with aclosing(follow_output(await self._runs(), self.path, int(text))) as batches:
+            async for items in batches:
+                for item in items:
+                    if item.output == output.name:
+                        value = None if item.value is None else output.codec.decode(item.value)
+                        yield OutputItem(item.id, item.step, value, retracts=item.value is None)
 
     async def retry(self) -> None:
         """Restart a failed or cancelled run from the beginning. Does nothing to other runs.

@@ -1,0 +1,198 @@
+"""How the outputs of a run are stored, written and read.
+
+All outputs of a run share one append-only log. The owner writes each batch of items as a page, under the
+run's fence. The same commit updates the `Tip`, which lies beside the head, so that a watch of the head wakes
+readers. They then read the pages from the Store, so a slow reader costs the run nothing. When the run ends,
+the pages are merged into one archive, which expires with the head.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing, suppress
+from contextvars import Context
+from typing import Protocol
+
+import msgspec
+
+from ...errors import TooLarge, Unavailable
+from ...kernel.reading import pages
+from ...ports.background import cancel_and_wait, wait_at_most
+from ...ports.codec import record_decoder
+from ...ports.store import ABSENT, Check, Put
+from .payloads import INLINE_BYTES
+from .records import encode, read_head
+from .runs import Runs
+
+__all__ = ["Item", "OutputWriter", "Tip", "follow_output", "read_items", "read_tip", "stored_items"]
+
+_MAX_BYTES = 16 * 1024 * 1024
+_BATCH_S = 0.05
+"""The shortest time between two batches, unless a step waits for one."""
+_ITEM_BYTES = 10
+"""What an item needs beside its value and its names."""
+
+
+class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An item as it is stored. Without a value, it is a retraction."""
+
+    id: int
+    output: str
+    step: str
+    value: bytes | None
+
+
+class Tip(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The state of a run's log."""
+
+    last: int = 0
+    """The id of the last item."""
+    size: int = 0
+    """About how many bytes the items have."""
+    open: tuple[tuple[str, str], ...] = ()
+    """The outputs and steps whose items would have to be retracted if the step had no record."""
+    dropped: int = 0
+    """The id of the last item that a retry of the run has deleted."""
+    archive: bytes = b""
+    """All items, as a payload, once the run has ended."""
+
+
+read_tip = record_decoder(Tip, "the state of a run's output")
+_read_page = record_decoder(list[Item], "the output of a run")
+
+
+class _Owner(Protocol):
+    """What a writer needs of its run."""
+
+    runs: Runs
+    path: str
+
+    async def commit(self, puts: tuple[Put, ...], *checks: Check) -> bool: ...
+
+    def is_finished(self, step: str) -> bool: ...
+
+
+class OutputWriter:
+    """Appends to the log of a run that this node owns."""
+
+    def __init__(self, run: _Owner, tip: Tip) -> None:
+        self.tip: Tip = tip
+        """As it was stored last."""
+        self._run = run
+        self._last, self._size, self._open = tip.last, tip.size, dict.fromkeys(tip.open)
+        self._pending: list[Item] = []
+        self._batched_size = tip.size
+        self._batch: asyncio.Task[None] | None = None  # The latest one. It waits for the one before.
+        self._hurry = asyncio.Event()
+        self._next_batch_at = 0.0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a writer has to `flush` first."""
+        return self._size - self._batched_size >= INLINE_BYTES
+
+    def write(self, output: str, step: str, value: bytes) -> None:
+        """Add a value to the next batch. Raises `TooLarge` if the log is at its limit."""
+        if self._size + len(value) > _MAX_BYTES:
+            raise TooLarge(
+                f"the outputs of the run {self._run.path} have reached their limit of {_MAX_BYTES >> 20} MiB",
+                hint="write less, or continue the work in another run",
+            )
+        self._open[output, step] = None
+        self._append(output, step, value)
+
+    async def retract(self, step: str = "") -> None:
+        """Store a retraction in each output that a step has written to; by default, each unfinished step."""
+        for output, writer in list(self._open):
+            if writer == step if step else not self._run.is_finished(writer):
+                del self._open[output, writer]
+                self._append(output, writer, None)
+        await self.flush()
+
+    async def begin_again(self, archived: Iterable[Item]) -> None:
+        """Retract and delete the items of a run that had ended, and is now being retried."""
+        self.tip = Tip(last=self._last, dropped=self._last)
+        self._open, self._size, self._batched_size = {}, 0, 0
+        for output, step in dict.fromkeys((item.output, item.step) for item in archived):
+            self._append(output, step, None)
+        await self.flush()
+
+    async def flush(self) -> None:
+        """Return once all items are stored. Raises `Lost` if the run has another owner."""
+        if self._pending:
+            self._hurry.set()
+        if self._batch is not None:
+            await asyncio.shield(self._batch)
+
+    async def close(self) -> None:
+        """Stop writing."""
+        if self._batch is not None:
+            await cancel_and_wait([self._batch])
+
+    def _append(self, output: str, step: str, value: bytes | None) -> None:
+        if not self._pending:
+            self._batch = asyncio.create_task(self._store_batch(self._batch), context=Context())
+        self._last += 1
+        self._size += len(value or b"") + len(output) + len(step) + _ITEM_BYTES
+        self._pending.append(Item(self._last, output, step, value))
+
+    async def _store_batch(self, previous: asyncio.Task[None] | None) -> None:
+        run, runs, loop = self._run, self._run.runs, asyncio.get_running_loop()
+        if previous is not None:
+            await previous
+        if (pause_s := self._next_batch_at - loop.time()) > 0:
+            await wait_at_most(self._hurry, pause_s)
+        self._hurry.clear()
+        self._next_batch_at = loop.time() + _BATCH_S
+        items, self._pending, self._batched_size = self._pending, [], self._size
+        self._open = {each: None for each in self._open if not run.is_finished(each[1])}
+        tip = Tip(self._last, self._size, tuple(self._open), self.tip.dropped)
+        page = Put(runs.keys.output_page(run.path, tip.last), runs.payload_hook.encode(encode(items)))
+        # The check refuses a copy of this commit that arrives late, and would set the tip back.
+        await run.commit((page, Put(runs.keys.output_tip(run.path), encode(tip))), Check(page.key, ABSENT))
+        self.tip = tip
+
+
+async def read_items(runs: Runs, path: str, tip: Tip, after: int = 0) -> list[Item]:
+    """Return the items after an id, without a gap. Some are missing at the end if the run has just ended."""
+    items: list[Item] = []
+    if tip.archive:
+        items = _read_page(await runs.payloads(path).read(tip.archive))
+        return [item for item in items if item.id > after]
+    after = max(after, tip.dropped)
+    prefix, start = runs.keys.output_pages(path), runs.keys.output_page(path, after)
+    async for entries in pages(runs.store, prefix, after=start):
+        for entry in entries:
+            page = _read_page(runs.payload_hook.decode(entry.value))
+            if page[0].id > after + len(items) + 1:  # The owner is deleting the pages.
+                return items
+            items += (item for item in page if item.id > after)
+    return items
+
+
+async def stored_items(runs: Runs, path: str) -> list[Item]:
+    """Return the items that a run has written so far."""
+    entry = await runs.store.get(runs.keys.output_tip(path))
+    return [] if entry is None else await read_items(runs, path, read_tip(entry.value))
+
+
+async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[Item], None]:
+    """Yield the items after an id, as they are stored, until the run has ended or is parked."""
+    async with aclosing(runs.changes(path)) as changes:
+        async for change in changes:
+            if change.value is None:
+                continue
+            if change.key == runs.keys.head(path) and read_head(change.value).is_settled:
+                return
+            if change.key == runs.keys.output_tip(path) and (tip := read_tip(change.value)).last > after:
+                items = await _read_patiently(runs, path, tip, after)
+                after = items[-1].id if items else after
+                yield items
+
+
+async def _read_patiently(runs: Runs, path: str, tip: Tip, after: int) -> list[Item]:
+    while True:
+        with suppress(Unavailable):
+            return await read_items(runs, path, tip, after)
+        await asyncio.sleep(0.5)

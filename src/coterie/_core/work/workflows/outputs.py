@@ -1,0 +1,72 @@
+"""`app.output`: a stream of values that the steps of a run write, such as the tokens of a language model."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import msgspec
+
+from ...errors import InvalidArgument, TooLarge
+from ...kernel import checked_name
+from ...kernel.synchronous import Synchronous, forms
+from ...ports.codec import UNENCODABLE, Codec, codec_for
+from ...ports.context import CURRENT
+from .calls import RunningStep
+from .payloads import INLINE_BYTES
+
+__all__ = ["Output", "OutputItem"]
+
+R = TypeVar("R")
+
+
+class OutputItem(msgspec.Struct, Generic[R], frozen=True):
+    """A value that a step has written, or the retraction of all values that the step has written so far."""
+
+    id: int
+    """It grows with each item of the run. Pass it as `after` to continue reading from here."""
+    step: str
+    """Identifies the step within the run. It is the same in each attempt."""
+    value: R | None
+    """None if this is a retraction."""
+    retracts: bool = False
+    """Whether the step's attempt has failed. The reader then drops the earlier items with this `step`."""
+
+
+class Output(Synchronous, Generic[R]):
+    """A stream of values that steps write while they work. `handle.read(output)` reads it."""
+
+    def __init__(self, name: str, tp: type[R]) -> None:
+        self.name: str = checked_name("an output", name)
+        self.codec: Codec[R] = codec_for(tp)
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> forms.BlockingOutput[R]: ...
+
+    def __repr__(self) -> str:
+        return f"<output {self.name}>"
+
+    async def write(self, value: R) -> None:
+        """Append a value of up to 32 KiB to the output of the run, from within a step or a task.
+
+        This usually returns at once. The value is stored within about 50 ms, and always before the step's
+        result. Raises `TooLarge` once the outputs of the run have 16 MiB together, and `InvalidArgument` in
+        the body of a workflow, in a transaction and in a worker process.
+        """
+        here = CURRENT.get(None)
+        if here is None or not isinstance(step := here.work, RunningStep):
+            raise InvalidArgument(
+                f"{self.name}.write(...) is for a step of a workflow, or for a task without process=True",
+                hint="in the body of a workflow, write in a function that you pass to step(...)",
+            )
+        try:
+            encoded = self.codec.encode(self.codec.validate(value))
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"the output {self.name!r}: {error}") from error
+        if len(encoded) > INLINE_BYTES:
+            raise TooLarge(
+                f"an item of the output {self.name!r} has {len(encoded)} bytes; the limit is {INLINE_BYTES}",
+                hint="write it in parts",
+            )
+        await step.run.write_output(step, self.name, encoded)
