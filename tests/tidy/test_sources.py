@@ -31,10 +31,12 @@ MAY_ASK_THE_MACHINE += (
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += [
+    "agents",
     "celery",
     "django",
     "eth_account",
     "eth_utils",
+    "pydantic_ai",
     "pyspark",
     "sqlalchemy",
     "watchfiles",

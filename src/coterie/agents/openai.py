@@ -1,0 +1,253 @@
+"""The adapter for openai-agents. It copies an agent, so that its model, tools and MCP servers use steps."""
+
+# ruff: noqa: A002 - the framework passes `input` by name
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import Any, TypeVar, cast
+
+import openai
+from agents import (
+    Agent,
+    AgentsException,
+    FunctionTool,
+    Handoff,
+    Model,
+    ModelBehaviorError,
+    ModelProvider,
+    ModelResponse,
+    MultiProvider,
+    ToolOutputFileContent,
+    ToolOutputImage,
+    ToolOutputText,
+    Usage,
+)
+from agents.items import TResponseStreamEvent
+from agents.mcp import MCPServer
+from agents.tool_context import ToolContext
+from mcp.types import CallToolResult
+from mcp.types import Tool as McpTool
+from openai.types.responses import Response, ResponseCompletedEvent
+from pydantic import TypeAdapter
+from pydantic_core import from_json, to_json
+
+from coterie import Output, Retry
+from coterie.lowlevel import is_in_body
+
+from .steps import RETRY, ToolOptions, is_transient, record, write_token
+
+__all__ = ["durable"]
+
+C = TypeVar("C")
+T = TypeVar("T")
+
+_RESPONSE = TypeAdapter(ModelResponse)
+_MCP_TOOLS = TypeAdapter(list[McpTool])
+_MCP_RESULT = TypeAdapter(CallToolResult)
+
+
+def durable(
+    agent: Agent[C],
+    *,
+    output: Output[str] | None = None,
+    tools: Mapping[str, ToolOptions] = {},
+    retry: Retry = RETRY,
+    provider: ModelProvider | None = None,
+) -> Agent[C]:
+    """Return a copy of `agent` whose calls of models and tools are steps, in the body of a workflow.
+
+        result = await Runner.run(durable(agent), question)
+
+    That includes the agents that it hands off to. Elsewhere the copy runs as usual. The model's text is
+    written to `output` as it arrives. `tools` has the options of tools by their names, and `retry` says how a
+    failed call of the model is retried. `provider` finds the models that agents name by a string, in place of
+    `RunConfig.model_provider`.
+    """
+    return _Adapter(output, tools, ToolOptions(retry=retry), provider or MultiProvider()).agent(agent)
+
+
+@dataclass
+class _Adapter:
+    output: Output[str] | None
+    tools: Mapping[str, ToolOptions]
+    default: ToolOptions
+    provider: ModelProvider
+    copies: dict[int, tuple[Agent[Any], Agent[Any]]] = field(default_factory=dict)
+    """Each agent with its copy, by `id`. Handoffs may form a cycle."""
+
+    def agent(self, agent: Agent[C]) -> Agent[C]:
+        if isinstance(agent.model, _Model):
+            return agent
+        if id(agent) not in self.copies:
+            made = agent.clone(
+                model=_Model(agent, self),
+                model_settings=agent.model_settings,
+                tools=[self._tool(each) if isinstance(each, FunctionTool) else each for each in agent.tools],
+                mcp_servers=[cast("MCPServer", _Server(each, self)) for each in agent.mcp_servers],
+            )
+            self.copies[id(agent)] = agent, made
+            made.handoffs = [
+                self.agent(each) if isinstance(each, Agent) else self._handoff(each)
+                for each in agent.handoffs
+            ]
+        return self.copies[id(agent)][1]
+
+    def _handoff(self, handoff: Handoff[C, Any]) -> Handoff[C, Any]:
+        async def invoke(context: Any, arguments: str) -> Agent[Any]:
+            return self.agent(await handoff.on_invoke_handoff(context, arguments))
+
+        made = copy.copy(handoff)
+        made.on_invoke_handoff = invoke
+        return made
+
+    def _tool(self, tool: FunctionTool) -> FunctionTool:
+        async def work(context: ToolContext[Any], arguments: str) -> str:
+            result = await tool.on_invoke_tool(context, arguments)
+            return to_json(result if tool.output_json_schema else _as_the_model_sees_it(result)).decode()
+
+        async def invoke(context: ToolContext[Any], arguments: str) -> object:
+            if not is_in_body():
+                return await tool.on_invoke_tool(context, arguments)
+            options = self.tools.get(tool.name, ToolOptions())
+            try:
+                given = dict(json.loads(arguments or "{}"))
+            except (TypeError, ValueError):  # The tool will not run, so there is nothing to undo.
+                given, options = {}, ToolOptions()
+            stored = await record(
+                partial(work, context, arguments),
+                name=f"tool {tool.name}",
+                key=context.tool_call_id,
+                options=options,
+                is_final=_is_final,
+                arguments=given,
+                interruptible=tool.timeout_seconds is not None,
+            )
+            return from_json(stored)
+
+        made = copy.copy(tool)
+        made.on_invoke_tool = invoke
+        return made
+
+
+class _Model(Model):
+    """The model of an agent. A call is keyed by the length of its input, which grows with each turn."""
+
+    def __init__(self, agent: Agent[Any], adapter: _Adapter) -> None:
+        self._agent, self._adapter = agent, adapter
+
+    @cached_property
+    def _model(self) -> Model:
+        model = self._agent.model
+        return model if isinstance(model, Model) else self._adapter.provider.get_model(model)
+
+    async def get_response(
+        self, system_instructions: str | None, input: Any, *args: Any, **kwargs: Any
+    ) -> ModelResponse:
+        async def ask() -> ModelResponse:
+            if self._adapter.output is None:
+                return await self._model.get_response(system_instructions, input, *args, **kwargs)
+            return await self._stream(system_instructions, input, *args, **kwargs)
+
+        return await self._call(ask, input)
+
+    async def stream_response(
+        self,
+        system_instructions: str | None,
+        input: Any,
+        *args: Any,
+        **kwargs: Any,
+    ) -> AsyncIterator[TResponseStreamEvent]:
+        if not is_in_body():
+            async for event in self._model.stream_response(system_instructions, input, *args, **kwargs):
+                yield event
+            return
+        whole = await self._call(partial(self._stream, system_instructions, input, *args, **kwargs), input)
+        response = Response.model_construct(
+            id=whole.response_id or "", output=whole.output, usage=whole.usage
+        )
+        yield ResponseCompletedEvent.model_construct(
+            type="response.completed", response=response, sequence_number=0
+        )
+
+    async def _call(self, ask: Callable[[], Awaitable[ModelResponse]], given: Any) -> ModelResponse:
+        name, turn = f"model of {self._agent.name}", 1 if isinstance(given, str) else len(given)
+        return await _recorded(
+            ask, _RESPONSE, name=name, key=turn, options=self._adapter.default, interruptible=True
+        )
+
+    async def _stream(self, *args: Any, **kwargs: Any) -> ModelResponse:
+        """Stream a response, write its text to the output, and return the whole of it."""
+        response, items = None, []
+        async for event in self._model.stream_response(*args, **kwargs):
+            if event.type == "response.output_text.delta" and self._adapter.output is not None:
+                await write_token(self._adapter.output, event.delta)
+            elif event.type == "response.output_item.done":
+                items.append(event.item)
+            elif event.type == "response.completed":
+                response = event.response
+        if response is None:
+            raise ModelBehaviorError("the model's stream has ended without a complete response")
+        tokens = {} if response.usage is None else dict(response.usage)
+        usage = Usage(requests=1, **{name: each for name, each in tokens.items() if hasattr(Usage(), name)})
+        return ModelResponse(output=response.output or items, usage=usage, response_id=response.id)
+
+
+class _Server:
+    """An MCP server whose tools are listed and called in steps."""
+
+    def __init__(self, server: MCPServer, adapter: _Adapter) -> None:
+        self._server, self._adapter = server, adapter
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._server, name)
+
+    async def list_tools(self, *args: Any, **kwargs: Any) -> list[McpTool]:
+        ask, name = partial(self._server.list_tools, *args, **kwargs), f"tools of {self._server.name}"
+        return await _recorded(ask, _MCP_TOOLS, name=name, key="", options=ToolOptions(), interruptible=True)
+
+    async def call_tool(
+        self, tool_name: str, arguments: dict[str, Any] | None, **kwargs: Any
+    ) -> CallToolResult:
+        # The framework does not pass on the id of the call. The arguments identify it as well.
+        return await _recorded(
+            partial(self._server.call_tool, tool_name, arguments, **kwargs),
+            _MCP_RESULT,
+            name=f"tool {tool_name}",
+            key=[self._server.name, json.dumps(arguments, sort_keys=True)],
+            options=self._adapter.tools.get(tool_name, ToolOptions()),
+            arguments=arguments or {},
+        )
+
+
+async def _recorded(ask: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **how: Any) -> T:
+    """Return what `ask` returns; in the body of a workflow, through a step. `how` is for `record`."""
+
+    async def work() -> str:
+        return kind.dump_json(await ask(), by_alias=True, exclude_unset=True).decode()
+
+    return kind.validate_json(await record(work, is_final=_is_final, **how)) if is_in_body() else await ask()
+
+
+def _as_the_model_sees_it(result: object) -> object:
+    """Return the result of a tool as a JSON value. The model gets the `str` of any other object."""
+    parts = result if isinstance(result, list) else [result]
+    if parts and all(
+        isinstance(each, ToolOutputText | ToolOutputImage | ToolOutputFileContent) for each in parts
+    ):
+        return [each.model_dump(exclude_none=True) for each in parts]
+    with suppress(TypeError, ValueError):
+        if repr(json.loads(json.dumps(result))) == repr(result):
+            return result
+    return str(result)
+
+
+def _is_final(error: Exception) -> bool:
+    if isinstance(error, openai.APIStatusError):
+        return not is_transient(error.status_code)
+    return isinstance(error, AgentsException)

@@ -1,0 +1,89 @@
+"""What both adapters share: how a call of a model or a tool becomes a step."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from coterie import Output, Retry, current_run, step
+from coterie.errors import CoterieError
+from coterie.lowlevel import FinalError, as_async, running_step_key
+
+__all__ = ["RETRY", "ToolOptions", "is_transient", "record", "write_token"]
+
+RETRY = Retry(attempts=10)
+"""The default of steps. The adapters have to know it, to recognize the last attempt."""
+_TRANSIENT_STATUSES = frozenset({408, 409, 429})
+_SERVER_ERROR = 500
+
+
+@dataclass(frozen=True, kw_only=True)
+class ToolOptions:
+    """The options of the step in which a tool runs. See `coterie.step`."""
+
+    undo: Callable[..., object] | None = None
+    """Called with the tool's arguments as keywords, if the run later fails or is cancelled. It is also called
+    if the tool has failed, so it must be correct if the tool had no effect."""
+    retry: Retry = RETRY
+    timeout_s: float | None = None
+    """How long each attempt may take."""
+
+
+def is_transient(status: int) -> bool:
+    """Return whether a request that a provider has refused with this HTTP status may succeed later."""
+    return status in _TRANSIENT_STATUSES or status >= _SERVER_ERROR
+
+
+async def record(
+    work: Callable[[], Awaitable[str]],
+    *,
+    name: str,
+    key: object,
+    options: ToolOptions,
+    is_final: Callable[[Exception], bool],
+    arguments: Mapping[str, Any] = {},
+    interruptible: bool = False,
+) -> str:
+    """Call `work` as a step, and return the JSON that it returns. `arguments` are for the undo.
+
+    An error that `is_final` is not retried. The body gets the last error with its own type, because
+    frameworks choose by the type what to do next, such as to ask another model.
+    """
+
+    async def attempt() -> str:
+        try:
+            return await work()
+        except CoterieError:
+            raise
+        except Exception as error:
+            if is_final(error) or current_run().attempt >= options.retry.attempts:
+                raise FinalError(error) from error
+            raise
+
+    return await step(
+        attempt,
+        name=name,
+        key=key,
+        undo=None if options.undo is None else _with_arguments(options.undo, arguments),
+        retry=options.retry,
+        timeout_s=options.timeout_s,
+        interruptible=interruptible,
+    )
+
+
+def _with_arguments(
+    function: Callable[..., object], arguments: Mapping[str, Any]
+) -> Callable[[], Awaitable[None]]:
+    """Return a call of a function. Unlike with a `partial`, the arguments need not be plain values."""
+
+    async def call() -> None:
+        await as_async(function)(**arguments)
+
+    return call
+
+
+async def write_token(output: Output[str], text: str) -> None:
+    """Write a part of a model's answer, unless the agent runs outside of any run."""
+    if text and running_step_key():
+        await output.write(text)

@@ -1,0 +1,270 @@
+"""Unchanged agents of both frameworks, in workflows."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import agents
+import httpx
+import openai
+import pydantic_ai
+import pytest
+from pydantic_ai.exceptions import ModelHTTPError
+from scripted import Ask, Turn, on_openai_agents, on_pydantic_ai, openai_model
+
+from coterie import App, Retry, receive, step
+from coterie._core.kernel import read_all
+from coterie.agents import ToolOptions
+from coterie.agents.openai import durable
+from coterie.errors import Cancelled, Parked, RemoteError
+from coterie.testing import Cluster, run_workflow
+
+Framework = Callable[..., Ask]
+on_both = pytest.mark.parametrize("framework", [on_pydantic_ai, on_openai_agents])
+QUICKLY = Retry(attempts=3, base_s=0.001)
+
+
+def in_a_workflow(app: App, ask: Callable[[], Any]) -> Any:
+    async def chat() -> str:
+        return str(await ask())
+
+    return app.workflow(chat)
+
+
+def two_refunds(results: list[str]) -> Turn:
+    if results:
+        return f"Done: {', '.join(results)}", []
+    return "Wait. ", [("refund", {"order": "a"}), ("refund", {"order": "b"})]
+
+
+def refusal(framework: Framework, status: int) -> Exception:
+    if framework is on_pydantic_ai:
+        return ModelHTTPError(status, "model")
+    response: Any = httpx.Response(status, request=httpx.Request("POST", "http://provider"))
+    return openai.APIStatusError("refused", response=response, body=None)
+
+
+@pytest.mark.parametrize("streams", [False, pytest.param(True, marks=pytest.mark.slow)])
+@on_both
+async def test_a_crash_at_any_write_repeats_no_finished_call(framework: Framework, streams: bool) -> None:
+    app, calls = App("agent"), list[str]()
+    tokens, refunds = app.output("tokens", str), app.map("refunds", int)
+
+    def script(results: list[str]) -> Turn:
+        calls.append(f"model {len(results)}")
+        return two_refunds(results)
+
+    async def refund(order: str) -> str:
+        calls.append("tool")
+        await refunds.update(order, lambda count: count + 1, default=0)
+        return order
+
+    chat = in_a_workflow(app, framework(script, [refund], output=tokens if streams else None))
+
+    async def check() -> None:
+        # Only what was in progress runs again: one call of the model, or the two tools.
+        again = Counter(calls) - Counter(["model 0", "tool", "tool", "model 2"])
+        assert again <= Counter(tool=2) or again.total() == 1
+        assert calls == sorted(calls, key=["model 0", "tool", "model 2"].index)
+        assert (await refunds.get("a"), await refunds.get("b")) == (1, 1)
+        calls.clear()
+        texts: dict[str, str] = {}
+        async for item in chat.handle((await chat.find())[0].id).read(tokens):
+            texts[item.step] = "" if item.value is None else texts.get(item.step, "") + item.value
+        assert [*texts.values()] == ["Wait. ", "Done: a, b"] * streams
+
+    assert await run_workflow(app, chat, check=check) == "Done: a, b"
+
+
+@on_both
+async def test_tools_run_in_parallel_and_are_undone_with_their_arguments(framework: Framework) -> None:
+    app, both, undone = App("agent"), asyncio.Barrier(2), list[str]()
+    never, answered = app.signal("never", bool), app.query("answered", str)
+
+    async def refund(order: str) -> str:
+        await both.wait()
+        return order
+
+    def take_back(order: str) -> None:
+        undone.append(order)
+
+    ask = framework(two_refunds, [refund], tools={"refund": ToolOptions(undo=take_back)})
+
+    @app.workflow
+    async def chat() -> None:
+        answered.set(await ask())
+        await receive(never)
+
+    async with Cluster(app, nodes=1):
+        run = await chat.start()
+        assert await anext(run.follow(answered)) == "Done: a, b"
+        await run.cancel()
+        with pytest.raises(Cancelled):
+            await run.result()
+    assert sorted(undone) == ["a", "b"]
+
+
+@pytest.mark.parametrize(("status", "attempts"), [(401, 1), (429, 3)])
+@on_both
+async def test_an_error_of_the_provider_keeps_its_type(
+    framework: Framework, status: int, attempts: int
+) -> None:
+    app, calls = App("agent"), list[object]()
+
+    def script(results: list[str]) -> Turn:
+        calls.append(results)
+        raise refusal(framework, status)
+
+    ask = framework(script, [], retry=QUICKLY)
+
+    @app.workflow
+    async def chat(catches: bool) -> int:
+        try:
+            await ask()
+        except (ModelHTTPError, openai.APIStatusError) as error:
+            if not catches:
+                raise
+            return error.status_code
+        return 0
+
+    async with Cluster(app, nodes=1):
+        assert (await chat(True), len(calls)) == (status, attempts)
+        with pytest.raises(RemoteError, match=r"refused|status_code"):
+            await chat(False)
+
+
+async def test_a_request_to_retry_reaches_the_model_and_a_bad_result_says_why() -> None:
+    app = App("agent")
+
+    def refund(order: str) -> Any:
+        assert threading.current_thread() is not threading.main_thread()
+        if order == "a":
+            raise pydantic_ai.ModelRetry("no such order")
+        return object()
+
+    def script(results: list[str]) -> Turn:
+        return "", [("refund", {"order": "b" if results == ["no such order"] else "a"})]
+
+    chat = in_a_workflow(app, on_pydantic_ai(script, [refund]))
+    async with Cluster(app, nodes=1):
+        with pytest.raises(RemoteError, match=r"the result of \S+refund cannot be stored"):
+            await chat()
+
+
+@pytest.mark.parametrize("change", ["prompt", "new tool", "removed tool"])
+@on_both
+async def test_an_open_run_continues_after_a_change_unless_it_has_used_what_is_gone(
+    framework: Framework, change: str
+) -> None:
+    app = App("agent")
+    go_on, answered = app.signal("go_on", bool), app.query("answered", str)
+
+    def refund(order: str) -> str:
+        return order
+
+    def other() -> str:
+        return ""
+
+    versions = [framework(two_refunds, [refund], "Be kind.")]
+
+    @app.workflow
+    async def chat() -> str:
+        answered.set(answer := await versions[-1]())
+        await receive(go_on)
+        return answer
+
+    async with Cluster(app, nodes=1) as cluster:
+        run = await chat.start()
+        await anext(run.follow(answered))
+        await cluster.stop(0)
+        tools = {"prompt": [refund], "new tool": [refund, other], "removed tool": [other]}[change]
+        versions.append(framework(lambda _: ("It has asked again.", []), tools, "Be brief."))
+        await cluster.add()
+        await run.signal(go_on, True)
+        if change == "removed tool":
+            with pytest.raises(Parked, match="refund"):
+                await run.result()
+        else:
+            assert await run.result() == "Done: a, b"
+
+
+@pytest.mark.slow
+@on_both
+async def test_the_stored_bytes_grow_in_proportion_to_the_turns(framework: Framework) -> None:
+    async def stored_after(turns: int) -> int:
+        app = App("agent")
+
+        async def look() -> str:
+            return "x" * 100
+
+        chat = in_a_workflow(
+            app, framework(lambda seen: ("Hm.", [("look", {})] * (len(seen) < turns)), [look])
+        )
+        async with Cluster(app, nodes=1, lease_s=60) as cluster:
+            await chat()
+            return sum(
+                len(each.value) for each in await read_all(cluster.nodes[0].runtime.ports.store, "agent/")
+            )
+
+    assert 9 < await stored_after(200) / await stored_after(20) < 11
+
+
+@on_both
+async def test_outside_of_a_workflow_the_agent_runs_as_usual(framework: Framework) -> None:
+    async def refund(order: str) -> str:
+        return order
+
+    assert await framework(two_refunds, [refund], output=App("agent").output("tokens", str))() == "Done: a, b"
+
+
+@pytest.mark.parametrize("wrap", [lambda agent: agent, agents.handoff])
+async def test_openai_agents_hands_off_and_waits_for_an_approval(wrap: Callable[[Any], Any]) -> None:
+    app, refunded = App("agent"), list[str]()
+    approved = app.signal("approved", bool)
+
+    @agents.function_tool(needs_approval=True)
+    def refund(order: str) -> str:
+        refunded.append(order)
+        return "refunded"
+
+    def bill(results: list[str]) -> Turn:
+        return (results[-1], []) if len(results) > 1 else ("", [("refund", {"order": "a"})])
+
+    billing = agents.Agent("billing", model=openai_model(bill), tools=[refund])
+    triage = agents.Agent("triage", model=openai_model(lambda _: ("", [("transfer_to_billing", {})])))
+    triage.handoffs, billing.handoffs = [wrap(billing)], [triage]
+    agent = durable(triage)
+
+    @app.workflow
+    async def chat() -> str:
+        result = await agents.Runner.run(agent, "Hello")
+        while result.interruptions:
+            state = result.to_state()
+            for call in result.interruptions:
+                (state.approve if await receive(approved) else state.reject)(call)
+            result = await agents.Runner.run(agent, state)
+        return str(result.final_output)
+
+    assert "not approved" in await run_workflow(app, chat, signals=[(approved, False)], crash_at="")
+    assert not refunded
+    assert await run_workflow(app, chat, signals=[(approved, True)]) == "refunded"
+
+
+async def test_openai_agents_streams_in_a_body_and_uses_an_agent_as_a_tool() -> None:
+    app = App("agent")
+    inner = agents.Agent("inner", model=openai_model(lambda _: ("inner answer", [])))
+    model = openai_model(lambda seen: (seen[0], []) if seen else ("", [("ask", {"input": "?"})]))
+    agent = durable(agents.Agent("outer", model=model, tools=[inner.as_tool("ask", "Asks.")]))
+
+    @app.workflow
+    async def chat() -> str:
+        result = agents.Runner.run_streamed(agent, "Hello")
+        async for _ in result.stream_events():
+            pass
+        return await step(str.upper, str(result.final_output))
+
+    assert await run_workflow(app, chat, crash_at="") == "INNER ANSWER"
