@@ -15,7 +15,7 @@ import asyncio
 import statistics
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -53,7 +53,7 @@ async def look_up(order: int) -> str:
     return f"order {order} has shipped"
 
 
-def conversation(tool: Any, *capabilities: Any) -> Callable[[], Awaitable[str]]:
+def conversation(tool: Any, *capabilities: Any) -> Callable[[], Coroutine[Any, Any, str]]:
     """Return a function that holds one conversation."""
     agent = Agent(FunctionModel(model), name="support", tools=[tool], capabilities=capabilities)
 

@@ -5,7 +5,7 @@
     coterie sim examples/support_agent.py             no order is refunded twice, whatever happens
 
 Kill the server at any time, and start it again: the page ends with the right text. The model is a script that
-needs no network. For a real one, set the variable MODEL, such as `openai:gpt-5`, and that provider's key.
+needs no network. For a real one, set the variable MODEL, such as `openai:gpt-5.2`, and that provider's key.
 A real shop would also check who may read a chat, and who may approve a refund.
 """
 
@@ -28,6 +28,7 @@ from pydantic_ai import (
     ModelMessage,
     RunContext,
     ToolReturnPart,
+    UserPromptPart,
 )
 from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
@@ -62,7 +63,7 @@ def database() -> Iterator[None]:
 
 async def script(messages: list[ModelMessage], _: AgentInfo) -> AsyncIterator[str | DeltaToolCalls]:
     """Stand in for a model: refund the order that the question ends with, and tell the result."""
-    last = messages[-1].parts[-1]
+    [last] = [part for part in messages[-1].parts if isinstance(part, ToolReturnPart | UserPromptPart)]
     is_over = isinstance(last, ToolReturnPart)
     text = f"Thank you for waiting. {last.content}" if is_over else "I am sorry about that. Let me refund it."
     for word in text.split():
@@ -72,12 +73,13 @@ async def script(messages: list[ModelMessage], _: AgentInfo) -> AsyncIterator[st
         yield {1: DeltaToolCall("refund", json.dumps({"order_id": int(str(last.content).split()[-1])}))}
 
 
-async def ask_a_person(_: RunContext[None], requests: DeferredToolRequests) -> DeferredToolResults:
+async def ask_a_person(_: RunContext[object], requests: DeferredToolRequests) -> DeferredToolResults:
     """Wait for a decision on each call. This runs in the body of the workflow, so it may take days."""
     results = DeferredToolResults()
     for call in requests.approvals:
         await step(tokens.write, f"\n[Approve the refund of order {call.args_as_dict()['order_id']}?]\n")
-        results.approvals[call.tool_call_id] = bool(await receive(approved, timeout_s=7 * 86_400))
+        decision = await receive(approved, timeout_s=7 * 86_400)
+        results.approvals[call.tool_call_id] = bool(decision)
     return results
 
 

@@ -8,9 +8,9 @@ import copy
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
 from functools import cached_property, partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar, cast, get_type_hints
 
 import openai
 from agents import (
@@ -27,20 +27,23 @@ from agents import (
     ToolOutputImage,
     ToolOutputText,
     Usage,
+    UserError,
 )
+from agents.function_schema import function_schema
 from agents.items import TResponseStreamEvent
 from agents.mcp import MCPServer
 from agents.tool_context import ToolContext
 from mcp.types import CallToolResult
 from mcp.types import Tool as McpTool
 from openai.types.responses import Response, ResponseCompletedEvent
-from pydantic import TypeAdapter
+from pydantic import BaseModel, TypeAdapter
 from pydantic_core import from_json, to_json
 
 from coterie import Output, Retry
+from coterie.errors import InvalidConfiguration
 from coterie.lowlevel import is_in_body
 
-from .steps import RETRY, ToolOptions, is_transient, record, write_token
+from .steps import RETRY, ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 
 __all__ = ["durable"]
 
@@ -69,7 +72,12 @@ def durable(
     failed call of the model is retried. `provider` finds the models that agents name by a string, in place of
     `RunConfig.model_provider`.
     """
-    return _Adapter(output, tools, ToolOptions(retry=retry), provider or MultiProvider()).agent(agent)
+    adapter = _Adapter(output, tools, ToolOptions(retry=retry), provider or MultiProvider())
+    made = adapter.agent(agent)
+    known = [each for _, each in adapter.copies.values()]
+    if not any(each.mcp_servers or Handoff in map(type, each.handoffs) for each in known):
+        warn_of_unknown_tools(tools, (tool.name for each in known for tool in each.tools))
+    return made
 
 
 @dataclass
@@ -107,32 +115,60 @@ class _Adapter:
         return made
 
     def _tool(self, tool: FunctionTool) -> FunctionTool:
-        async def work(context: ToolContext[Any], arguments: str) -> str:
-            result = await tool.on_invoke_tool(context, arguments)
-            return to_json(result if tool.output_json_schema else _as_the_model_sees_it(result)).decode()
-
-        async def invoke(context: ToolContext[Any], arguments: str) -> object:
-            if not is_in_body():
-                return await tool.on_invoke_tool(context, arguments)
-            options = self.tools.get(tool.name, ToolOptions())
-            try:
-                given = dict(json.loads(arguments or "{}"))
-            except (TypeError, ValueError):  # The tool will not run, so there is nothing to undo.
-                given, options = {}, ToolOptions()
-            stored = await record(
-                partial(work, context, arguments),
-                name=f"tool {tool.name}",
-                key=context.tool_call_id,
-                options=options,
-                is_final=_is_final,
-                arguments=given,
-                interruptible=tool.timeout_seconds is not None,
-            )
-            return from_json(stored)
-
+        if (inner := tool._agent_instance) is not None:  # noqa: SLF001 - nothing public says so
+            # It runs in the body. As one step, it would lose its approvals and its usage in a replay.
+            if not isinstance(inner.model, _Model):
+                hint = "write durable(agent).as_tool(...)"
+                raise InvalidConfiguration(f"the agent of the tool {tool.name!r} is not durable", hint=hint)
+            return tool
         made = copy.copy(tool)
-        made.on_invoke_tool = invoke
+        made.on_invoke_tool = _Tool(tool, self.tools.get(tool.name, ToolOptions())).invoke
         return made
+
+
+class _Tool:
+    """A function tool. Its step stores a pair: whether the result has the declared class, and the result."""
+
+    def __init__(self, tool: FunctionTool, options: ToolOptions) -> None:
+        self._tool, self._options = tool, options
+        function = getattr(tool, "__wrapped__", None)
+        self._parameters = (
+            function_schema(function, strict_json_schema=False).params_pydantic_model
+            if function and options.undo
+            else None
+        )
+        returns = get_type_hints(function).get("return") if function else None
+        is_class = isinstance(returns, type) and (issubclass(returns, BaseModel) or is_dataclass(returns))
+        self._result_class: Any = returns if is_class else None
+
+    async def invoke(self, context: ToolContext[Any], arguments: str) -> object:
+        tool, options = self._tool, self._options
+        if not is_in_body():
+            return await tool.on_invoke_tool(context, arguments)
+        try:
+            given = dict(json.loads(arguments or "{}"))
+            given = dict(self._parameters(**given)) if self._parameters else given
+        except (TypeError, ValueError):  # The tool will not run, so there is nothing to undo.
+            given, options = {}, ToolOptions()
+        stored = await record(
+            partial(self._work, context, arguments),
+            name=f"tool {tool.name}",
+            key=context.tool_call_id,
+            options=options,
+            is_final=lambda error: isinstance(error, AgentsException) or _is_final(error),
+            arguments=given,
+            interruptible=tool.timeout_seconds is not None,
+        )
+        has_class, result = from_json(stored)
+        return TypeAdapter(self._result_class).validate_json(result) if has_class else result
+
+    async def _work(self, context: ToolContext[Any], arguments: str) -> str:
+        result = await self._tool.on_invoke_tool(context, arguments)
+        if type(result) is self._result_class:
+            return to_json([True, to_json(result).decode()]).decode()
+        return to_json(
+            [False, result if self._tool.output_json_schema else _as_the_model_sees_it(result)]
+        ).decode()
 
 
 class _Model(Model):
@@ -176,10 +212,24 @@ class _Model(Model):
         )
 
     async def _call(self, ask: Callable[[], Awaitable[ModelResponse]], given: Any) -> ModelResponse:
+        if not is_in_body():
+            return await ask()
+
+        async def work() -> str:
+            response = await ask()
+            items = [each.to_dict(mode="json", warnings=False) for each in response.output]
+            rest = _RESPONSE.dump_python(response, mode="json", exclude={"output"}, exclude_unset=True)
+            return to_json([items, rest]).decode()
+
         name, turn = f"model of {self._agent.name}", 1 if isinstance(given, str) else len(given)
-        return await _recorded(
-            ask, _RESPONSE, name=name, key=turn, options=self._adapter.default, interruptible=True
+        stored = await record(
+            work, name=name, key=turn, options=self._adapter.default, is_final=_is_final, interruptible=True
         )
+        items, rest = from_json(stored)
+        response = _RESPONSE.validate_python(rest | {"output": []})
+        # Like the client itself, this accepts items that are newer than the client, or that lack a field.
+        response.output = Response.model_construct(output=items).output
+        return response
 
     async def _stream(self, *args: Any, **kwargs: Any) -> ModelResponse:
         """Stream a response, write its text to the output, and return the whole of it."""
@@ -195,7 +245,9 @@ class _Model(Model):
             raise ModelBehaviorError("the model's stream has ended without a complete response")
         tokens = {} if response.usage is None else dict(response.usage)
         usage = Usage(requests=1, **{name: each for name, each in tokens.items() if hasattr(Usage(), name)})
-        return ModelResponse(output=response.output or items, usage=usage, response_id=response.id)
+        whole = ModelResponse(output=[], usage=usage, response_id=response.id)
+        whole.output = response.output or items
+        return whole
 
 
 class _Server:
@@ -250,4 +302,4 @@ def _as_the_model_sees_it(result: object) -> object:
 def _is_final(error: Exception) -> bool:
     if isinstance(error, openai.APIStatusError):
         return not is_transient(error.status_code)
-    return isinstance(error, AgentsException)
+    return isinstance(error, UserError)

@@ -35,7 +35,7 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from coterie import Output, Retry
 from coterie.lowlevel import is_in_body
 
-from .steps import RETRY, ToolOptions, is_transient, record, write_token
+from .steps import RETRY, ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 
 __all__ = ["Durability"]
 
@@ -145,6 +145,7 @@ class _Step(Generic[Params, Wire, Result]):
         options, arguments = backend.default, {}
         if isinstance(params, ModelRequestParams):
             key = params.run_context.run_step
+            warn_of_unknown_tools(backend.tools, params.model_request_parameters.tool_defs)
         elif isinstance(params, ToolsetCallToolParams | DynamicToolsetCallToolParams):
             key, options = params.ctx.tool_call_id or "", ToolOptions()
             if isinstance(operation.operation_id, ToolsetCallToolId):  # It is no mere validation.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import warnings
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,7 +11,7 @@ from coterie import Output, Retry, current_run, step
 from coterie.errors import CoterieError
 from coterie.lowlevel import FinalError, as_async, running_step_key
 
-__all__ = ["RETRY", "ToolOptions", "is_transient", "record", "write_token"]
+__all__ = ["RETRY", "ToolOptions", "is_transient", "record", "warn_of_unknown_tools", "write_token"]
 
 RETRY = Retry(attempts=10)
 """The default of steps. The adapters have to know it, to recognize the last attempt."""
@@ -81,6 +82,12 @@ def _with_arguments(
         await as_async(function)(**arguments)
 
     return call
+
+
+def warn_of_unknown_tools(options: Mapping[str, ToolOptions], names: Iterable[str]) -> None:
+    """Warn of options that apply to no tool. After a typing error, an undo would never run."""
+    if unknown := sorted(options.keys() - set(names)):
+        warnings.warn(f"there are options for {unknown[0]!r}, but the agent has no such tool", stacklevel=3)
 
 
 async def write_token(output: Output[str], text: str) -> None:

@@ -6,6 +6,8 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import date
 from typing import Any
 
 import agents
@@ -14,13 +16,15 @@ import openai
 import pydantic_ai
 import pytest
 from pydantic_ai.exceptions import ModelHTTPError
-from scripted import Ask, Turn, on_openai_agents, on_pydantic_ai, openai_model
+from pydantic_ai.models.fallback import FallbackModel
+from scripted import Ask, Turn, on_openai_agents, on_pydantic_ai, openai_model, pydantic_model
 
-from coterie import App, Retry, receive, step
+from coterie import App, Retry, receive
 from coterie._core.kernel import read_all
 from coterie.agents import ToolOptions
 from coterie.agents.openai import durable
-from coterie.errors import Cancelled, Parked, RemoteError
+from coterie.agents.pydantic_ai import Durability
+from coterie.errors import Cancelled, InvalidConfiguration, Parked, RemoteError
 from coterie.testing import Cluster, run_workflow
 
 Framework = Callable[..., Ask]
@@ -254,17 +258,73 @@ async def test_openai_agents_hands_off_and_waits_for_an_approval(wrap: Callable[
     assert await run_workflow(app, chat, signals=[(approved, True)]) == "refunded"
 
 
-async def test_openai_agents_streams_in_a_body_and_uses_an_agent_as_a_tool() -> None:
+async def test_openai_agents_streams_in_a_body_and_an_agent_as_a_tool_waits_for_its_approval() -> None:
     app = App("agent")
-    inner = agents.Agent("inner", model=openai_model(lambda _: ("inner answer", [])))
-    model = openai_model(lambda seen: (seen[0], []) if seen else ("", [("ask", {"input": "?"})]))
-    agent = durable(agents.Agent("outer", model=model, tools=[inner.as_tool("ask", "Asks.")]))
+    approved = app.signal("approved", bool)
+
+    @agents.function_tool(needs_approval=True)
+    def refund() -> str:
+        return "refunded"
+
+    def calls_once(*call: Any) -> Any:
+        return openai_model(lambda seen: (seen[0], []) if seen else ("", [call]))
+
+    inner = agents.Agent("inner", model=calls_once("refund", {}), tools=[refund])
+    outer = agents.Agent("outer", model=calls_once("ask", {"input": "?"}), tools=[inner.as_tool("ask", "")])
+    with pytest.raises(InvalidConfiguration, match="not durable"):
+        durable(outer)
+    agent = durable(outer.clone(tools=[durable(inner).as_tool("ask", "")]))
 
     @app.workflow
     async def chat() -> str:
         result = agents.Runner.run_streamed(agent, "Hello")
         async for _ in result.stream_events():
             pass
-        return await step(str.upper, str(result.final_output))
+        await receive(approved)
+        (state := result.to_state()).approve(result.interruptions[0])
+        return str((await agents.Runner.run(agent, state)).final_output)
 
-    assert await run_workflow(app, chat, crash_at="") == "INNER ANSWER"
+    assert await run_workflow(app, chat, signals=[(approved, True)]) == "refunded"
+
+
+@dataclass
+class Seat:
+    row: int
+
+
+@on_both
+async def test_a_tool_that_keeps_failing_fails_the_run_and_undos_get_typed_arguments(
+    framework: Framework,
+) -> None:
+    app, undone = App("agent"), list[object]()
+
+    def book(seat: Seat, day: date) -> Seat:
+        return seat
+
+    def pay() -> None:
+        raise OSError("the bank is closed")
+
+    def release(seat: Seat, day: date) -> None:
+        undone.append((seat, day))
+
+    def script(results: list[str]) -> Turn:
+        return "", [("pay", {}) if results else ("book", {"seat": {"row": 7}, "day": "2027-01-01"})]
+
+    tools = {"book": ToolOptions(undo=release), "pay": ToolOptions(retry=QUICKLY)}
+    chat = in_a_workflow(app, framework(script, [book, pay], tools=tools))
+    async with Cluster(app, nodes=1):
+        with pytest.raises(RemoteError, match="the bank is closed"):
+            await chat()
+    assert undone == [(Seat(7), date(2027, 1, 1))]
+
+
+async def test_the_run_fails_if_all_fallback_models_do() -> None:
+    def script(_: list[str]) -> Turn:
+        raise ModelHTTPError(500, "model")
+
+    model = FallbackModel(pydantic_model(script), pydantic_model(script))
+    agent = pydantic_ai.Agent(model, name="support", capabilities=[Durability(retry=QUICKLY)])
+    chat = in_a_workflow(app := App("agent"), lambda: agent.run("Hello"))
+    async with Cluster(app, nodes=1):
+        with pytest.raises(RemoteError, match="All models"):
+            await chat()

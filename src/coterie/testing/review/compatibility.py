@@ -134,11 +134,14 @@ def _signals_and_queries(old: App, new: App) -> Iterator[Change]:
     for name in old.declared(Signal).keys() & new.declared(Signal).keys():
         before, after = old.declared(Signal)[name].codec.info, new.declared(Signal)[name].codec.info
         yield from changes_of_type(f"the signal {name!r}", before, after)
-    for kind, declared in (("query", Query), ("output", Output)):
-        shown, shows = (
-            {name: each.codec.info for name, each in app.declared(declared).items()} for app in (old, new)
-        )
-        yield from _stored(kind, shown, shows)
+    shown, shows = (
+        {name: each.codec.info for name, each in app.declared(Query).items()} for app in (old, new)
+    )
+    yield from _stored("query", shown, shows)
+    shown, shows = (
+        {name: each.codec.info for name, each in app.declared(Output).items()} for app in (old, new)
+    )
+    yield from _stored("output", shown, shows)
 
 
 def _queues(old: App, new: App) -> Iterator[Change]:

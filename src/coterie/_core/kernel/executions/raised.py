@@ -49,7 +49,12 @@ def preserve(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
     def part(value: object) -> tuple[str, object]:
         if depth and isinstance(value, Exception):
             return "error", preserve(value, depth - 1)
-        if depth and isinstance(error, ExceptionGroup) and isinstance(value, list | tuple):
+        if (
+            depth
+            and isinstance(error, ExceptionGroup)
+            and isinstance(value, list | tuple)
+            and tuple(value) == error.exceptions
+        ):
             return "errors", [preserve(each, depth - 1) for each in error.exceptions]
         with suppress(*UNENCODABLE):
             if repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value))) == repr(value):
@@ -94,7 +99,9 @@ def revive(preserved: bytes, execution: Execution | None = None) -> Exception:
     for key, each in attributes.items():
         if key in _FIELDS and isinstance(error, OSError):
             setattr(error, key, value(each))
-        else:
+        elif (
+            execution is not None or each[0] != "text" or not hasattr(error, key)
+        ):  # Else its class has a default.
             vars(error)[key] = value(each)
     if isinstance(error, CoterieError):
         error.outcome = Outcome(str(error.outcome))

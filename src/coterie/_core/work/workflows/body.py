@@ -223,11 +223,11 @@ class Body:
 
     def check_error(self, error: BaseException | None) -> None:
         """Park the run if an error that the body does not handle is a bug, and not a reason to fail."""
-        for each in _leaves(error):
+        for each in _leaves(error, self._is_from_a_step):
             if not (
                 isinstance(each, TimeoutError | Continue)
                 or (isinstance(each, asyncio.CancelledError) and self.is_cancelled)
-                or id(each) in self._step_errors
+                or self._is_from_a_step(each)
                 or self._errors.find(each) is not None
             ):
                 self.loop.fail(
@@ -244,6 +244,10 @@ class Body:
         """Do nothing: the body's own loop keeps track of its tasks."""
 
     # Within.
+
+    def _is_from_a_step(self, error: BaseException) -> bool:
+        """Return whether a step has failed with this error, or with the one that it was raised `from`."""
+        return id(error) in self._step_errors or id(error.__cause__) in self._step_errors
 
     def _add(self, call: Recorded) -> None:
         self.open[call.position] = self._changed[call.position] = call
@@ -320,7 +324,9 @@ class Body:
                     _log.warning(text, self._path, getattr(task.get_coro(), "__qualname__", ""))
         elif loop.close_next_generator():
             self._leftovers = list(loop.tasks)
-        elif failures := [each for each in _leaves(error) if not isinstance(each, Continue)]:
+        elif failures := [
+            each for each in _leaves(error, self._is_from_a_step) if not isinstance(each, Continue)
+        ]:
             self.ended = Ended(error=failures[0])
         elif forgotten := self._forgotten():
             loop.fail(f"the body called {forgotten!r} without awaiting it")
@@ -359,10 +365,12 @@ def _is_unstarted(coroutine: Coro[Any]) -> bool:
     return inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
 
 
-def _leaves(error: BaseException | None) -> Iterator[BaseException]:
+def _leaves(
+    error: BaseException | None, is_leaf: Callable[[BaseException], bool] = lambda _: False
+) -> Iterator[BaseException]:
     """Yield an error, or the errors of an exception group at any depth."""
-    if isinstance(error, BaseExceptionGroup):
+    if isinstance(error, BaseExceptionGroup) and not is_leaf(error):
         for each in error.exceptions:
-            yield from _leaves(each)
+            yield from _leaves(each, is_leaf)
     elif error is not None:
         yield error
