@@ -38,9 +38,9 @@ _DJANGO = "coterie.django."
 def command(terminal: Terminal, target: str, *, against: str | None = None, **settings: object) -> None:
     """Review the design of TARGET before it runs, or compare it with an old version.
 
-    The review reads the program's declarations and source, its settings, and what its engine says. It answers
-    nine questions and looks for seven classic mistakes. It exits with 1 if it finds one. To accept a finding,
-    end its line with a comment that gives the reason: # coterie: ignore[RULE] REASON
+    The review reads the program's declarations and source, its settings, and what its engine says. It gives
+    its facts on nine questions, and looks for classic mistakes. It exits with 1 if it finds one. To accept a
+    finding, end its line with a comment that gives the reason: # coterie: ignore[RULE] REASON
 
     With --against, it shows what has changed instead, and whether both versions can run at the same time, as
     they do in a rolling upgrade. It exits with 1 if a change breaks something or takes two steps.

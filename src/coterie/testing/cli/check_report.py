@@ -25,12 +25,13 @@ def print_review(review: Review, *, as_json: bool) -> None:
             }
         )
         return
-    for question, answer, evidence in review.answers:
+    for question, answer, evidence, unseen in review.answers:
         echo(f"{question} {click.style(visible(answer), bold=True)}")
         for fact in evidence[:_MAX_EVIDENCE]:
             echo(f"    {visible(fact)}")
         if len(evidence) > _MAX_EVIDENCE:
             echo(f"    and {len(evidence) - _MAX_EVIDENCE} more, which --json shows")
+        echo(click.style(f"    not seen: {visible(unseen)}", dim=True))
     for finding in review.findings:
         place = click.style(visible(f"{finding.place}:"), fg="red", bold=True)
         echo(f"\n{place} {visible(finding.problem)} [{finding.rule}]")
@@ -38,7 +39,9 @@ def print_review(review: Review, *, as_json: bool) -> None:
         if finding.reason() == "":
             echo("    its comment gives no reason, and so does not silence it")
     count = len(review.findings)
-    summary = {0: "No findings.", 1: "One finding."}.get(count, f"{count} findings.")
+    summary = {0: "No findings. The rules know only the plain form of each mistake.", 1: "One finding."}.get(
+        count, f"{count} findings."
+    )
     echo(
         f"\n{click.style(summary, bold=True)}" + f" {len(review.silenced)} silenced." * bool(review.silenced)
     )

@@ -1,4 +1,8 @@
-"""The nine questions of a review. Each answer has its evidence, or is that one cannot tell."""
+"""The nine questions of a review.
+
+Source code can show that something is wrong, but never that all is well. So no answer is "yes". Each has
+the facts that were found, and says what the review cannot see.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +48,8 @@ class Answer(NamedTuple):
     question: str
     answer: str
     evidence: list[str]
+    unseen: str
+    """What the review cannot see, and which could change the answer."""
 
 
 _Said = tuple[str, Iterable[str]]
@@ -51,24 +57,37 @@ _Said = tuple[str, Iterable[str]]
 
 def answers(program: Program, engine: EngineFacts) -> list[Answer]:
     """Answer all questions."""
-
-    def of_source(said: _Said) -> _Said:
-        """Take back good news if some of the source is missing."""
-        missing = [f"the source of {each} was not found" for each in program.unread]
-        return (_UNKNOWN, missing) if missing and said[0] in {"yes", "none"} else said
-
+    missing = [f"the source of {each} was not found" for each in program.unread]
     said = {
-        "Can parts fail alone?": of_source(_isolation(program)),
-        "Where is the single point of failure?": _single_point(program, engine),
-        "Is whatever is retried safe to repeat?": of_source(_repeats(program)),
-        "Do nested deadlines fit?": of_source(_deadlines(program)),
-        "Which dependencies lack a fallback?": of_source(_fallbacks(program)),
-        "Are monitoring and tracing on?": _monitoring(program),
-        "How many nodes can this engine carry?": _capacity(engine),
-        "What does each map do in a partition?": _partitions(program),
-        "Has it been simulated?": _simulated(program),
+        "Can parts fail alone?": (_isolation(program), "databases, caches and APIs that parts share"),
+        "Where is the single point of failure?": (
+            _single_point(program, engine),
+            "how many nodes run, where they run, and all that the program uses besides the engine",
+        ),
+        "Is whatever is retried safe to repeat?": (_repeats(program), "what libraries and other systems do"),
+        "Do nested deadlines fit?": (
+            _deadlines(program),
+            "how long calls take, and the timeouts of libraries",
+        ),
+        "Which dependencies lack a fallback?": (_fallbacks(program), "dependencies that are no services"),
+        "Are monitoring and tracing on?": (
+            _monitoring(program),
+            "whether anybody collects them, or is alerted",
+        ),
+        "How many nodes can this engine carry?": (_capacity(engine), "your load, and the engine's hardware"),
+        "What does each map do in a partition?": (
+            _partitions(program),
+            "whether your users can live with that",
+        ),
+        "Has it been simulated?": (
+            _simulated(program),
+            "whether `coterie sim` has run, and what it has found",
+        ),
     }
-    return [Answer(question, answer, [*dict.fromkeys(facts)]) for question, (answer, facts) in said.items()]
+    return [
+        Answer(question, answer, [*dict.fromkeys(facts)], "; ".join((unseen, *missing)))
+        for question, ((answer, facts), unseen) in said.items()
+    ]
 
 
 def _isolation(program: Program) -> _Said:
@@ -82,7 +101,7 @@ def _isolation(program: Program) -> _Said:
             coupled.append(f"{part} fails when {callee.method.target} does ({use.place})")
     shared = "all parts share each node's process; other nodes take over the work of one that crashes"
     alone = "no method waits for another service or a workflow without a fallback or a `try`"
-    return ("no", [*coupled, shared]) if coupled else ("yes", [alone, shared])
+    return ("no", [*coupled, shared]) if coupled else (_UNKNOWN, [alone, shared])
 
 
 def _is_caught(use: Use) -> bool:
@@ -107,7 +126,7 @@ def _single_point(program: Program, engine: EngineFacts) -> _Said:
     if store.durability < Durability.MACHINE_LOSS:
         return "the engine", [f"{store.engine} does not outlive the loss of a machine", *store.notes, *log]
     replicated = f"the writes of {store.engine} outlive the loss of a machine"
-    return _UNKNOWN if log else "none, with two nodes or more", [replicated, *store.notes, *log]
+    return _UNKNOWN, [replicated, *store.notes, *log]
 
 
 def _repeats(program: Program) -> _Said:
@@ -118,7 +137,7 @@ def _repeats(program: Program) -> _Said:
         facts.append("so does the SQL of a db.transaction; what else such a function does was not read")
     if doubts:
         return _UNKNOWN, [*doubts, *facts]
-    return "yes", [*facts, "no call of another system was found"] if retried else ["nothing is retried"]
+    return _UNKNOWN, [*facts, "no call of another system was found"] if retried else ["nothing is retried"]
 
 
 def _doubts(program: Program, part: Part) -> Iterator[str]:
@@ -171,13 +190,13 @@ def _deadlines(program: Program) -> _Said:
         if part.method and use.awaited_run and outer_s < math.inf:
             open_ended.append(f"{has}, and waits for {use.awaited_run}, which may take longer ({use.place})")
     inherited = "a call ends by the deadline of its caller, if that is earlier than its own"
-    return "no" if cut else _UNKNOWN if open_ended else "yes", [*cut, *open_ended, inherited]
+    return "no" if cut else _UNKNOWN, [*cut, *open_ended, inherited]
 
 
 def _fallbacks(program: Program) -> _Said:
     calls = [(part, use, callee) for part, use, callee in program.calls() if not callee.has_fallback]
     if not calls:
-        return "none", ["no part calls a service or an actor without one"]
+        return _UNKNOWN, ["no part calls a service or an actor without one"]
     return ", ".join(sorted({callee.method.target for _, _, callee in calls})), [
         f"{part} calls {callee.method.target} ({use.place})" for part, use, callee in calls
     ]
@@ -186,9 +205,9 @@ def _fallbacks(program: Program) -> _Said:
 def _monitoring(program: Program) -> _Said:
     config = program.config
     is_served, is_pushed, is_traced = config.http != "off", otlp.wanted(), is_tracing()
-    metrics = "metrics are at /metrics of each node; whether anybody scrapes them cannot be seen from here"
+    metrics = "metrics are at /metrics of each node"
     unserved = "http is off and no OTEL_EXPORTER_OTLP_ENDPOINT is set, so the metrics stay inside the nodes"
-    return "yes" if is_traced and (is_served or is_pushed) else "no", [
+    return _UNKNOWN if is_traced and (is_served or is_pushed) else "no", [
         "the program sets a TracerProvider" if is_traced else "importing the program sets no TracerProvider",
         "metrics are exported by OTLP" if is_pushed else metrics if is_served else unserved,
     ]

@@ -23,7 +23,8 @@ PROGRAMS = Path(__file__).with_name("programs")
 EXAMPLES = [each for each in sorted((ROOT / "examples").glob("*.py")) if "\napp = " in each.read_text()]
 RULES = {
     "circle", "state-in-memory", "multiplied-retries", "unrepeatable-workflow", "call-in-loop",
-    "cache-as-coordinator", "only-added-to",
+    "cache-as-coordinator", "only-added-to", "call-chain", "needless-lock", "shared-bottleneck",
+    "no-timeout", "retry-storm", "read-then-write", "wall-clock-order",
 }  # fmt: skip
 
 Check = Callable[..., tuple[int, str]]
@@ -91,7 +92,7 @@ def test_the_examples_have_no_findings(check: Check, example: Path, tmp_path: Pa
     found = json.loads(printed)
     assert (code, found["findings"], found["silenced"], found["unread"]) == (0, [], [], [])
     assert len(found["answers"]) == 9
-    assert all(each["answer"] and each["evidence"] for each in found["answers"])
+    assert all(each["answer"] != "yes" and each["evidence"] and each["unseen"] for each in found["answers"])
     assert not list(tmp_path.iterdir())  # The embedded engine was not opened.
 
 
@@ -132,7 +133,7 @@ def test_the_answers_have_their_evidence(check: Check) -> None:
         "repeat": "cannot tell",
         "fit": "no",
         "fallback": "Reports.build",
-        "on": "yes",
+        "on": "cannot tell",
         "carry": "those of one machine",
         "partition": "1 strong, 1 eventual",
         "simulated": "no",
@@ -151,7 +152,7 @@ def test_the_answers_follow_the_settings(check: Check) -> None:
     source = (PROGRAMS / "answered.py").read_text()
     Path("quicker.py").write_text(source.replace("timeout_s=30", "timeout_s=1"))
     said = answers(check("quicker.py", "--json")[1])
-    assert (said["on"][0], said["fit"][0]) == ("no", "yes")
+    assert (said["on"][0], said["fit"][0]) == ("no", "cannot tell")
 
 
 def test_there_is_no_good_news_about_a_part_without_source(check: Check) -> None:
@@ -160,7 +161,10 @@ def test_there_is_no_good_news_about_a_part_without_source(check: Check) -> None
     )
     code, printed = check("made_up.py", "--json")
     assert (code, json.loads(printed)["unread"]) == (0, ["the task job"])
-    assert answers(printed)["repeat"] == ("cannot tell", "the source of the task job was not found")
+    assert all(
+        "the source of the task job was not found" in each["unseen"]
+        for each in json.loads(printed)["answers"]
+    )
 
 
 def test_an_engine_that_is_away_leaves_its_questions_open(check: Check) -> None:

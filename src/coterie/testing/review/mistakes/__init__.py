@@ -1,14 +1,18 @@
-"""The classic mistakes, one in each file. A rule that is not sure says nothing.
+"""The classic mistakes, each in its plain form. A rule that is not sure says nothing.
 
 Extensions add their own rules through `Support.findings`.
 """
 
 from .caches import caches_that_coordinate
+from .chains import long_chains
 from .circles import circles
 from .clocks import clocks_in_workflows
+from .locks import needless_locks, shared_bottlenecks
 from .loops import calls_in_loops
 from .maps import maps_that_only_grow
 from .memory import state_in_memory
+from .network import calls_without_timeouts, retry_loops
+from .writes import reads_before_writes, writes_by_wall_clock
 
 __all__ = ["RULES"]
 
@@ -19,4 +23,11 @@ RULES = (
     calls_in_loops,
     caches_that_coordinate,
     maps_that_only_grow,
+    long_chains,
+    needless_locks,
+    shared_bottlenecks,
+    calls_without_timeouts,
+    retry_loops,
+    reads_before_writes,
+    writes_by_wall_clock,
 )

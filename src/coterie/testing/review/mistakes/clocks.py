@@ -12,7 +12,7 @@ from ..findings import Finding
 from ..program import Program
 from ..source import Code, library_of
 
-__all__ = ["clocks_in_workflows", "is_unique"]
+__all__ = ["clocks_in_workflows", "is_unique", "is_wall_clock"]
 
 _CLOCKS = {
     "time": {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns"},
@@ -44,6 +44,16 @@ def clocks_in_workflows(program: Program) -> Iterator[Finding]:
                 f"the body of {part} calls {ast.unparse(use.function)}(), and a replay gets another value",
                 "use coterie.now()" if is_clock else "draw the value in a step, and return it",
             )
+
+
+def is_wall_clock(function: object) -> bool:
+    """Return whether a function returns the time of day."""
+    return _is_among(function, _CLOCKS) and getattr(function, "__name__", "") in {
+        "now",
+        "time",
+        "time_ns",
+        "utcnow",
+    }
 
 
 def is_unique(function: object) -> bool:

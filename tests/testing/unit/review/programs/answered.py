@@ -44,7 +44,7 @@ class Front:
 
 @app.task
 def notify() -> None:
-    urlopen(f"https://example.org/notify?key={uuid4()}")
+    urlopen(f"https://example.org/notify?key={uuid4()}", timeout=5)
 
 
 @app.task(repeatable=True)
