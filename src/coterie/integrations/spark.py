@@ -15,13 +15,14 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from decimal import MAX_PREC, Context, Decimal
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 from msgspec import UNSET, inspect, to_builtins
 
 from coterie import StrongMap
-from coterie.errors import CorruptData, InvalidConfiguration
+from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.events import Topic
 from coterie.events.lowlevel import Gap, Position
 from coterie.lowlevel import LISTS, binding_of, blocking, encode_hook, fields_of, is_model, load_app, pages
@@ -50,7 +51,9 @@ _SCALARS: dict[type, types.DataType] = {
     inspect.TimeDeltaType: types.DayTimeIntervalType(),
 }
 
-_TEXTS = (inspect.DecimalType, inspect.EnumType, inspect.LiteralType, inspect.TimeType, inspect.UUIDType)
+_DECIMAL = types.DecimalType(38, 18)
+"""Spark's own choice for a decimal whose precision is not known."""
+_TEXTS = (inspect.EnumType, inspect.LiteralType, inspect.TimeType, inspect.UUIDType)
 
 
 class CoterieSource(DataSource):
@@ -230,6 +233,8 @@ def _column(info: inspect.Type, within: tuple[type, ...] = ()) -> _Column:
 def _column_without_none(info: Any, within: tuple[type, ...]) -> _Column:
     if type(info) in _SCALARS:
         return _Column(_SCALARS[type(info)], _in_utc)
+    if isinstance(info, inspect.DecimalType):
+        return _Column(_DECIMAL, _exactly)
     if isinstance(info, _TEXTS):
         return _Column(types.StringType(), lambda value: str(to_builtins(value)))
     if isinstance(info, LISTS):
@@ -253,6 +258,21 @@ def _column_without_none(info: Any, within: tuple[type, ...]) -> _Column:
 
 def _may_have_more(cls: Any, fields: tuple[inspect.Field, ...]) -> bool:
     return is_model(cls) and (cls.model_config.get("extra") == "allow" or len(cls.model_fields) > len(fields))
+
+
+def _exactly(value: Decimal) -> Decimal:
+    """Return a value that fits `_DECIMAL`. Spark would round any other, or turn it into null."""
+    whole_digits, exact = _DECIMAL.precision - _DECIMAL.scale, Context(prec=MAX_PREC)
+    if (
+        not value.is_finite()
+        or value.adjusted() >= whole_digits
+        or (scaled := value.scaleb(_DECIMAL.scale, exact)) != int(scaled)
+    ):
+        raise InvalidArgument(
+            f"the value {value} does not fit Spark's {_DECIMAL.simpleString()}",
+            hint="round it before you store it",
+        )
+    return value
 
 
 def _in_utc(value: object) -> object:

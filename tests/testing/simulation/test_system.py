@@ -9,6 +9,7 @@ import importlib
 import os
 import platform
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -138,6 +139,25 @@ def test_worker_threads_of_anyio_take_turns() -> None:
         assert time.monotonic() - began == pytest.approx(1, abs=0.01)
 
     on_host(program)
+
+
+def test_each_host_has_its_own_threads_of_anyio() -> None:
+    import anyio
+
+    names: list[str] = []
+
+    async def program(after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        names.append(await anyio.to_thread.run_sync(socket.gethostname))
+        await asyncio.sleep(5)  # Its thread is idle meanwhile.
+
+    async def main(world: World) -> None:
+        await world.start("a", program, 0)
+        await world.start("b", program, 1)
+        await asyncio.sleep(10)
+
+    run(main)
+    assert names == ["a", "b"]
 
 
 def test_today_is_the_date_of_the_host() -> None:

@@ -52,6 +52,7 @@ _UNITS_S = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _ITEM, _ERROR = b"data: ", b"event: error\ndata: "
 _MAX_DETAIL_BYTES = 2000
 """A byte can become three, and clients refuse trailers beyond 8 KiB."""
+_MAX_FIELDS_BYTES = 500
 _UNSENDABLE = msgspec.structs.replace(
     internal_problem(""), detail="The result cannot be sent as protobuf.", hint="see the log of the node"
 )
@@ -98,11 +99,14 @@ class GrpcCall:
             return
         other = StatusCode.FAILED_PRECONDITION if problem.status < 500 else StatusCode.INTERNAL
         detail = f"{problem.detail} ({problem.hint})" if problem.hint else problem.detail
+        fields = msgspec.json.encode(problem.fields).decode() if problem.fields else ""
+        detail = detail or fields
         texts = {
             b"grpc-status": str(_CODES.get(problem.status, other).value[0]),
             b"grpc-message": detail.encode()[:_MAX_DETAIL_BYTES].decode(errors="ignore"),
             b"coterie-code": problem.code,
             b"coterie-outcome": problem.outcome,
+            b"coterie-fields": fields if len(fields.encode()) <= _MAX_FIELDS_BYTES else "",
         }
         own = [(name, quote(text, safe="/:[]").encode()) for name, text in texts.items() if text]
         self.stream.end(own + self._trailers)

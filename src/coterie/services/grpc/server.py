@@ -53,6 +53,7 @@ class GrpcServer(Listener):
         schema.pool.AddSerializedFile(health_pb2.DESCRIPTOR.serialized_pb)
         names = [f"{schema.file.package}.{each.name}" for each in schema.file.service]
         self._rpcs = schema.rpcs
+        self._checked = {"", _HEALTH, *names}
         self._reflection = reflection.aio.ReflectionServicer([*names, _HEALTH], schema.pool)
 
     def _connection_maker(self) -> Callable[[], Accepted]:
@@ -94,9 +95,17 @@ class GrpcServer(Listener):
             raise HttpError(501, "there is no such method", hint="see `coterie services proto`")
 
     async def _check_health(self, call: GrpcCall, path: str) -> None:
-        """Answer alike for any service, so that strangers learn no names."""
+        """Answer for the node, or for one of its services. A probe has no credentials, so anybody may ask."""
         if not path.endswith("/Check"):
             raise HttpError(501, "there is only Check")
+        try:
+            asked = health_pb2.HealthCheckRequest.FromString(
+                await asyncio.wait_for(call.stream.read(), 1.0) or b""
+            )
+        except (DecodeError, TimeoutError):
+            raise HttpError(400, "the check has had no valid request within 1 s") from None
+        if asked.service not in self._checked:
+            raise HttpError(404, "there is no such service")
         ready = await call.request("GET", "/readyz") == 200
         response = health_pb2.HealthCheckResponse(status="SERVING" if ready else "NOT_SERVING")
         with suppress(TimeoutError):

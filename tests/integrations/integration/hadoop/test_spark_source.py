@@ -114,7 +114,7 @@ async def test_types_become_columns(load: Any, engine: str) -> None:
         "weight": 0.5,
         "is_gift": True,
         "label": b"\0",
-        "lines": [{"sku": "tea", "price": "1.10"}],
+        "lines": [{"sku": "tea", "price": Decimal("1.10")}],
         "address": {"city": "Rome", "floor": None},
         "counts": {"cups": 2},
         "note": None,

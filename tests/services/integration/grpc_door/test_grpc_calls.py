@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import grpc
 import pytest
@@ -45,11 +47,21 @@ class SoldOut(Exception):
     pass
 
 
+@app.error(status=409)
+@dataclass
+class OutOfStock(Exception):
+    sku: str
+    left: int
+
+
 @service(app)
 class Shop:
     @idempotent
     async def pay(self, cents: int, note: str = "") -> int:
         return await paid.update("total", lambda before: before + cents, default=0)
+
+    async def reserve(self) -> None:
+        raise OutOfStock(sku="tea", left=3)
 
     async def fail(self, how: str) -> None:
         raise {
@@ -95,8 +107,10 @@ async def client(tmp_path: Path) -> AsyncIterator[Client]:
         yield made
 
 
-async def health(client: Client) -> str:
-    answer = await health_pb2_grpc.HealthStub(client.channel).Check(health_pb2.HealthCheckRequest())
+async def health(client: Client, name: str = "") -> str:
+    answer = await health_pb2_grpc.HealthStub(client.channel).Check(
+        health_pb2.HealthCheckRequest(service=name)
+    )
     return str(health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status))
 
 
@@ -114,6 +128,18 @@ async def test_a_payment_that_is_repeated_with_its_key_takes_effect_once(client:
     assert (await refusal(other))[0] == "INVALID_ARGUMENT"
     trailers = await other.trailing_metadata()
     assert (trailers["coterie-code"], trailers["x-request-id"]) == ("key_reused", "mine")
+
+
+async def test_a_declared_error_has_its_fields(client: Client) -> None:
+    call = client.begin("Shop/Reserve")
+    assert await refusal(call) == ("FAILED_PRECONDITION", "unknown", '{"sku":"tea","left":3}')
+    assert unquote((await call.trailing_metadata())["coterie-fields"]) == '{"sku":"tea","left":3}'
+
+
+async def test_the_health_of_an_unknown_service_is_not_found(client: Client) -> None:
+    assert await health(client, "shop.Shop") == "SERVING"
+    with pytest.raises(grpc.aio.AioRpcError, match="NOT_FOUND"):
+        await health(client, "billing.Invoices")
 
 
 async def test_only_a_call_without_effect_is_unavailable(client: Client) -> None:

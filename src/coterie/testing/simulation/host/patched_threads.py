@@ -19,7 +19,7 @@ from coterie._core.ports import threads as pools
 from ..errors import refuse
 from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .environment import Environment
-from .patches import Patches, outside, refused
+from .patches import Patches, current_environment, outside, refused
 
 __all__ = ["patch"]
 
@@ -34,9 +34,10 @@ _C_ARES = refused(
 )
 _LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
     "aiohttp.resolver": lambda patches, module: patches.replace(module, "DefaultResolver", _by_the_loop),
+    "anyio.lowlevel": lambda patches, module: patches.replace(module.RunVar, "_current_vars", _by_host),
     "pycares": lambda patches, module: patches.simulate(module.Channel, {"__init__": _C_ARES}),
 }
-"""The modules that would look names up outside of the simulation, and what to do about each."""
+"""The modules that would look names up outside of the simulation, or share threads among its hosts."""
 
 
 def patch(patches: Patches) -> None:
@@ -104,6 +105,16 @@ def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **option
 
 def _own_threads(here: Environment, _original: Any) -> Any:
     return here.executors.get(pools) or here.executors.setdefault(pools, pools.Threads(32, "coterie"))
+
+
+def _by_host(original: property) -> property:
+    """Give each host its own values of anyio's `RunVar`s, such as its threads. All have the same loop."""
+
+    def values(variable: object) -> Any:
+        here = current_environment()
+        return original.__get__(variable) if here is None else here.executors.setdefault(original, {})
+
+    return property(values)
 
 
 def _by_the_loop(original: Any) -> Any:
