@@ -25,7 +25,7 @@ from pathlib import Path
 from coterie import App, CoterieError, Retry
 from coterie.services import Policy, client, idempotent, service, set_defaults
 from coterie.services.lowlevel import services_of
-from coterie.services.resilience import AdaptiveLimitConfig, BreakerConfig, RetryBudgetConfig
+from coterie.services.resilience import BreakerConfig, RetryBudgetConfig
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -61,9 +61,9 @@ class Protection:
             breaker=BreakerConfig() if self.shedding else None,
         )
 
-    def limit(self) -> AdaptiveLimitConfig | None:
-        """Return how much a node takes at once, learned from latency, or None for all."""
-        return AdaptiveLimitConfig(initial=16) if self.shedding else None
+    def limit(self) -> int:
+        """Return how many calls a node takes at once. A huge limit switches load shedding off."""
+        return 16 if self.shedding else 1_000_000
 
 
 PROTECTED = Protection(budget=True, shedding=True)

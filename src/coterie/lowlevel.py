@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING
 # isort: off
 
 # Blocks, settings and the cluster
+from ._core.ports.codec import result_codec
+from ._core.work.workflows.steps import encode_result
+from ._core.kernel.telemetry.recent import RecentCount
 from ._core.work.workflows.calls import FinalError
 from ._core.work.workflows.body import is_in_body
 from ._core.work.processes import Job
@@ -550,6 +553,7 @@ __all__ = [
     "Rate",
     "Reading",
     "Rebalance",
+    "RecentCount",
     "Record",
     "RecordKind",
     "RecordedStep",
@@ -676,6 +680,7 @@ __all__ = [
     "echo",
     "element",
     "encode_hook",
+    "encode_result",
     "encoder_for",
     "engine_closed",
     "enter",
@@ -775,6 +780,7 @@ __all__ = [
     "refuse_loss",
     "remote_method",
     "request_id",
+    "result_codec",
     "resumed_span",
     "return_to_children",
     "run_async",

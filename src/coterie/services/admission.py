@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from coterie.lowlevel import check_choice
 
-from .resilience import AdaptiveLimitConfig, Priority, QueueConfig
+from .resilience import Priority, QueueConfig
 from .spec import admission_of
 
 __all__ = ["limit", "priority"]
@@ -19,8 +19,8 @@ __all__ = ["limit", "priority"]
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def limit(at_once: int | AdaptiveLimitConfig, *, queue: QueueConfig | None = None) -> Callable[[F], F]:
-    """Limit how many calls to a service's method one node answers at once: a number, or learned from latency.
+def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]:
+    """Limit how many calls to a service's method one node answers at once.
 
     Some further calls wait for a moment, as `queue` says, and all others are refused (`Overloaded`). The
     limit of the service, if it has one, applies as well.

@@ -114,7 +114,7 @@ class ServiceBlock(Extension):
         runtime.bindings[ServiceSettings] = self._settings
         runtime.bindings[ServiceDirectory] = self.directory
         runtime.bindings[PolicyEvents] = self._events
-        runtime.bindings[Fallbacks] = Fallbacks(runtime.ports.clock, self._events.emit)
+        runtime.bindings[Fallbacks] = Fallbacks(runtime.ports.clock, self._events.emit, runtime.failures)
         TROUBLE.answer(runtime, lambda _: self._events.trouble(RECENT_S))
         BREAKERS.answer(runtime, lambda _: self._tripped())
 

@@ -9,8 +9,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome
 from coterie.lowlevel import (
+    OUTAGES,
     Blocking,
     Call,
     Codec,
@@ -96,7 +97,7 @@ class ClientMethod(NamedTuple):
         return self.spec.result
 
     def bind(self) -> tuple[ServiceBinding, Call]:
-        """Return the binding on the running node, and the running call, now marked as `acted`."""
+        """Return the binding on the running node, and the running call."""
         return _binding(self.client)
 
 
@@ -104,7 +105,8 @@ def client_method(method: object) -> ClientMethod:
     """Return what `method` calls. Raises `InvalidConfiguration` where `called_by` returns None."""
     if (found := called_by(method)) is None:
         raise InvalidConfiguration(
-            f"a fallback needs a method of a client that neither streams nor asks a quorum, not {method!r}",
+            f"a fallback needs a method of a client that neither streams nor asks a quorum, "
+            f"or a function with @guard.wrap(...), not {method!r}",
             hint="for instance fallback(client(app, Prices).quote)",
         )
     return found
@@ -194,6 +196,7 @@ def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         wanted.check(method)
         binding, here = _binding(bound)
+        here.acted = True
         ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
 
         def send(here: Call) -> Coroutine[Any, Any, Any]:
@@ -216,19 +219,32 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
     return _with_signature(call, spec, method)
 
 
-def send_call(
+async def send_call(
     binding: ServiceBinding, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-) -> Coroutine[Any, Any, Any]:
-    """Make a call, within a span if it is traced. It is not recorded."""
-    if is_tracing():
-        call = functools.partial(binding.call, method, args, kwargs)
-        return traced_call(call, method, here, local=binding.local)
-    return binding.call(method, args, kwargs, here)
+) -> Any:
+    """Make a call, within a span if it is traced. It is not recorded.
+
+    It counts as an effect of the running code, unless it was refused.
+    """
+    caller, was_refused = current(), False
+    caller.changing += 1
+    try:
+        if is_tracing():
+            call = functools.partial(binding.call, method, args, kwargs)
+            return await traced_call(call, method, here, local=binding.local)
+        return await binding.call(method, args, kwargs, here)
+    except OUTAGES as error:
+        was_refused = error.outcome is Outcome.NOT_APPLIED
+        raise
+    finally:
+        caller.changing -= 1
+        caller.acted |= not was_refused
 
 
 def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
     async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         binding, here = _binding(bound)
+        here.acted = True
 
         def open_for(here: Call) -> AsyncGenerator[Any, None]:
             opened = functools.partial(binding.stream, method, args, kwargs)
@@ -246,11 +262,9 @@ def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
 
 
 def _binding(bound: object) -> tuple[ServiceBinding, Call]:
-    """Return the binding of a client on the running node, and the running call, now marked as `acted`."""
+    """Return the binding of a client on the running node, and the running call."""
     here = current()
-    binding = here.bindings[ServiceBinding, bound]
-    here.acted = True
-    return binding, here
+    return here.bindings[ServiceBinding, bound], here
 
 
 def _with_signature(function: Any, spec: ServiceSpec, method: MethodSpec) -> Any:

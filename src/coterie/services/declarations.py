@@ -18,7 +18,7 @@ from .clients import ClientSpec, make_client
 from .contracts import Export, Provider
 from .exports import ExportBlock
 from .instances import ServiceInstances
-from .resilience import AdaptiveLimitConfig, Balancer, Listener, Policy, QueueConfig
+from .resilience import Balancer, Listener, Policy, QueueConfig
 from .resilience.block import LimitBlock
 from .resilience.shared_rate import SharedRate, WhenUnsure
 from .spec import ServiceSpec, admission_of, describe
@@ -34,7 +34,7 @@ def service(
     *,
     name: str | None = None,
     policy: Policy | None = None,
-    limit: int | AdaptiveLimitConfig | None = None,
+    limit: int | None = None,
     queue: QueueConfig | None = None,
     allow: Who | None = None,
     export: str | Sequence[str] = (),
@@ -43,7 +43,7 @@ def service(
 
     Every node makes one instance, without arguments. If the class is an async context manager, the node
     enters it before it serves, and leaves it after it has drained. `policy` is for the calls of its
-    clients. `limit` is how many calls one node answers at once: a number, or learned from latency. Some
+    clients. `limit` is how many calls one node answers at once. Some
     further calls wait for a moment, as `queue` says, and all others are refused (`Overloaded`). The limit
     does not count streams, nor calls that the node makes to itself, since those are a part of calls that
     it has admitted already.
@@ -137,7 +137,7 @@ def set_defaults(
     app: App,
     *,
     policy: Policy | None = None,
-    limit: int | AdaptiveLimitConfig | None = None,
+    limit: int | None = None,
     queue: QueueConfig | None = None,
 ) -> None:
     """Set what applies to the services and clients of `app` that have no option of their own.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -48,10 +49,19 @@ from coterie.lowlevel import (
     within,
 )
 
-from .outcomes import Redirect, StreamCutoff, count_outage, log_undeclared, too_late
+from .outcomes import (
+    Redirect,
+    StreamCutoff,
+    count_outage,
+    is_network_error,
+    log_undeclared,
+    too_late,
+    unreachable,
+)
 from .replies import Replies
 from .resilience import Limiter, Listener, Priority
 from .resilience.events import PolicyEvent, PolicyEventKind
+from .shedding import LoopTurn, Shedder
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import FAULTS, MethodStatistics, call_families
 from .tracing import server_span, traced_answer, traced_items
@@ -81,7 +91,7 @@ class Receiver(NamedTuple):
 class Hosted:
     """A method of a service that this node hosts, prepared for its calls."""
 
-    __slots__ = ("call", "encode", "limiters", "priority", "receives", "spec", "statistics")
+    __slots__ = ("call", "encode", "limiters", "priority", "receives", "shedder", "spec", "statistics")
 
     def __init__(
         self,
@@ -89,7 +99,7 @@ class Hosted:
         instance: object,
         receiver: Receiver | None,
         limiters: tuple[Limiter, ...],
-        priority: Priority,
+        turn: LoopTurn,
     ) -> None:
         self.spec: MethodSpec = spec
         self.call: Callable[..., Any] = receiver.receive if receiver else _by_position(spec, instance)
@@ -99,7 +109,9 @@ class Hosted:
         """Whether a receiver answers it, and so makes sure that effects happen only once."""
         self.limiters: tuple[Limiter, ...] = limiters
         """A call enters them in this order: that of the method, then that of its service."""
-        self.priority: Priority = priority
+        self.shedder: Shedder | None = None if limiters or receiver else Shedder(turn)
+        """Takes the place of limiters. A receiver has its own bounds, such as the mailbox of each actor."""
+        self.priority: Priority = spec.priority
         self.statistics: MethodStatistics = MethodStatistics()
 
 
@@ -146,6 +158,7 @@ class Dispatcher:
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
         self._receivers = receivers or {}
+        self._turn = LoopTurn()
         self.limiters: dict[str, Limiter] = {}
         self._methods: dict[str, Hosted] = {}
         for spec in specs.values():
@@ -160,7 +173,7 @@ class Dispatcher:
             # The method's limiter is first: a call that waits for it takes no room from the other methods.
             limiters = (*self._limiter(method.target, method.admission), *of_service)
             receiver = self._receivers.get(method.target)
-            self._methods[method.target] = Hosted(method, instance, receiver, limiters, method.priority)
+            self._methods[method.target] = Hosted(method, instance, receiver, limiters, self._turn)
 
     def _limiter(self, name: str, admission: Admission | None) -> tuple[Limiter, ...]:
         if admission is None:
@@ -201,8 +214,11 @@ class Dispatcher:
         CURRENT.set(here)
         if hosted.limiters and limited:
             return await self._run_limited(hosted, arguments, here, finish)
-        statistics, time = hosted.statistics, self._time
-        began = time()
+        statistics, time, shedder = hosted.statistics, self._time, hosted.shedder
+        began, answered = time(), True
+        budget_s = math.inf if here.deadline is None else here.deadline - self._loop_time()
+        if shedder is not None and limited and not shedder.admits(began, budget_s, statistics.pending):
+            raise self._shed(hosted)
         statistics.began += 1
         try:
             sent = here.metadata
@@ -214,9 +230,13 @@ class Dispatcher:
         except Exception as error:
             correct_outcome(error, self._errors, here)
             log_undeclared(error, self._errors, hosted.spec.target, here)
+            if hosted.spec.is_harmless and is_network_error(error) and self._errors.find(error) is None:
+                self._failed(hosted, outage := unreachable(hosted.spec.target, error), here)
+                raise outage from error
             self._failed(hosted, error, here)
             raise
         except BaseException as error:
+            answered = False
             if _is_stray(error):
                 log_undeclared(error, self._errors, hosted.spec.target, here)
                 raise self._as_failure(hosted, error, here) from error
@@ -225,7 +245,9 @@ class Dispatcher:
                 self._failed(hosted, late.with_traceback(error.__traceback__), here)
             raise
         finally:
-            statistics.ended(time() - began)
+            statistics.ended((now := time()) - began)
+            if shedder is not None:
+                shedder.ended(now, now - began, budget_s, statistics.pending, answered=answered)
 
     async def _run_limited(
         self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, finish: Callable[[Any], Any]
@@ -236,20 +258,19 @@ class Dispatcher:
         except DeadlineExceeded as error:
             self._report(hosted, error, here)
             raise
-        began, took_s, dropped = self._time(), None, False
         try:
-            result = await Dispatcher.run(self, hosted, arguments, here, finish, limited=False)
-            took_s = self._time() - began
-        except (Overloaded, DeadlineExceeded, TimeoutError):
-            dropped = True  # A call that takes too long is a sign of overload.
-            raise
-        except asyncio.CancelledError:
-            dropped = self._is_late(here, self._time() - began)
-            raise
+            return await Dispatcher.run(self, hosted, arguments, here, finish, limited=False)
         finally:
             for limiter in hosted.limiters:
-                limiter.leave(took_s, dropped=dropped)
-        return result
+                limiter.leave()
+
+    def _shed(self, hosted: Hosted) -> Overloaded:
+        """Count a call that would not be answered in time, and return its refusal."""
+        target = hosted.spec.target
+        hosted.statistics.refused(Overloaded.code)
+        self._listener(PolicyEvent(PolicyEventKind.SHED, target))
+        message = f"{target} has more calls on {self._node} than it can answer in time"
+        return Overloaded(message, hint="try again later", retry_after_s=_COME_BACK_S)
 
     def _is_late(self, here: Call, took_s: float) -> bool:
         """Return whether a call was cancelled because its deadline has passed."""
@@ -436,7 +457,7 @@ class Dispatcher:
                 entered.append(limiter)
         except BaseException as error:
             for limiter in entered:
-                limiter.leave(None)
+                limiter.leave()
             if not isinstance(error, CoterieError):
                 raise
             # The call did not begin. `retry_after_s` lets the caller go to another node.

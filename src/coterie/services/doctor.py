@@ -27,6 +27,12 @@ CHECKS = DoctorChecks({
         causes=(*_OF_CALLS, "crash_loop", "node_dead", "node_restarted"),
         failures=("method", "calls to"), is_noisy=True, logger=OUTAGE_LOGGER,
     ),
+    "falling_back": DoctorCheck(
+        "warning", "services", "coterie logs errors TARGET",
+        "Their fallback has answered, so callers see no error, but get old or substitute data. Look at what "
+        "they depend on.",
+        causes=_OF_CALLS, failures=("fallback", "calls with a fallback to"), is_noisy=True,
+    ),
     "retry_budget": DoctorCheck(
         "warning", "services", "coterie status TARGET",
         "So many calls failed in the last 5 minutes that some were not retried, and their callers got the "
@@ -36,7 +42,7 @@ CHECKS = DoctorChecks({
     "overload": DoctorCheck(
         "warning", "services", "coterie status TARGET",
         "In the last 5 minutes, callers had to try another node or got an error. Add nodes, or raise the "
-        "limit.",
+        "limit if the service has one.",
         causes=(*_OF_CALLS, "calls_failing"),
     ),
     "breaker_open": DoctorCheck(

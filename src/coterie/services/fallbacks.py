@@ -5,33 +5,47 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import asyncio
+from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from functools import partial
+from types import FunctionType
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from coterie.errors import CoterieError, InvalidConfiguration, Outcome
+from coterie.errors import CoterieError, InvalidConfiguration, Outcome, outcome_of
 from coterie.lowlevel import (
+    CURRENT,
     DAY_S,
     OUTAGES,
     UNENCODABLE,
     Call,
     Clock,
+    Failures,
+    Meter,
     Range,
+    SystemClock,
     checked_function,
+    describe_error,
     describe_with,
     digest_of,
+    encode_result,
+    enter,
+    leave,
     recorded,
+    result_codec,
     signature_of,
 )
 
 from .binding import ServiceBinding
 from .clients import ClientMethod, client_method, send_call
+from .outcomes import is_network_error
 from .recording import Standby, call_in_scope
 from .resilience.events import Listener, PolicyEvent, PolicyEventKind
+from .resilience.guard import GUARDED
+from .statistics import CALLS
 
 __all__ = ["Fallbacks", "fallback", "falls_back", "last_good"]
 
@@ -40,6 +54,8 @@ R = TypeVar("R")
 
 _MAX_BYTES = 16 * 1024 * 1024
 """How much memory a node spends on last good answers."""
+_SHARE = 0.8
+"""The share of its caller's remaining time that a call gets. The rest is for the fallback and the caller."""
 _ENTRY_BYTES = 500
 """About how much an answer takes beside its encoded value."""
 
@@ -56,21 +72,23 @@ def fallback(
     The function answers in place of `Unavailable`, `Overloaded` or `DeadlineExceeded`, once the policy has
     given up. If the call may have had an effect, the error is raised as usual. A method that is
     `@idempotent(by_nature=True)` falls back even then; within an execution, only if it has not written to
-    Coterie. `method` may come from `last_good`.
+    Coterie. Such a method gets only 80 % of the caller's remaining time. `method` may come from `last_good`.
+
+    For another API, `method` is a function with `@guard.wrap(...)`. There, a network error counts as an
+    outage, and `idempotent=True` allows a fallback even if the call may have had an effect.
 
     Raises `InvalidConfiguration` unless the function takes the parameters of the method.
     """
     declared = _declared(method)
 
     def declare(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        spec = declared.target.spec
-        checked_function(f"the fallback of {spec.target}", function)
-        names = [each.name for each in spec.parameters[len(declared.target.leading) :]]
+        checked_function(f"the fallback of {declared.name}", function)
+        names = declared.parameters
         try:
             signature_of(function).bind(**dict.fromkeys(names))
         except TypeError as error:
             raise InvalidConfiguration(
-                f"the fallback of {spec.target} must take ({', '.join(names)}): {error}"
+                f"the fallback of {declared.name} must take ({', '.join(names)}): {error}"
             ) from None
         return replace(declared, function=function).call
 
@@ -85,31 +103,43 @@ def last_good(
     It applies when `fallback` does. Each node remembers the answers that it got through `last_good`, by
     arguments and principal, up to 16 MiB in all. Any error but an outage makes it forget that answer.
 
-    Raises `InvalidConfiguration` unless the method is `@idempotent(by_nature=True)` or `@reentrant`.
+    Raises `InvalidConfiguration` unless the method is `@idempotent(by_nature=True)` or `@reentrant`, or
+    is a function with `@guard.wrap(idempotent=True)`.
     """
     declared = _declared(method)
     Range(above=0, most=366 * DAY_S, unit="seconds").number("max_age_s", max_age_s)
-    if not (spec := declared.target.spec).is_harmless:
+    if not declared.is_harmless:
         raise InvalidConfiguration(
-            f"{spec.target} may change something, and an old answer would say that it has",
-            hint="if it only reads, declare it with @idempotent(by_nature=True)",
+            f"{declared.name} may change something, and an old answer would say that it has",
+            hint="if it only reads, declare it with @idempotent(by_nature=True), or wrap(idempotent=True)",
         )
     return replace(declared, max_age_s=max_age_s).call
 
 
 def falls_back(method: object) -> bool:
     """Return whether `method` has come from `fallback` or `last_good`."""
-    return isinstance(getattr(method, "__self__", None), _Declared)
+    return isinstance(getattr(method, "__self__", None), _OfMethod | _OfFunction)
 
 
 class Fallbacks:
     """The last good answers of one node. Those that have not been renewed for longest give way first."""
 
-    def __init__(self, clock: Clock, listener: Listener) -> None:
+    def __init__(self, clock: Clock, listener: Listener, failures: Failures) -> None:
         self.time: Callable[[], float] = clock.boottime
-        self.listener: Listener = listener
+        self._listener, self._failures = listener, failures
+        self._meters: defaultdict[str, Meter] = defaultdict(partial(Meter, CALLS))
         self._answers: OrderedDict[Hashable, tuple[float, bytes]] = OrderedDict()
         self._bytes = 0
+
+    def note_answer(self, name: str) -> None:
+        """Count a call that has not needed its fallback."""
+        self._meters[name].ended(0.0)
+
+    def note_fallback(self, name: str, why: str) -> None:
+        """Count a call that falls back, for the metrics and the doctor."""
+        self._listener(PolicyEvent(PolicyEventKind.FALLBACK, name, detail=why))
+        self._failures.add("fallback", name, self._meters[name], why, outage=True)
+        self._meters[name].ended(0.0)
 
     def recall(self, key: Hashable, max_age_s: float) -> bytes | None:
         """Return the answer for `key`, if there is one that is young enough."""
@@ -130,12 +160,24 @@ class Fallbacks:
             self._bytes -= len(found[1]) + _ENTRY_BYTES
 
 
-class _Declared(msgspec.Struct, frozen=True, eq=False):
+class _OfMethod(msgspec.Struct, frozen=True, eq=False):
     """A method of a client, and what it falls back on: first its last good answer, then the function."""
 
     target: ClientMethod
     max_age_s: float = 0.0
     function: Callable[..., Awaitable[Any]] | None = None
+
+    @property
+    def name(self) -> str:
+        return self.target.name
+
+    @property
+    def parameters(self) -> list[str]:
+        return [each.name for each in self.target.spec.parameters[len(self.target.leading) :]]
+
+    @property
+    def is_harmless(self) -> bool:
+        return self.target.spec.is_harmless
 
     async def call(self, /, *args: Any, **kwargs: Any) -> Any:
         spec, given = self.target.spec, (*self.target.leading, *args)
@@ -145,8 +187,7 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
         if not isinstance(result, Standby):
             return result
         if result.error is not None:
-            event = PolicyEvent(PolicyEventKind.FALLBACK, spec.target, detail=result.error.message)
-            here.bindings[Fallbacks].listener(event)
+            here.bindings[Fallbacks].note_fallback(spec.target, result.error.message)
         if result.last_good is not None:
             return spec.decode_result(result.last_good)
         if self.function is None:  # An earlier version of the program had one.
@@ -162,6 +203,8 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
         """Return the result of the call, or a `Standby` if it may fall back."""
         spec, answers = self.target.spec, here.bindings[Fallbacks]
         key, asked_at = self._key(args, kwargs, here), answers.time()
+        if spec.is_harmless and (self.function or answers.recall(key, self.max_age_s) is not None):
+            here = replace(here, deadline=_earlier(here.deadline))
         try:
             result = await send_call(binding, spec, args, kwargs, here)
         except Exception as error:
@@ -170,6 +213,7 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
             elif (standby := self._standby(error, answers.recall(key, self.max_age_s))) is not None:
                 return standby
             raise
+        answers.note_answer(spec.target)
         if key is not None:
             answers.remember(key, spec.result.encode(result), asked_at)
         return result
@@ -195,12 +239,69 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
         return Standby(last, error) if is_safe and (last is not None or self.function is not None) else None
 
 
-describe_with(_Declared.call, lambda declared: declared.target)
+describe_with(_OfMethod.call, lambda declared: declared.target)
 
 
-def _declared(method: object) -> _Declared:
-    owner = getattr(method, "__self__", None)
-    return owner if isinstance(owner, _Declared) else _Declared(client_method(method))
+class _OfFunction(msgspec.Struct, frozen=True, eq=False):
+    """The same for a function under a `Guard`. It needs no node. Like the function, it is not recorded."""
+
+    target: Callable[..., Awaitable[Any]]
+    name: str
+    is_harmless: bool
+    without_a_node: Fallbacks
+    max_age_s: float = 0.0
+    function: Callable[..., Awaitable[Any]] | None = None
+
+    @property
+    def parameters(self) -> list[str]:
+        return [*signature_of(self.target).parameters]
+
+    async def call(self, /, *args: Any, **kwargs: Any) -> Any:
+        here = CURRENT.get(None)
+        answers = (here and here.bindings.get(Fallbacks)) or self.without_a_node
+        key, asked_at = None, answers.time()
+        if self.max_age_s:
+            given = signature_of(self.target).bind(*args, **kwargs).arguments
+            key = self.target, here and here.principal, digest_of(given)
+        last = answers.recall(key, self.max_age_s)
+        can_fall_back = last is not None or self.function is not None
+        entered = enter(_earlier(here.deadline)) if here and can_fall_back and self.is_harmless else None
+        try:
+            result = await self.target(*args, **kwargs)
+        except Exception as error:
+            if not (isinstance(error, OUTAGES) or is_network_error(error)):
+                answers.forget(key)
+                raise
+            if not (can_fall_back and (self.is_harmless or outcome_of(error) is Outcome.NOT_APPLIED)):
+                raise
+            answers.note_fallback(self.name, describe_error(error))
+        else:
+            answers.note_answer(self.name)
+            if key is not None:
+                answers.remember(key, encode_result(result_codec(self.target), result), asked_at)
+            return result
+        finally:
+            if entered is not None:
+                leave(*entered)
+        if self.function is not None and last is None:
+            return await self.function(*args, **kwargs)
+        return result_codec(self.target).decode(last or b"")
+
+
+def _declared(method: Any) -> _OfMethod | _OfFunction:
+    if isinstance(owner := getattr(method, "__self__", None), _OfMethod | _OfFunction):
+        return owner
+    if isinstance(method, FunctionType) and method in GUARDED:
+        clock = SystemClock()
+        answers = Fallbacks(clock, lambda _: None, Failures(clock.monotonic))
+        return _OfFunction(method, method.__name__, GUARDED[method], answers)
+    return _OfMethod(client_method(method))
+
+
+def _earlier(deadline: float | None) -> float | None:
+    """Return the deadline of a call that has to leave time for its fallback."""
+    now = asyncio.get_running_loop().time()
+    return None if deadline is None else now + (deadline - now) * _SHARE
 
 
 async def _given(value: bytes) -> bytes:

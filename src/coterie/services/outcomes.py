@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
+import socket
 from collections.abc import AsyncGenerator, Awaitable
 from typing import Any
 
@@ -25,10 +27,22 @@ from coterie.lowlevel import (
 
 from .spec import MethodSpec
 
-__all__ = ["OUTAGE_LOGGER", "Redirect", "StreamCutoff", "count_outage", "log_undeclared", "too_late"]
+__all__ = [
+    "OUTAGE_LOGGER",
+    "Redirect",
+    "StreamCutoff",
+    "count_outage",
+    "is_network_error",
+    "log_undeclared",
+    "too_late",
+    "unreachable",
+]
 
 
 _log = logging.getLogger("coterie.services")
+
+_MAX_CAUSES = 10
+_NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 
 OUTAGE_LOGGER = "coterie.outages"
 """The `logger` of the error groups that `count_outage` makes."""
@@ -73,6 +87,29 @@ def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:
     """Return the error for a call whose deadline passed before it started (not applied) or while it ran."""
     when = "before it started" if outcome is Outcome.NOT_APPLIED else "while it ran"
     return DeadlineExceeded(f"the deadline of {method.target} was over {when}", outcome=outcome)
+
+
+def is_network_error(error: BaseException | None) -> bool:
+    """Return whether an error of a library goes back to a connection that has failed or timed out."""
+    for _ in range(_MAX_CAUSES):
+        if error is None or isinstance(error, CoterieError):
+            return False
+        if isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
+            return True
+        if isinstance(error, OSError) and error.errno in _NO_ROUTE:
+            return True
+        error = (
+            error.exceptions[0]
+            if isinstance(error, BaseExceptionGroup)
+            else error.__cause__ or error.__context__
+        )
+    return False
+
+
+def unreachable(name: str, error: BaseException) -> Unavailable:
+    """Return the outage that a network error stands for. Its text may name servers, so it is left out."""
+    message = f"{name} cannot reach a server that it needs ({type(error).__name__})"
+    return mark_confidential(Unavailable(message, outcome=Outcome.UNKNOWN), is_secret=False)
 
 
 def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, call: Call) -> None:

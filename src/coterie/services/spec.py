@@ -39,8 +39,8 @@ from coterie.lowlevel import (
 )
 
 from .methods import method_of, substituted, typevars_of
-from .resilience import AdaptiveLimitConfig, Policy, Priority, QueueConfig
-from .resilience.limit import check_limit
+from .resilience import Policy, Priority, QueueConfig
+from .resilience.limiter import check_limit
 
 __all__ = [
     "Admission",
@@ -80,8 +80,7 @@ _SCALARS = (
 class Admission(msgspec.Struct, frozen=True, kw_only=True):
     """How many calls to a service, or to one method, a node answers at the same time."""
 
-    limit: int | AdaptiveLimitConfig
-    """A number, or learned from latency."""
+    limit: int
     queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
     """How many calls wait when the limit is reached, and for how long."""
 
@@ -351,7 +350,7 @@ def describe(
     name: str | None = None,
     *,
     policy: Policy | None = None,
-    limit: int | AdaptiveLimitConfig | None = None,
+    limit: int | None = None,
     queue: QueueConfig | None = None,
 ) -> ServiceSpec:
     """Return the description of a service, given its class.
@@ -384,9 +383,7 @@ def describe(
     )
 
 
-def admission_of(
-    who: str, limit: int | AdaptiveLimitConfig | None, queue: QueueConfig | None
-) -> Admission | None:
+def admission_of(who: str, limit: int | None, queue: QueueConfig | None) -> Admission | None:
     """Return the limit that `who` declares, or None; a queue without a limit is refused."""
     if limit is not None:
         return Admission(limit=limit, queue=queue or QueueConfig())

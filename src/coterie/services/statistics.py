@@ -100,9 +100,9 @@ def call_families(
     if limiters:
         yield gauges(
             "coterie_service_limit",
-            "How many calls to a service, or a method, this node answers at once; learned if adaptive.",
+            "How many calls to a service, or a method, this node answers at once.",
             ("service",),
-            {(name,): each.state.limit for name, each in limiters.items()},
+            {(name,): each.limit for name, each in limiters.items()},
         )
         yield gauges(
             "coterie_service_waiting",

@@ -22,7 +22,8 @@ from coterie._core.gateway.admin.logs import errors
 from coterie._core.ports import Store
 from coterie.errors import Unavailable
 from coterie.events import Topic
-from coterie.services import client, service
+from coterie.services import Policy, client, fallback, service
+from coterie.services.resilience import Guard
 from coterie.testing import Cluster
 
 
@@ -252,3 +253,65 @@ async def test_a_small_store_that_has_too_many_keys_of_whichever_app(max_keys: i
             f"The engine memory has more than the {max_keys:,} keys that it carries well."
         ]
         assert await found(cluster) == {}  # Its own nodes know of no limit.
+
+
+@pytest.mark.parametrize(("every_s", "checks"), [(1, ["backlog_growing"]), (3, [])])
+@virtual
+async def test_a_long_queue_is_a_finding_only_if_it_grows(every_s: int, checks: list[str]) -> None:
+    app = App("a")
+
+    @app.task(queue=app.queue("print", concurrency=1))
+    async def work(number: int) -> None:
+        await asyncio.sleep(2)
+
+    async with Quiet(app) as cluster:
+        await work.start_many([(number,) for number in range(70)], id=str)
+        for _ in range(90 // every_s):
+            await work.start(0)
+            await asyncio.sleep(every_s)
+        assert [*await found(cluster)] == checks
+
+
+@virtual
+async def test_inputs_of_a_batch_fail_only_by_errors_that_are_not_declared() -> None:
+    app = App("a")
+    app.error(SoldOut)
+
+    @app.task(retry=Retry(attempts=1))
+    async def send(has_bug: bool) -> None:
+        raise KeyError("address") if has_bug else SoldOut()
+
+    async with Quiet(app) as cluster:
+        await send.map([False] * 10, chunk=2)
+        await cluster.run_until_idle()
+        assert await found(cluster) == {}
+        await send.map([True] * 10, chunk=2)
+        await cluster.run_until_idle()
+        [finding] = (await found(cluster)).values()
+        assert re.match(r"5 of the last 5 chunks of a batch of send failed .*KeyError", finding.summary)
+
+
+@virtual
+async def test_a_fallback_that_has_become_the_answer_is_a_finding_until_the_api_is_back() -> None:
+    app, is_down = App("a"), [True]
+    shop_of(app)
+
+    @Guard(Policy(breaker=None)).wrap(idempotent=True)
+    async def fetch_price() -> int:
+        if is_down:
+            raise ConnectionRefusedError
+        return 120
+
+    @fallback(fetch_price)
+    async def price() -> int:
+        return 100
+
+    async with Quiet(app) as cluster:
+        await repeat(5, price)
+        assert (
+            "5 of the last 5 calls with a fallback to fetch_price"
+            in (await found(cluster))["falling_back"].summary
+        )
+        is_down.clear()
+        await repeat(10, price)
+        assert await found(cluster) == {}

@@ -18,7 +18,6 @@ from .breaker import Breaker, BreakerConfig, BreakerState
 from .events import Listener, PolicyEvent, PolicyEventKind
 from .guard import Guard
 from .keys import idempotency_key
-from .limit import AdaptiveLimitConfig
 from .limiter import Limiter
 from .policy import Policy
 from .queue import Priority, QueueConfig
@@ -27,7 +26,6 @@ from .retry import RetryBudget, RetryBudgetConfig
 from .throttle import Throttle
 
 __all__ = [
-    "AdaptiveLimitConfig",
     "Balancer",
     "Breaker",
     "BreakerConfig",

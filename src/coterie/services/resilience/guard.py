@@ -17,6 +17,7 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine
 from types import CoroutineType
 from typing import Any, ParamSpec, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from coterie.errors import (
     CoterieError,
@@ -39,10 +40,13 @@ from .rate import Gcra
 from .retry import RetryBudget, next_attempt
 from .throttle import Throttle
 
-__all__ = ["Guard"]
+__all__ = ["GUARDED", "Guard"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+GUARDED: WeakKeyDictionary[Callable[..., object], bool] = WeakKeyDictionary()
+"""The functions that `Guard.wrap` has returned, and whether each is idempotent."""
 
 
 def is_fault(error: BaseException) -> bool:
@@ -111,6 +115,7 @@ class Guard:
             def guarded(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
                 return self._run(functools.partial(function, *args, **kwargs), idempotent, priority)
 
+            GUARDED[guarded] = idempotent
             return guarded
 
         return decorate

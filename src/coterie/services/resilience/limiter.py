@@ -6,25 +6,26 @@ import asyncio
 from collections.abc import Iterator
 
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded
-from coterie.lowlevel import Usage
+from coterie.lowlevel import Range, Usage
 
-from .limit import AdaptiveLimit, AdaptiveLimitConfig
 from .queue import AdmissionQueue, Priority, QueueConfig, Waiting
 
-__all__ = ["Limiter"]
+__all__ = ["Limiter", "check_limit"]
+
+
+def check_limit(limit: object) -> None:
+    """Raise `InvalidConfiguration` unless `limit` is a number of calls, or None."""
+    if limit is not None:
+        Range(1, 1_000_000).whole("limit", limit)
 
 
 class Limiter:
-    """A bulkhead or an adaptive limit, with its queue. Each call that has entered ends with one `leave`."""
+    """A bulkhead with its queue. Each call that has entered ends with one `leave`."""
 
-    def __init__(
-        self, limit: int | AdaptiveLimitConfig, queue: QueueConfig | None = None, *, name: str
-    ) -> None:
+    def __init__(self, limit: int, queue: QueueConfig | None = None, *, name: str) -> None:
         self._loop = asyncio.get_running_loop()
-        config = limit
-        if isinstance(config, int):
-            config = AdaptiveLimitConfig(initial=config, lowest=config, highest=config)
-        self.state: AdaptiveLimit = AdaptiveLimit(config, now=self._loop.time())
+        self.limit: int = limit
+        self.under_way: int = 0
         self._queue: AdmissionQueue[asyncio.Future[None]] = AdmissionQueue(queue)
         self._name = name
         self._length = (queue or QueueConfig()).length
@@ -39,12 +40,14 @@ class Limiter:
 
     def usage(self, side: str, name: str) -> Iterator[Usage]:
         """Yield how much of the limit and of the queue is in use. `side` is `server` or `client`."""
-        yield Usage(f"{side}_calls", name, self.state.under_way, self.state.limit)
+        yield Usage(f"{side}_calls", name, self.under_way, self.limit)
         yield Usage(f"{side}_queue", name, self.waiting, self._length)
 
     def enter_nowait(self) -> bool:
         """Admit a call if there is room and no other call waits; return whether it is admitted."""
-        return not len(self._queue) and self.state.admit()
+        has_room = not len(self._queue) and self.under_way < self.limit
+        self.under_way += has_room
+        return has_room
 
     async def enter(self, priority: Priority = 1, deadline: float | None = None) -> None:
         """Admit a call, now or after a wait; raise `Overloaded` (not applied) if it is refused.
@@ -67,7 +70,7 @@ class Limiter:
                 await room
         except BaseException as error:
             if room.done() and not room.cancelled() and room.exception() is None:
-                self.leave(None)  # The call was admitted at the moment when it gave up.
+                self.leave()  # The call was admitted at the moment when it gave up.
             self._queue.leave(place)
             if isinstance(error, TimeoutError) and scope.expired():
                 raise DeadlineExceeded(
@@ -76,9 +79,9 @@ class Limiter:
                 ) from None
             raise
 
-    def leave(self, took_s: float | None, *, dropped: bool = False) -> None:
-        """End a call that has entered; see `AdaptiveLimit.release`."""
-        self.state.release(self._loop.time(), took_s, dropped=dropped)
+    def leave(self) -> None:
+        """End a call that has entered."""
+        self.under_way -= 1
         if len(self._queue):
             self._admit_waiting()
 
@@ -86,12 +89,11 @@ class Limiter:
         now = self._loop.time()
         for late in self._queue.expire(now):
             self._refuse(late)
-        while len(self._queue) and self.state.admit():
+        while len(self._queue) and self.under_way < self.limit:
             place = self._queue.take(now)
             assert place is not None  # noqa: S101 - the queue is not empty
-            if place.item.done():
-                self.state.release(now, None)  # The call has given up at this moment.
-            else:
+            if not place.item.done():  # Otherwise the call has given up at this moment.
+                self.under_way += 1
                 place.item.set_result(None)
 
     def _schedule(self) -> None:
@@ -113,6 +115,6 @@ class Limiter:
     def _refusal(self) -> Overloaded:
         self.refused += 1
         return Overloaded(
-            f"{self._name} has {self.state.under_way} calls under way and {len(self._queue)} waiting",
+            f"{self._name} has {self.under_way} calls under way and {len(self._queue)} waiting",
             hint="try again later, with less at once",
         )

@@ -20,7 +20,7 @@ from coterie import Retry
 from coterie.lowlevel import DAY_S, Range, Rate, check_fields
 
 from .breaker import BreakerConfig
-from .limit import AdaptiveLimitConfig, check_limit
+from .limiter import check_limit
 from .queue import QueueConfig
 from .retry import RetryBudgetConfig
 
@@ -35,8 +35,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     attempt_timeout_s: Annotated[float, Range(above=0, most=DAY_S)] | None = None
     """How long one attempt may take. An attempt that is cut off has an unknown outcome."""
     rate: Rate | None = None
-    limit: int | AdaptiveLimitConfig | None = None
-    """How many calls may be under way at once: a number (a bulkhead), or learned from latency."""
+    limit: int | None = None
+    """How many calls may be under way at once: a bulkhead."""
     queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
     """How many calls wait when the limit is reached, and for how long."""
     retry: Retry | None = msgspec.field(default_factory=Retry)

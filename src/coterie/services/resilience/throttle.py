@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from coterie.errors import DeadlineExceeded, Overloaded, RateLimited
+from coterie.errors import Overloaded, RateLimited
 
 from .events import PolicyEventKind
 from .limiter import Limiter
@@ -50,13 +50,7 @@ class Throttle:
         except Overloaded:
             self._tell(PolicyEventKind.SHED)
             raise
-        began, took_s, dropped = self._time(), None, False
         try:
-            result = await work()
-            took_s = self._time() - began
-        except (Overloaded, DeadlineExceeded):
-            dropped = True
-            raise
+            return await work()
         finally:
-            self._limiter.leave(took_s, dropped=dropped)
-        return result
+            self._limiter.leave()

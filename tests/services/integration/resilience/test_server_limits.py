@@ -13,7 +13,7 @@ from coterie import App, Retry
 from coterie._core.ports.context import current
 from coterie.errors import InvalidConfiguration, Outcome, Overloaded
 from coterie.services import Policy, client, priority, service, set_defaults
-from coterie.services.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
+from coterie.services.resilience import QueueConfig, RetryBudgetConfig
 from coterie.testing import Cluster
 
 PATIENT = Policy(
@@ -37,7 +37,7 @@ class Site:
         self.busy[node] -= 1
 
 
-def an_app(site: Site, app_policy: Policy | None, limit: int | AdaptiveLimitConfig) -> tuple[App, type]:
+def an_app(site: Site, app_policy: Policy | None, limit: int) -> tuple[App, type]:
     app = App("shop")
     set_defaults(app, policy=app_policy)
 
@@ -96,17 +96,6 @@ async def test_the_important_go_first() -> None:
         site.gate.set()
         await asyncio.gather(*calls)
     assert site.order == ["first", "urgent", "later"]
-
-
-@virtual
-async def test_an_adaptive_limit_lets_ordinary_work_through() -> None:
-    site = Site()
-    app, cls = an_app(site, Policy(retry=None), AdaptiveLimitConfig())
-    work = client(app, cls)
-    async with Cluster(app, nodes=1) as cluster, calling(app, cluster):
-        for _ in range(5):
-            await asyncio.gather(*(work.usual(str(n), 0.001) for n in range(20)))
-    assert len(site.order) == 100
 
 
 @virtual

@@ -11,7 +11,15 @@ from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Principal, acting_as
 from coterie.actors import Actor, actor, reentrant
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotFound, Outcome, Overloaded, Unavailable
+from coterie.errors import (
+    DeadlineExceeded,
+    InvalidConfiguration,
+    NotFound,
+    Outcome,
+    Overloaded,
+    RemoteError,
+    Unavailable,
+)
 from coterie.services import (
     Policy,
     client,
@@ -23,7 +31,7 @@ from coterie.services import (
     service,
     set_defaults,
 )
-from coterie.services.resilience import PolicyEvent
+from coterie.services.resilience import Guard, PolicyEvent
 
 DOWN = Unavailable("down", outcome=Outcome.NOT_APPLIED)
 
@@ -230,3 +238,69 @@ def test_nonsense_is_refused() -> None:
     for other in (list_price, prices.changes, prices.quorum(1, of=1).quote):
         with pytest.raises(InvalidConfiguration, match="a method of a client"):
             fallback(other)
+
+
+async def hang() -> int:
+    await asyncio.sleep(3600)
+    return 0
+
+
+async def refuse() -> int:
+    try:
+        raise ConnectionRefusedError
+    except OSError as error:
+        raise RuntimeError("as libraries wrap it") from error
+
+
+async def have_a_bug() -> int:
+    raise KeyError("price")
+
+
+@pytest.mark.parametrize("trouble", [hang, refuse, have_a_bug])
+@pytest.mark.parametrize("dependency", ["service", "api"])
+@virtual
+async def test_a_method_answers_in_time_while_its_dependency_is_out(
+    dependency: str, trouble: Callable[[], Awaitable[int]]
+) -> None:
+    app, troubles = App("shop"), list[Callable[[], Awaitable[int]]]()
+
+    async def look_up(item: str) -> int:
+        return await troubles[0]() if troubles else 120
+
+    @service(app)
+    class Prices:
+        @idempotent(by_nature=True)
+        async def quote(self, item: str) -> int:
+            return await look_up(item)
+
+    called = client(app, Prices).quote if dependency == "service" else Guard().wrap(idempotent=True)(look_up)
+    quote = fallback(last_good(called, max_age_s=300))(list_price)
+
+    @service(app)
+    class Front:
+        async def page(self) -> list[int]:
+            return [await quote("tea"), await quote("rice")]
+
+        async def first(self) -> int:
+            return await quote("tea")
+
+    front = client(app, Front)
+    async with FaultyCluster(app):
+        assert await front.first() == 120
+        troubles.append(trouble)
+        if trouble is have_a_bug:
+            with pytest.raises(RemoteError, match="price"):
+                await front.page()
+        else:
+            assert await front.page() == [120, -4]
+
+
+@virtual
+async def test_a_function_that_may_have_had_its_effect_does_not_fall_back() -> None:
+    async def charge(item: str) -> int:
+        raise ConnectionResetError
+
+    with pytest.raises(ConnectionResetError):
+        await fallback(Guard().wrap()(charge))(list_price)("tea")
+    with pytest.raises(InvalidConfiguration, match="may change something"):
+        last_good(Guard().wrap()(charge), max_age_s=1)

@@ -1,4 +1,4 @@
-"""Balancers: fair, warm starts, keys that stay; adaptive limits and queues under load."""
+"""Balancers: fair, warm starts, keys that stay; queues under load."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from coterie.errors import InvalidConfiguration
 from coterie.services.resilience import (
-    AdaptiveLimitConfig,
     Balancer,
     ConsistentHash,
     LeastRequests,
@@ -24,7 +23,6 @@ from coterie.services.resilience import (
     Target,
     Weighted,
 )
-from coterie.services.resilience.limit import AdaptiveLimit
 from coterie.services.resilience.queue import AdmissionQueue
 
 FIVE = [Target(f"node-{n}", zone="east" if n < 2 else "west") for n in range(5)]
@@ -118,74 +116,6 @@ def test_calls_stay_in_the_zone_while_it_is_a_fair_part() -> None:
     assert len(shares(Local("north"), FIVE, Loads())) == 5
 
 
-class Server:
-    """Does `width` calls at a time, each in 10 ms; more wait. A step of `serve` is 10 ms."""
-
-    def __init__(self, width: int) -> None:
-        self.width = width
-        self.inside: list[float] = []
-
-    def serve(self, limit: AdaptiveLimit, now: float, offered: int) -> int:
-        for _ in range(offered):
-            if limit.admit():
-                self.inside.append(now)
-        done, self.inside = self.inside[: self.width], self.inside[self.width :]
-        for began in done:
-            limit.release(now + 0.01, now + 0.01 - began)
-        return len(done)
-
-
-def test_the_limit_finds_what_the_server_can_do() -> None:
-    limit, server = AdaptiveLimit(AdaptiveLimitConfig(initial=200)), Server(width=20)
-    done = [server.serve(limit, step / 100, offered=60) for step in range(3000)]
-    assert 20 <= limit.limit <= 80, "about what is under way at once, and a queue no longer than that"
-    assert sum(done[-1000:]) >= 0.98 * 20 * 1000, "nothing of its capacity is lost"
-
-
-def test_the_limit_grows_while_there_is_room_and_only_when_it_is_used() -> None:
-    busy, idle = AdaptiveLimit(), AdaptiveLimit()
-    large, small = Server(width=500), Server(width=500)
-    for step in range(2000):
-        large.serve(busy, step / 100, offered=500)
-        small.serve(idle, step / 100, offered=3)
-    assert busy.limit > 300
-    assert idle.limit == AdaptiveLimitConfig().initial
-
-
-@given(
-    st.lists(
-        st.tuples(st.integers(0, 40), st.none() | st.floats(0.0001, 2), st.booleans(), st.floats(0, 3)),
-        max_size=80,
-    )
-)
-def test_the_limit_stays_within_its_bounds_and_lets_in_no_more(
-    steps: list[tuple[int, float | None, bool, float]],
-) -> None:
-    limit = AdaptiveLimit(AdaptiveLimitConfig(initial=10, lowest=2, highest=30, min_samples=1))
-    now, under_way = 0.0, 0
-    for offered, took_s, dropped, gap_s in steps:
-        for _ in range(offered):
-            if limit.admit():
-                under_way += 1
-                assert under_way <= limit.limit
-            else:
-                assert under_way >= limit.limit
-        now += gap_s
-        for _ in range((under_way + 1) // 2):
-            under_way -= 1
-            limit.release(now, took_s, dropped=dropped)
-        assert limit.under_way == under_way
-        assert 2 <= limit.limit <= 30
-
-
-def test_dropped_calls_shrink_the_limit() -> None:
-    limit = AdaptiveLimit(AdaptiveLimitConfig(initial=100, lowest=10))
-    for step in range(100):
-        assert limit.admit()
-        limit.release(step / 5, None, dropped=True)
-    assert limit.limit == 10
-
-
 def test_a_queue_that_keeps_up_is_fair_and_one_that_does_not_serves_the_newest() -> None:
     queue = AdmissionQueue[str](QueueConfig(length=10, target_s=0.005, interval_s=0.1))
     queue.add("a", 1, 0.0)
@@ -245,8 +175,6 @@ def test_the_queue_is_bounded_and_loses_nobody(steps: list[tuple[str, int, float
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: AdaptiveLimitConfig(initial=1, lowest=2),
-        lambda: AdaptiveLimitConfig(tolerance=0.5),
         lambda: QueueConfig(target_s=1, interval_s=0.5),
         lambda: ConsistentHash(balance=1.0),
     ],

@@ -10,14 +10,12 @@ from collections.abc import Callable
 import pytest
 
 from coterie.services.resilience import (
-    AdaptiveLimitConfig,
     Gcra,
     QueueConfig,
     Rate,
     RetryBudget,
     RetryBudgetConfig,
 )
-from coterie.services.resilience.limit import AdaptiveLimit
 from coterie.services.resilience.queue import AdmissionQueue
 
 Step = Callable[[float, list[str]], str]
@@ -96,35 +94,6 @@ def admission_queue() -> Step:
 def gcra() -> Step:
     machine = Gcra(Rate(rate=2, per=1.0, burst=3))
     return lambda now, words: f"{machine.wait_s(now, float(words[1])):.2f}"
-
-
-@transcript("""
-1    10 of 10 ms    -> 13             as quick as ever: it grows by its square root
-2    13 of 10 ms    -> 16
-3    4 of 10 ms     -> 16             hardly used: that teaches nothing
-4    16 of 12 ms    -> 20             a little slower is tolerated
-5    20 of 40 ms    -> 14             four times as slow: half, and its square root
-6    14 of 40 ms    -> 11
-7    9 dropped      -> 9              what is given up is a sure sign: a tenth less
-8    8 of 20 ms     -> 10             half as quick as it could be: still too slow to grow much
-9    8 of 20 ms     -> 5              time to measure: half of it, until those from before have left
-10   4 of 20 ms     -> 5
-11   4 of 10 ms     -> 2              clearly faster: they do wait for each other, so half of it again
-12   2 of 10 ms     -> 2
-13   2 of 10 ms     -> 5              no faster than that: this is what they take alone
-""")
-def adaptive_limit() -> Step:
-    config = AdaptiveLimitConfig(initial=10, lowest=2, highest=20, smoothing=1.0, sample_s=0.9, min_samples=2)
-    limit = AdaptiveLimit(config, now=0.95)
-
-    def step(now: float, words: list[str]) -> str:
-        assert all(limit.admit() for _ in range(int(words[0])))
-        took_s = None if words[1] == "dropped" else float(words[2]) / 1000
-        for left in reversed(range(int(words[0]))):
-            limit.release(now + (0.5 if left else 0.95), took_s, dropped=took_s is None)
-        return str(limit.limit)
-
-    return step
 
 
 @pytest.mark.parametrize("name", MACHINES)

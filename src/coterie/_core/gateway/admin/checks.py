@@ -124,6 +124,13 @@ CHECKS = DoctorChecks({
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
         failures=("workflow", "runs of"), logger="coterie.workflows",
     ),
+    "inputs_failing": DoctorCheck(
+        "warning", "workflows", "coterie workflows batches TARGET",
+        "Inputs in those chunks have failed with an error that the app does not declare. The batch goes on "
+        "without them: correct the cause, and map them again.",
+        causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
+        failures=("batch", "chunks of a batch of"), logger="coterie.workflows",
+    ),
     "engine_was_away": DoctorCheck(
         "warning", "engine", "coterie logs errors TARGET",
         "Reads and writes waited or failed meanwhile. Unless it was planned, look at the log of the engine's "
@@ -202,6 +209,12 @@ CHECKS = DoctorChecks({
         "warning", "workflows", "coterie workflows queues TARGET",
         "Tasks arrive faster than they end. Add nodes, raise `threads` or `workers`, or move bulk work into "
         "a queue of its own.",
+        causes=_WAITING,
+    ),
+    "backlog_growing": DoctorCheck(
+        "warning", "workflows", "coterie workflows queues TARGET",
+        "Each new run waits longer than the one before. Raise the limits of the queue, add nodes, or start "
+        "fewer runs.",
         causes=_WAITING,
     ),
     "outbox_stalled": DoctorCheck(

@@ -41,6 +41,8 @@ _OFTEN = 3
 """A node that dies so many times is in a crash loop. One that is away so many times flaps."""
 _MAX_ALIKE = 5
 _STALLED_S = 600.0
+_GROWING = 1.25
+"""A backlog grows if this many times more runs arrive than begin. Both rates are rough."""
 _FEWEST_CALLS = 3
 """Fewer failed calls are not a pattern. An undeclared error among them is a finding by itself."""
 _AFTERMATH_S = 10.0
@@ -412,7 +414,9 @@ def _workflows(facts: Facts) -> Iterator[Finding]:
 
 def _backlogs(facts: Facts) -> Iterator[Finding]:
     stalled = set[str]()
-    for queue, head, count, waited_s, still_s in sorted(facts.backlogs, key=lambda each: -each.waited_s):
+    for queue, head, count, waited_s, still_s, begun, arrived in sorted(
+        facts.backlogs, key=lambda each: -each.waited_s
+    ):
         serving = [m for m in facts.members if not m.queues or served_as(head.queue) in m.queues]
         waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
         if facts.members and not serving:
@@ -430,6 +434,10 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
         elif waited_s >= LAG_S and queue == head.pool and queue not in stalled and head.chunk is None:
             lack = "slots for async tasks" if queue == ASYNC else queue[1:]
             yield finding("backlog", f"The default queue has too few {lack}: {waiting}", head.path)
+        elif waited_s >= LAG_S and arrived > _GROWING * begun and queue not in stalled:
+            stalled.add(queue)
+            rates = f"{arrived * 60:,.0f} runs a minute join the queue {queue}, and {begun * 60:,.0f} begin"
+            yield finding("backlog_growing", f"{rates}: {waiting}", head.path)
 
 
 def _outboxes(facts: Facts) -> Iterator[Finding]:

@@ -89,6 +89,8 @@ class Run(OwnedRun):
     busy: int = 0
     """How many steps are in progress, not counting those that only wait for a child."""
     _uninterruptible = 0  # How many of the steps in progress are not `interruptible`.
+    last_failure: Cause | None = None
+    """The latest final error of a step on this node that the app does not declare."""
     _trace: Carrier | None = None
     _saving: asyncio.Task[None] | None = None
     _reported: tuple[tuple[str, str], ...] = ()  # The code and the message of the latest reported errors.
@@ -403,6 +405,8 @@ class Run(OwnedRun):
             subject = f"the task {self.path}" if call.is_of_a_task else f"{call.name} of {self.path}"
             await self._report(subject, failure, max(verdict.tries.failures, 1))
         self.note_step_error(cause, failure)
+        if not self._is_declared(failure):
+            self.last_failure = cause
         return await self._record_failure(
             call, cause, verdict.tries.failures, attempt.began, has_acted=has_acted
         )

@@ -32,14 +32,14 @@ from .dispatcher import Dispatcher
 from .node_runs import NodeRuns
 from .payloads import INLINE_BYTES
 from .predecessors import Predecessors
-from .records import Head, Status, read_head
+from .records import Cause, Head, Status, read_head
 from .requeuer import Requeuer
 from .run import Run, TaskRun
 from .runs import REFRESH, WAKE, Start, lenders_here
 from .slots import Slots
 from .task import Task
 from .workflow_run import WorkflowRun
-from .workload import MAX_RUNS, STILL
+from .workload import MAX_RUNS, PACE
 
 __all__ = ["RUNS", "Runner"]
 
@@ -201,7 +201,7 @@ class Runner(NodeRuns):
         """Let others tell this node that there is work."""
         WAKE.answer(self.runtime, lambda wanted: self.wake(*wanted))
         REFRESH.answer(self.runtime, self.refresh)
-        STILL.answer(self.runtime, self.workload.still_s)
+        PACE.answer(self.runtime, self.workload.pace)
         self.workload.on_room = self._dispatcher.wake
         self._membership.followers.append(self._requeuer.note_event)
 
@@ -356,7 +356,7 @@ class Runner(NodeRuns):
             self._requeuer.check(run.path)
             return
         self.events.add((head.workflow, str(head.status)))
-        self._measure(head)
+        self._measure(head, run.last_failure)
         if head.queue:
             self.share(head.queue)
         if head.status is Status.DUE:
@@ -364,15 +364,20 @@ class Runner(NodeRuns):
         if len(self.runs) == MAX_RUNS - 1:
             self._dispatcher.wake()
 
-    def _measure(self, head: Head) -> None:
+    def _measure(self, head: Head, last_failure: Cause | None) -> None:
         meter = self.meters[head.workflow]
         meter.count += head.status is not Status.DUE
         meter.errors += head.status in {Status.FAILED, Status.PARKED}
         if head.status is Status.FAILED and head.cause and not self.errors.declares(head.cause.code):
-            outage = head.cause.code in {each.code for each in (*OUTAGES, TimedOut)}
-            self.runtime.failures.add(RUNS.name, head.workflow, meter, str(head.cause), outage=outage)
+            self._note_failure(RUNS.name, head, head.cause)
+        elif head.chunk is not None and head.chunk.failed and last_failure is not None:
+            self._note_failure("batch", head, last_failure)
         if head.ended:  # By the wall clocks of up to two nodes.
             meter.ended(max(0.0, head.ended - head.created))
+
+    def _note_failure(self, kind: str, head: Head, cause: Cause) -> None:
+        outage = cause.code in {each.code for each in (*OUTAGES, TimedOut)}
+        self.runtime.failures.add(kind, head.workflow, self.meters[head.workflow], str(cause), outage=outage)
 
     async def refresh(self, path: str) -> None:
         """Interrupt a run that this node works on, if somebody else has changed its head.

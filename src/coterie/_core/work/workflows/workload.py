@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from functools import partial
@@ -13,12 +13,13 @@ from typing import Protocol
 from ...errors import InvalidConfiguration
 from ...kernel import Runtime
 from ...kernel.questions import Question
+from ...kernel.telemetry.recent import RecentCount
 from ...ports.threads import SPARE_THREADS, ProgramThreads
 from ...ports.usage import Usage
 from .queues import DEFAULT, Queue, run_queues_of, served_as
 from .records import ASIDE, CANCELLED, Head
 
-__all__ = ["ASYNC", "MAX_RUNS", "STILL", "THREADS", "WORKERS", "Workload", "pool_for"]
+__all__ = ["ASYNC", "MAX_RUNS", "PACE", "THREADS", "WORKERS", "Workload", "pool_for"]
 
 MAX_RUNS = 20_000
 """How many runs a node works on. Others wait for a node that has room."""
@@ -26,8 +27,9 @@ MAX_ASYNC_TASKS = 100
 """How many `async` tasks without a queue run on a node. A backlog would otherwise begin all at once."""
 ASYNC, THREADS, WORKERS = "~async", "~threads", "~workers"
 """The pools of a node that a task may need a slot in. No queue has such a name."""
-STILL = Question[list[str], list[float]]("queues.still")
-"""See `Workload.still_s`."""
+PACE = Question[list[str], list[tuple[float, float]]]("queues.pace")
+"""See `Workload.pace`."""
+_RATE_S = 30.0
 _MAX_LINGERING = 32
 """Each of them has a watch, and thousands of those would keep any engine busy."""
 
@@ -62,6 +64,7 @@ class Workload:
         self._time = runtime.ports.clock.monotonic
         self._began = self._time()
         self._moved: dict[str, float] = {}
+        self._begun: defaultdict[str, RecentCount] = defaultdict(partial(RecentCount, _RATE_S))
         self._rested: dict[str, deque[asyncio.Future[None]]] = {
             pool: deque() for pool in (ASYNC, THREADS, WORKERS)
         }
@@ -140,7 +143,9 @@ class Workload:
             was_full = self.free(name) <= (not change)
             self._used[name] += change
             if change:
-                self._moved[name] = self._time()
+                self._moved[name] = now = self._time()
+                if change > 0:
+                    self._begun[name].add(now)
             while (rested := self._rested.get(name)) and self.free(name) > 0:
                 if not (turn := rested.popleft()).done():
                     turn.set_result(None)
@@ -148,9 +153,10 @@ class Workload:
             if was_full and self.free(name) > 0:
                 self.on_room()
 
-    def still_s(self, names: Iterable[str]) -> list[float]:
-        """Return for how long the node has neither begun nor ended a run of each of these pools or queues."""
-        return [self._time() - self._moved.get(name, self._began) for name in names]
+    def pace(self, names: Iterable[str]) -> list[tuple[float, float]]:
+        """For each pool or queue, return the seconds since a run began or ended, and the runs a second."""
+        now = self._time()
+        return [(now - self._moved.get(name, self._began), self._begun[name].per_s(now)) for name in names]
 
     async def rest(self, head: Head, pause: Awaitable[None]) -> None:
         """Let others have a task's slot in its pool during a pause, and wait for a slot afterwards."""

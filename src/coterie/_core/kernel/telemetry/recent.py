@@ -1,0 +1,26 @@
+"""`RecentCount`: the recent rate of some event, in constant memory. No I/O: time is an input."""
+
+from __future__ import annotations
+
+import math
+
+__all__ = ["RecentCount"]
+
+
+class RecentCount:
+    """An exponentially weighted count. An event that is `window_s` old counts for about a third."""
+
+    __slots__ = ("_at", "_count", "_window_s")
+
+    def __init__(self, window_s: float) -> None:
+        self._window_s = window_s
+        self._count = 0.0
+        self._at = -math.inf
+
+    def add(self, now: float) -> None:
+        """Count an event."""
+        self._count, self._at = self._count * math.exp((self._at - now) / self._window_s) + 1, now
+
+    def per_s(self, now: float) -> float:
+        """Return the number of events a second."""
+        return self._count * math.exp((self._at - now) / self._window_s) / self._window_s

@@ -1,0 +1,83 @@
+"""Load shedding without settings: a node refuses the calls that it could not answer in time. No I/O.
+
+Nothing is refused until a call has used up most of its time while many others were in progress. So a burst
+that the node can serve, or a method that is merely slow, is left alone. From then on, and for as long as it
+has to refuse calls, the node predicts how long a new call would take:
+
+* Calls may wait inside the method, for a thread or a connection. By Little's law (1961), a call then takes
+  the number of calls in progress, divided by the rate at which they end.
+* Calls may wait for the event loop, if methods compute. Those are not in progress yet, so the node limits
+  for how long one turn of the loop admits calls.
+
+A refusal costs little, and says `not_applied`, so the caller can go to another node or fall back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from coterie.lowlevel import RecentCount
+
+__all__ = ["LoopTurn", "Shedder"]
+
+_TOO_SLOW = 0.75
+"""A call that needs this share of its time is about to miss its deadline."""
+_TURNS = 3
+"""A call needs this many turns of the event loop: to be read, to run, and to be answered."""
+_FEW_CALLS = 8
+"""Fewer calls of a method are no overload, however slow they are. They also keep the rate measured."""
+_LONGEST_S = 60.0
+"""An overload is over once no call has been refused or slow for the time of a deadline, or at most this."""
+_RATE_S = 1.0
+"""Over about this time, the rate of calls is averaged."""
+
+
+class LoopTurn:
+    """Measures for how long the current turn of the event loop has been starting calls."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._began: float | None = None
+
+    def elapsed_s(self, now: float) -> float:
+        """Return the time since the first call of this turn."""
+        if self._began is None:
+            self._began = now
+            self._loop.call_soon(self._end)
+        return now - self._began
+
+    def _end(self) -> None:
+        self._began = None
+
+
+class Shedder:
+    """Decides for one method. A call's `budget_s` is the time that it had left when it arrived."""
+
+    def __init__(self, turn: LoopTurn) -> None:
+        self._turn = turn
+        self._overloaded_until = -math.inf
+        self._answered = RecentCount(_RATE_S)
+
+    def admits(self, now: float, budget_s: float, in_progress: int) -> bool:
+        """Return whether a new call is likely to be answered in time."""
+        waited_s, most_s = self._turn.elapsed_s(now), _TOO_SLOW * budget_s
+        if now >= self._overloaded_until:
+            if waited_s < most_s or budget_s <= 0:
+                return True
+        elif waited_s * _TURNS < most_s and (
+            in_progress < _FEW_CALLS or in_progress < most_s * self._answered.per_s(now)
+        ):
+            return True
+        self._note_overload(now, budget_s)
+        return False
+
+    def ended(self, now: float, took_s: float, budget_s: float, in_progress: int, *, answered: bool) -> None:
+        """Note the end of a call that was admitted. If it was cancelled, it has not been `answered`."""
+        if answered:
+            self._answered.add(now)
+        if took_s >= _TOO_SLOW * budget_s and in_progress >= _FEW_CALLS:
+            self._note_overload(now, budget_s)
+
+    def _note_overload(self, now: float, budget_s: float) -> None:
+        self._overloaded_until = max(self._overloaded_until, now + min(budget_s, _LONGEST_S))
