@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -24,7 +25,9 @@ from lab.servers.namespaces import Namespaces
 from process_harness import PATIENCE_S, Coterie
 from requirements import program, require_network_namespaces
 
+from coterie import App
 from coterie._core.node import NodeConfig
+from coterie.testing import Cluster
 
 pytestmark = pytest.mark.slow
 
@@ -58,6 +61,33 @@ def test_the_manifests_match_the_schemas_of_kubernetes() -> None:
         validate(manifest, "1.37", strict=True)
     with pytest.raises(ValidationError):
         validate({**MANIFESTS[0], "spec": {**MANIFESTS[0]["spec"], "replica": 3}}, "1.37", strict=True)
+
+
+async def test_the_autoscaler_scales_the_nodes_by_a_metric_that_shows_their_backlog() -> None:
+    scaler = yaml.safe_load((ROOT / "deploy/autoscaling.yaml").read_text())["spec"]
+    assert scaler["scaleTargetRef"] == {
+        "kind": MANIFESTS[0]["kind"],
+        "name": MANIFESTS[0]["metadata"]["name"],
+    }
+    [(metric, queue)] = re.findall(r'(\w+){.*queue="(\w+)"', scaler["triggers"][0]["metadata"]["query"])
+    app, may_end = App("shop"), threading.Event()
+
+    @app.task
+    def work(number: int) -> None:
+        may_end.wait()
+
+    async with Cluster(app, nodes=1, lease_s=60) as cluster:
+        node, samples = cluster.nodes[0], {}
+        await work.start_many([(number,) for number in range(node.config.threads + 5)], id=str)
+        try:
+            while not samples.get((queue,)):
+                await asyncio.sleep(0.05)
+                samples = {
+                    s.labels: s.value for f in node.metrics.collect() if f.name == metric for s in f.samples
+                }
+        finally:
+            may_end.set()
+    assert samples[queue,] >= 5
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
