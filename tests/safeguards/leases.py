@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie._core.kernel import StoreLease, claims
+from coterie._core.kernel import StoreLease
 from coterie._core.ports.store import Put
 from coterie._core.work.workflows.ownership import OwnedRun
 from coterie._core.work.workflows.requeuer import Requeuer
@@ -28,6 +28,7 @@ def never_take_over(patch: pytest.MonkeyPatch) -> None:
 @safeguard("takeover of calls")
 def never_take_over_calls(patch: pytest.MonkeyPatch) -> None:
     """The calls of a dead node stay its own."""
+    from coterie.services import claims
     from coterie.services.replies import Replies
 
     patch.setattr(claims, "Put", lambda key, value, _lease: Put(key, value))

@@ -1,4 +1,4 @@
-"""Load shedding without settings: a node refuses the calls that it could not answer in time. No I/O.
+"""Load shedding without settings: a node refuses the calls that it could not answer in time.
 
 Nothing is refused until a call has used up most of its time while many others were in progress. So a burst
 that the node can serve, or a method that is merely slow, is left alone. From then on, and for as long as it

@@ -16,7 +16,7 @@ from coterie.testing import Cluster
 async def test_a_scan_does_not_find_what_the_code_has_written_behind_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coterie._core.kernel.executions.steps._SCAN_ITEMS", 4)
+    monkeypatch.setattr("coterie.replicated.scans._SCAN_ITEMS", 4)
     app, fail, seen = App("scans"), failing_once(), list[str]()
     merged = EventualMap(app, "merged", PNCounter)
 

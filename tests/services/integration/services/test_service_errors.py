@@ -212,11 +212,17 @@ class Outer:
         async for item in self.inner.items(kind, 0):
             yield item
 
+    async def fail_later(self, kind: str) -> int:
+        await anext(self.inner.items(kind, 1))
+        return await self.fail(kind)
+
     async def fail_in_a_task(self, kind: str) -> int:
+        await anext(self.inner.items(kind, 1))
         result: int = await asyncio.create_task(self.inner.fail(kind))
         return result
 
     async def claim(self, kind: str) -> int:
+        await anext(self.inner.items(kind, 1))
         try:
             result: int = await self.inner.fail(kind)
         except Unavailable as error:
@@ -246,7 +252,7 @@ async def test_an_error_of_a_nested_call_does_not_say_that_the_outer_one_had_no_
     await place.serve(Faulty(), node="inner")
     client = await serve_outer(place)
     for failing_call in (
-        lambda: client.fail("ours"),
+        lambda: client.fail_later("ours"),
         lambda: client.fail_in_a_task("ours"),
         lambda: anext(client.rest("ours")),
     ):
@@ -264,12 +270,12 @@ async def test_an_error_of_a_nested_call_does_not_say_that_the_outer_one_had_no_
 
 @pytest.mark.parametrize("kind", PLACES)
 @virtual
-async def test_a_nested_call_that_reaches_nobody_does_not_say_so_of_the_outer_one(kind: str) -> None:
+async def test_a_nested_call_that_reaches_nobody_is_no_effect_of_the_outer_one(kind: str) -> None:
     async with open_place(kind) as place:
         client = await serve_outer(place)
         with pytest.raises(Unavailable, match="no live node offers") as caught:
             await client.fail("bug")
-        assert caught.value.outcome is Outcome.UNKNOWN
+        assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
 @pytest.fixture

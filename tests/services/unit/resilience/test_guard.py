@@ -209,9 +209,9 @@ async def test_a_bulkhead_lets_in_so_many_and_lets_a_few_wait() -> None:
     with pytest.raises(Overloaded) as refused:
         await limiter.enter()
     assert refused.value.outcome is Outcome.NOT_APPLIED
-    limiter.leave(0.01)
+    limiter.leave()
     await waiting
-    assert limiter.state.under_way == 2
+    assert limiter.under_way == 2
     assert limiter.refused == 1
 
 
@@ -223,7 +223,7 @@ async def test_the_more_important_takes_the_place_of_the_less_important() -> Non
     important = asyncio.create_task(limiter.enter(priority=0))
     with pytest.raises(Overloaded):
         await unimportant
-    limiter.leave(None)
+    limiter.leave()
     await important
 
 
@@ -248,8 +248,8 @@ async def test_giving_up_leaves_no_place_taken(how: str) -> None:
     with pytest.raises((asyncio.CancelledError, DeadlineExceeded)):
         await waiting
     assert limiter.waiting == 0
-    limiter.leave(None)
-    assert limiter.state.under_way == 0
+    limiter.leave()
+    assert limiter.under_way == 0
 
 
 async def test_one_who_is_let_in_while_giving_up_gives_the_place_back() -> None:
@@ -257,11 +257,11 @@ async def test_one_who_is_let_in_while_giving_up_gives_the_place_back() -> None:
     await limiter.enter()
     waiting = asyncio.create_task(limiter.enter())
     await asyncio.sleep(0)
-    limiter.leave(None)  # Lets it in ...
+    limiter.leave()  # Lets it in ...
     waiting.cancel()  # ... and in the same turn of the loop it is cancelled.
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert limiter.state.under_way == 0
+    assert limiter.under_way == 0
     assert limiter.enter_nowait()
 
 
