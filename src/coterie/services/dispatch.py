@@ -215,9 +215,9 @@ class Dispatcher:
         if hosted.limiters and limited:
             return await self._run_limited(hosted, arguments, here, finish)
         statistics, time, shedder = hosted.statistics, self._time, hosted.shedder
-        began, answered = time(), True
+        began, in_progress, failed = time(), statistics.pending, False
         budget_s = math.inf if here.deadline is None else here.deadline - self._loop_time()
-        if shedder is not None and limited and not shedder.admits(began, budget_s, statistics.pending):
+        if shedder is not None and limited and not shedder.admits(began, budget_s, in_progress):
             raise self._shed(hosted)
         statistics.began += 1
         try:
@@ -228,6 +228,7 @@ class Dispatcher:
         except Redirect:
             raise
         except Exception as error:
+            failed = True
             correct_outcome(error, self._errors, here)
             log_undeclared(error, self._errors, hosted.spec.target, here)
             if hosted.spec.is_harmless and is_network_error(error) and self._errors.find(error) is None:
@@ -236,7 +237,7 @@ class Dispatcher:
             self._failed(hosted, error, here)
             raise
         except BaseException as error:
-            answered = False
+            failed = True
             if _is_stray(error):
                 log_undeclared(error, self._errors, hosted.spec.target, here)
                 raise self._as_failure(hosted, error, here) from error
@@ -247,7 +248,7 @@ class Dispatcher:
         finally:
             statistics.ended((now := time()) - began)
             if shedder is not None:
-                shedder.ended(now, now - began, budget_s, statistics.pending, answered=answered)
+                shedder.ended(now, now - began, budget_s, in_progress, failed=failed)
 
     async def _run_limited(
         self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, finish: Callable[[Any], Any]

@@ -42,7 +42,7 @@ CHECKS = DoctorChecks({
     "overload": DoctorCheck(
         "warning", "services", "coterie status TARGET",
         "In the last 5 minutes, callers had to try another node or got an error. Add nodes, or raise the "
-        "limit if the service has one.",
+        "limit if the service has one. If its calls are slow without load too, raise their timeout.",
         causes=(*_OF_CALLS, "calls_failing"),
     ),
     "breaker_open": DoctorCheck(

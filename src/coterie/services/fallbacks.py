@@ -248,6 +248,8 @@ class _OfFunction(msgspec.Struct, frozen=True, eq=False):
     target: Callable[..., Awaitable[Any]]
     name: str
     is_harmless: bool
+    also: tuple[type[Exception], ...]
+    """Further errors that are outages."""
     without_a_node: Fallbacks
     max_age_s: float = 0.0
     function: Callable[..., Awaitable[Any]] | None = None
@@ -269,7 +271,7 @@ class _OfFunction(msgspec.Struct, frozen=True, eq=False):
         try:
             result = await self.target(*args, **kwargs)
         except Exception as error:
-            if not (isinstance(error, OUTAGES) or is_network_error(error)):
+            if not (isinstance(error, (*OUTAGES, *self.also)) or is_network_error(error)):
                 answers.forget(key)
                 raise
             if not (can_fall_back and (self.is_harmless or outcome_of(error) is Outcome.NOT_APPLIED)):
@@ -294,7 +296,7 @@ def _declared(method: Any) -> _OfMethod | _OfFunction:
     if isinstance(method, FunctionType) and method in GUARDED:
         clock = SystemClock()
         answers = Fallbacks(clock, lambda _: None, Failures(clock.monotonic))
-        return _OfFunction(method, method.__name__, GUARDED[method], answers)
+        return _OfFunction(method, method.__name__, *GUARDED[method], answers)
     return _OfMethod(client_method(method))
 
 

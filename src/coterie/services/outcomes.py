@@ -42,6 +42,7 @@ __all__ = [
 _log = logging.getLogger("coterie.services")
 
 _MAX_CAUSES = 10
+_SERVER_TROUBLE = frozenset({429, 500, 502, 503, 504})
 _NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 
 OUTAGE_LOGGER = "coterie.outages"
@@ -90,11 +91,13 @@ def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:
 
 
 def is_network_error(error: BaseException | None) -> bool:
-    """Return whether an error of a library goes back to a connection that has failed or timed out."""
+    """Return whether an error of a library goes back to a failed connection, or to a server in trouble."""
     for _ in range(_MAX_CAUSES):
         if error is None or isinstance(error, CoterieError):
             return False
         if isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
+            return True
+        if _status_of(error) in _SERVER_TROUBLE:
             return True
         if isinstance(error, OSError) and error.errno in _NO_ROUTE:
             return True
@@ -104,6 +107,12 @@ def is_network_error(error: BaseException | None) -> bool:
             else error.__cause__ or error.__context__
         )
     return False
+
+
+def _status_of(error: BaseException) -> int:
+    """Return the HTTP status in an error of httpx, requests, aiohttp or urllib, or 0."""
+    status = getattr(getattr(error, "response", None), "status_code", getattr(error, "status", None))
+    return status if isinstance(status, int) else 0
 
 
 def unreachable(name: str, error: BaseException) -> Unavailable:

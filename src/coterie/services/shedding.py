@@ -1,8 +1,8 @@
 """Load shedding without settings: a node refuses the calls that it could not answer in time.
 
-Nothing is refused until a call has used up most of its time while many others were in progress. So a burst
-that the node can serve, or a method that is merely slow, is left alone. From then on, and for as long as it
-has to refuse calls, the node predicts how long a new call would take:
+Nothing is refused until many calls miss their deadlines. So a burst that the node can serve, or a method that
+is merely slow, is left alone. From then on, and for as long as it has to refuse calls, the node predicts how
+long a new call would take:
 
 * Calls may wait inside the method, for a thread or a connection. By Little's law (1961), a call then takes
   the number of calls in progress, divided by the rate at which they end.
@@ -22,13 +22,15 @@ from coterie.lowlevel import RecentCount
 __all__ = ["LoopTurn", "Shedder"]
 
 _TOO_SLOW = 0.75
-"""A call that needs this share of its time is about to miss its deadline."""
+"""During an overload, a call is refused if it is likely to need this share of its time."""
+_LATE = 0.95
+"""A call that fails after this share of its time has missed its deadline. The caller's clock starts first."""
 _TURNS = 3
 """A call needs this many turns of the event loop: to be read, to run, and to be answered."""
 _FEW_CALLS = 8
 """Fewer calls of a method are no overload, however slow they are. They also keep the rate measured."""
 _LONGEST_S = 60.0
-"""An overload is over once no call has been refused or slow for the time of a deadline, or at most this."""
+"""An overload is over once no call has been refused or late for the time of a deadline, or at most this."""
 _RATE_S = 1.0
 """Over about this time, the rate of calls is averaged."""
 
@@ -58,12 +60,13 @@ class Shedder:
         self._turn = turn
         self._overloaded_until = -math.inf
         self._answered = RecentCount(_RATE_S)
+        self._missed = RecentCount(_RATE_S)
 
     def admits(self, now: float, budget_s: float, in_progress: int) -> bool:
         """Return whether a new call is likely to be answered in time."""
         waited_s, most_s = self._turn.elapsed_s(now), _TOO_SLOW * budget_s
         if now >= self._overloaded_until:
-            if waited_s < most_s or budget_s <= 0:
+            if waited_s < budget_s or budget_s <= 0:
                 return True
         elif waited_s * _TURNS < most_s and (
             in_progress < _FEW_CALLS or in_progress < most_s * self._answered.per_s(now)
@@ -72,12 +75,18 @@ class Shedder:
         self._note_overload(now, budget_s)
         return False
 
-    def ended(self, now: float, took_s: float, budget_s: float, in_progress: int, *, answered: bool) -> None:
-        """Note the end of a call that was admitted. If it was cancelled, it has not been `answered`."""
-        if answered:
+    def ended(self, now: float, took_s: float, budget_s: float, in_progress: int, *, failed: bool) -> None:
+        """Note the end of a call. `in_progress` is how many others there were when it began."""
+        if failed and took_s >= _LATE * budget_s:
+            self._missed.add(now)
+            if in_progress >= _FEW_CALLS and 2 * self._missed.per_s(now) > self._answered.per_s(now):
+                self._note_overload(now, budget_s)
+        else:
             self._answered.add(now)
-        if took_s >= _TOO_SLOW * budget_s and in_progress >= _FEW_CALLS:
-            self._note_overload(now, budget_s)
+            if in_progress < _FEW_CALLS and took_s >= _TOO_SLOW * budget_s:
+                self._overloaded_until = (
+                    -math.inf
+                )  # The method is slow without load, so refusals cannot help.
 
     def _note_overload(self, now: float, budget_s: float) -> None:
         self._overloaded_until = max(self._overloaded_until, now + min(budget_s, _LONGEST_S))

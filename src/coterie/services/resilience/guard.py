@@ -45,8 +45,10 @@ __all__ = ["GUARDED", "Guard"]
 P = ParamSpec("P")
 T = TypeVar("T")
 
-GUARDED: WeakKeyDictionary[Callable[..., object], bool] = WeakKeyDictionary()
-"""The functions that `Guard.wrap` has returned, and whether each is idempotent."""
+GUARDED: WeakKeyDictionary[Callable[..., object], tuple[bool, tuple[type[Exception], ...]]] = (
+    WeakKeyDictionary()
+)
+"""The functions that `Guard.wrap` has returned, each with whether it is idempotent, and with `Retry.also`."""
 
 
 def is_fault(error: BaseException) -> bool:
@@ -115,7 +117,7 @@ class Guard:
             def guarded(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
                 return self._run(functools.partial(function, *args, **kwargs), idempotent, priority)
 
-            GUARDED[guarded] = idempotent
+            GUARDED[guarded] = idempotent, self.policy.retry.also if self.policy.retry else ()
             return guarded
 
         return decorate

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+import httpx
 import pytest
 from virtual import FaultyCluster, until, virtual
 
@@ -252,11 +253,16 @@ async def refuse() -> int:
         raise RuntimeError("as libraries wrap it") from error
 
 
+async def answer_503() -> int:
+    httpx.Response(503, request=httpx.Request("GET", "http://prices")).raise_for_status()
+    return 0
+
+
 async def have_a_bug() -> int:
     raise KeyError("price")
 
 
-@pytest.mark.parametrize("trouble", [hang, refuse, have_a_bug])
+@pytest.mark.parametrize("trouble", [hang, refuse, answer_503, have_a_bug])
 @pytest.mark.parametrize("dependency", ["service", "api"])
 @virtual
 async def test_a_method_answers_in_time_while_its_dependency_is_out(

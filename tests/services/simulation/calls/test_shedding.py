@@ -62,7 +62,7 @@ async def test_at_three_times_its_capacity_a_method_keeps_working_and_then_recov
     assert after == {"ok": 50}
 
 
-@pytest.mark.parametrize(("takes_s", "phases"), [(3.5, [(300, 0.05)]), (1.0, [(3, 2.0), (500, 0.0)])])
+@pytest.mark.parametrize(("takes_s", "phases"), [(4.5, [(300, 0.05)]), (1.0, [(3, 2.0), (500, 0.0)])])
 @virtual
 async def test_slow_calls_and_bursts_are_not_refused(takes_s: float, phases: list[tuple[int, float]]) -> None:
     counts = await outcomes(lambda: asyncio.sleep(takes_s), phases)
@@ -98,3 +98,15 @@ async def test_a_refusal_is_not_applied_all_the_way_up_unless_there_was_an_effec
         with pytest.raises(Overloaded) as refused:
             await client(app, Shop).buy(2)
     assert refused.value.outcome is outcome
+
+
+@virtual
+async def test_refusals_end_when_a_slow_method_has_stopped_hanging() -> None:
+    hangs_until = asyncio.get_running_loop().time() + 10
+
+    async def work() -> None:
+        await asyncio.sleep(60 if asyncio.get_running_loop().time() < hangs_until else 4.0)
+
+    during, after = await outcomes(work, [(600, 0.05), (200, 0.05)])
+    assert during["overloaded not_applied"]
+    assert after == {"ok": 200}
