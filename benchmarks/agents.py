@@ -27,7 +27,7 @@ from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPa
 from pydantic_ai.models.function import FunctionModel
 
 from coterie import App
-from coterie.agents.pydantic_ai import Durability
+from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.testing import Cluster
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
@@ -63,7 +63,7 @@ def conversation(tool: Any, *capabilities: Any) -> Callable[[], Coroutine[Any, A
     return chat
 
 
-on_coterie = app.workflow(conversation(look_up, Durability()))
+on_coterie = app.workflow(conversation(look_up, CoterieDurability()))
 
 
 @app.task

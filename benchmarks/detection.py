@@ -16,8 +16,8 @@ from functools import partial
 from itertools import count
 
 from coterie._core.kernel.detection.config import DetectionConfig
-from coterie._core.kernel.detection.gossip import Gossip, Send
-from coterie._core.kernel.detection.messages import State, decode, encode
+from coterie._core.kernel.detection.gossip import Gossip, OutgoingMessage
+from coterie._core.kernel.detection.messages import NodeHealth, decode, encode
 from coterie._core.kernel.detection.table import Known
 
 from ._detection_peers import Crowd, OurCrowd, PeerCrowd, have_peer
@@ -55,7 +55,7 @@ class _Protocol:
     def _push(self, at: float, id_: str, body: bytes | None) -> None:
         heapq.heappush(self._events, (at, next(self._order), id_, body))
 
-    def _send(self, sends: list[Send]) -> None:
+    def _send(self, sends: list[OutgoingMessage]) -> None:
         for send in sends:
             body = encode(send.message)
             self.messages += 1
@@ -105,7 +105,7 @@ def _noticed_s(size: int, seed: int) -> Sample:
     protocol.down.add("n1")
     began = protocol.now
     others = [node for id_, node in protocol.nodes.items() if id_ != "n1"]
-    protocol.run(30.0, until=lambda: all(node.state("n1") is not State.ALIVE for node in others))
+    protocol.run(30.0, until=lambda: all(node.state("n1") is not NodeHealth.ALIVE for node in others))
     return Sample(protocol.now - began)
 
 

@@ -24,7 +24,7 @@ from coterie import App, Node, NodeConfig
 from coterie._core.engines.tcp.links import TcpLinks
 from coterie._core.ports.system import SystemEntropy
 from coterie.replicated import Edge, EdgeSettings, EventualMap, PNCounter, Record, Register, edge_of
-from coterie.replicated.crdt import EMPTY, Entries
+from coterie.replicated.crdt import EMPTY, CrdtEntries
 from coterie.replicated.edge import protocol
 from coterie.replicated.edge.connection import connect
 from coterie.replicated.merged.patches import Patch
@@ -73,7 +73,7 @@ async def _sync(edge: Edge) -> int:
 
 
 async def _backlog(edge: Edge, days: int, note: Note) -> None:
-    dice, log, state = random.Random(1), list[object](), dict[str, Entries]()
+    dice, log, state = random.Random(1), list[object](), dict[str, CrdtEntries]()
     for hour in range(days * 24):
         key = f"hall-7/2025-11-{hour // 24 + 1:02}T{hour % 24:02}"
         edits = [partial(_measure, dice.randint(8, 16), dice.randint(600, 900) / 10) for _ in range(60)]
@@ -95,10 +95,12 @@ async def _join(stack: AsyncExitStack, url: str, number: int) -> None:
         connect(links, EdgeSettings(), url, protocol.Traffic(), asyncio.Event())
     )
     _, entries = hours.kind.update(EMPTY, partial(_measure, 1, 1.0), (writer, 1), time.time())
-    hello = protocol.Hello(app.name, name, {"hours": protocol.Subscribed([f"{name}/"], {}, [writer], (0, 0))})
+    hello = protocol.EdgeHello(
+        app.name, name, {"hours": protocol.SubscribedMap([f"{name}/"], {}, [writer], (0, 0))}
+    )
     for request in (
         hello,
-        protocol.Exchange("hours", {writer: (0, 1)}, [Patch(f"{name}/1", [*entries], [])]),
+        protocol.SyncRequest("hours", {writer: (0, 1)}, [Patch(f"{name}/1", [*entries], [])]),
     ):
         await centre.ask(request, object)
 

@@ -27,7 +27,7 @@ from coterie._core.node import Ports
 from coterie._core.ports.store import ChangeBatch, Commit
 from coterie.testing.simulation import Members, World
 from coterie.testing.simulation import run as simulate
-from coterie.testing.simulation.nodes import Watch, connected, run_node
+from coterie.testing.simulation.nodes import HostWatcher, connected, run_node
 from coterie.testing.simulation.standin import StandIn
 
 from ._harness import Goal, Row, Sample, compare, main
@@ -119,7 +119,7 @@ def measure(
     """
     app, order, effects = program(topics, workflows)
     counts, phases = Counts(), dict[str, Counts]()
-    node = partial(run_node, lease_s=LEASE_S, watch=Watch(ports=partial(_counted, counts)))
+    node = partial(run_node, lease_s=LEASE_S, watch=HostWatcher(ports=partial(_counted, counts)))
 
     async def phase(name: str, seconds: float, *work: Awaitable[object]) -> None:
         counts.clear()

@@ -20,7 +20,7 @@ from lab import servers as lab
 from coterie import App, NodeConfig
 from coterie._core.node import connect
 from coterie.engines.cassandra.config import CassandraConfig
-from coterie.engines.cassandra.session import Session, open_session
+from coterie.engines.cassandra.session import CassandraSession, open_session
 from coterie.replicated import LargeMap, LargeMapSettings, PNCounter
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main
@@ -35,7 +35,7 @@ counts = LargeMap(app, "counts", PNCounter)
 
 
 class ByHand:
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: CassandraSession) -> None:
         self._session, self._numbers = session, count(1)
 
     async def _execute(self, statement: Any, *values: object) -> Any:

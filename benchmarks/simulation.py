@@ -86,14 +86,16 @@ def _ring(python: str, name: str, passes: int) -> Callable[[], Sample]:
 
 def _shop(universes: int, measured: Callable[[list[float], float], float]) -> Callable[[], Sample]:
     """Run universes of the shop, two at a time, and return what `measured` makes of their times."""
-    from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+    from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
     scenario = ROOT / "tests" / "testing" / "simulation" / "shop_scenario.py"
     target = Target(f"{scenario}:shop", None, (str(ROOT / "examples"), *sys.path))
 
     def measure() -> Sample:
         began = time.perf_counter()
-        results = list(explore_pinned(target, [Request(seed=seed) for seed in range(universes)], jobs=2))
+        results = list(
+            explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(universes)], jobs=2)
+        )
         elapsed_s = time.perf_counter() - began
         bad = [result for result in results if result.verdict is not Verdict.OK]
         assert not bad, f"seed {bad[0].seed}: {bad[0].message}"

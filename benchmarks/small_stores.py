@@ -27,8 +27,8 @@ from coterie._core.node import open_engine
 from coterie._core.ports import Engine
 from coterie._core.ports.store import Check, Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie.engines.consul.client import Client
-from coterie.engines.zookeeper.client import Connection
+from coterie.engines.consul.client import ConsulClient
+from coterie.engines.zookeeper.client import ZooKeeperConnection
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 from .engines import VALUE, Act, turn
@@ -77,7 +77,10 @@ async def plain_consul(address: lab.Address, stack: AsyncExitStack) -> Swap:
 
 
 PLAIN = {"zookeeper": plain_zookeeper, "consul": plain_consul}
-SENDERS: dict[str, tuple[type, str]] = {"zookeeper": (Connection, "send"), "consul": (Client, "ask")}
+SENDERS: dict[str, tuple[type, str]] = {
+    "zookeeper": (ZooKeeperConnection, "send"),
+    "consul": (ConsulClient, "ask"),
+}
 """The method through which each request of an engine passes."""
 
 

@@ -36,7 +36,7 @@ from sqlalchemy import Column, Integer, MetaData, Table, create_engine, select
 from sqlalchemy.orm import Session
 
 from coterie import App, receive, step
-from coterie.agents.pydantic_ai import Durability
+from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import Conflict
 from coterie.testing import Simulation
 
@@ -87,7 +87,7 @@ agent = Agent(
     os.environ.get("MODEL") or FunctionModel(stream_function=script),
     name="support",
     instructions="You work for a tea shop. Refund orders that have arrived broken.",
-    capabilities=[HandleDeferredToolCalls(ask_a_person), Durability(output=tokens)],
+    capabilities=[HandleDeferredToolCalls(ask_a_person), CoterieDurability(output=tokens)],
 )
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from coterie.replicated.crdt import Entries, VersionVector
+from coterie.replicated.crdt import CrdtEntries, VersionVector
 
 
-def merge(ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector) -> Entries:
+def merge(
+    ours: CrdtEntries, we_saw: VersionVector, theirs: CrdtEntries, they_saw: VersionVector
+) -> CrdtEntries:
     """Join two states of a key. An entry survives unless one side has seen it and no longer holds it."""
     held = set(theirs)
     kept = [entry for entry in ours if entry in held or entry[2] > they_saw.get(entry[1], 0)]
     new = [entry for entry in theirs if entry[2] > we_saw.get(entry[1], 0)]
-    return Entries.of({entry[:3]: entry for entry in new + kept}.values())
+    return CrdtEntries.of({entry[:3]: entry for entry in new + kept}.values())
 
 
 def meet(first: VersionVector, *others: VersionVector) -> VersionVector:

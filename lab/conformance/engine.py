@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import TypeVar
 
-from coterie._core.ports import Engine, Log, OpenEngine, Scope, Store
+from coterie._core.ports import Engine, Log, OpenEngine, SharingScope, Store
 from coterie._core.ports.system import SystemClock, SystemEntropy
 
 from .log import LogFixture
@@ -47,7 +47,7 @@ class _Clients:
         """Return another client, or the same one if others of its process cannot reach its data."""
         if self._engines:
             port: Store | Log | None = self.first.store or self.first.log
-            if port is not None and port.guarantees.scope is Scope.PROCESS:
+            if port is not None and port.guarantees.scope is SharingScope.PROCESS:
                 return self.first
         engine = await self._open_engine(self._url, clock=SystemClock(), entropy=SystemEntropy())
         self._engines.append(engine)

@@ -21,7 +21,7 @@ from dataclasses import replace
 from coterie.services import ServiceSettings
 from coterie.testing.history import MODELS
 from coterie.testing.simulation.program.broken import Broken
-from coterie.testing.simulation.program.evidence import Call, FencedWrite, Keyed, Streamed
+from coterie.testing.simulation.program.evidence import FencedWrite, Keyed, ObservedCall, Streamed
 from coterie.testing.simulation.program.notebook import Notebook
 
 from .appends import as_appends
@@ -128,7 +128,7 @@ def _fences(notebook: Notebook) -> Iterator[Broken]:
             latest[write.fence.name] = write
 
 
-def _calls(calls: Iterable[Call]) -> Iterator[Broken]:
+def _calls(calls: Iterable[ObservedCall]) -> Iterator[Broken]:
     for call in calls:
         witness = (call.interval(), *(ran.interval() for ran in call.handled))
         if len(call.handled) > 1:

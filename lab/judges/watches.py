@@ -11,7 +11,7 @@ from coterie._core.kernel.names import unquoted
 from coterie._core.ports.store import ChangeBatch
 from coterie._core.work.schedules import TickStatus
 from coterie._core.work.schedules.policy import read_record
-from coterie._core.work.workflows.keys import Keys
+from coterie._core.work.workflows.keys import RunKeys
 from coterie._core.work.workflows.payloads import is_verbatim
 from coterie._core.work.workflows.records import UNTIL, read_head, read_journal
 from coterie.events.parked import BATCH, PARKED
@@ -51,7 +51,7 @@ class RunRecords(MemoryWatch):
     __slots__ = ("_keys", "_notebook", "_turns")
 
     def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
-        self._keys, self._notebook = Keys(app), notebook
+        self._keys, self._notebook = RunKeys(app), notebook
         super().__init__(store, self._keys.all)
         self._turns: dict[str, tuple[str, dict[str, bytes]]] = {}
         """By the prefix of the journal of an open turn: its run, and the details of its records."""

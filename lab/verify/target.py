@@ -16,7 +16,7 @@ from coterie._core.ports.rows import Rows
 from coterie._core.ports.store import ABSENT, Check, Commit, Fence, Put, version_of
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict, CoterieError, Outcome, Unavailable
-from coterie.replicated.crdt import AddWinsSet, Delta, Dot, Entries, kind_of
+from coterie.replicated.crdt import AddWinsSet, CrdtEntries, Delta, Dot, kind_of
 from coterie.replicated.large.on_rows import OnRows
 
 from .parcels import Parcels
@@ -132,7 +132,7 @@ class Target:
     # large
 
     async def add_to_large(self, key: str, element: int) -> None:
-        def add(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+        def add(before: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
             return _NUMBERS.update(before, lambda numbers: numbers.add(element), dot, 0)
 
         await self._large.write(self._key("large", key), add, PLAIN, durable=True)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from coterie.testing.history import History, Operation, write_history
+from coterie.testing.history import History, HistoryRecord, write_history
 
 from .config import VerifyConfig
 from .judge import judge, judge_progress
@@ -98,7 +98,9 @@ def _judge(run: Run, elapsed_s: float, histories: Callable[[str], Path] | None) 
 def _with_faults(history: History, faults: Sequence[InjectedFault]) -> History:
     """Add the faults as records of a process that the checkers leave out, as Jepsen's do."""
     records = [
-        Operation(process="nemesis", type="info", f=fault.kind, value=str(fault), time=int(moment_s * 1e9))
+        HistoryRecord(
+            process="nemesis", type="info", f=fault.kind, value=str(fault), time=int(moment_s * 1e9)
+        )
         for fault in faults
         for moment_s in (fault.start_s, fault.end_s)
         if moment_s is not None

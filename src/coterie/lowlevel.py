@@ -24,11 +24,11 @@ from ._core.work.workflows.workload import WORKERS
 from ._core.work.workflows.runs import Start
 from ._core.work.workflows.queues import ImplicitQueues
 from ._core.work.tables.steps import Once
-from ._core.work.tables.letters import apply_row, of_start
+from ._core.work.tables.outbox import apply_row, of_start
 from ._core.work.processes.link import ask_node, is_worker_process
 from ._core.work.processes import Workers
 from ._core.work.workflows.queues import run_queues_of
-from ._core.cli.output import Declared
+from ._core.cli.output import DeclaredFailure
 from ._core.kernel.node_lease import NodeLease
 from ._core.errors import most_similar
 from ._core.gateway.extension import Extension, OpenEngines, Opened
@@ -37,12 +37,12 @@ from ._core.kernel.channels import Channels
 from ._core.kernel.clock import ClusterClock
 from ._core.kernel.declarations import Declarations, Inventory, checked_function, checked_name
 from ._core.kernel.error_registry import ErrorRegistry, mark_confidential
-from ._core.kernel.members import Announcement, Event, EventKind, Member, MemberState, members_of
+from ._core.kernel.members import Announcement, MemberEvent, EventKind, Member, MemberState, members_of
 from ._core.kernel.membership.block import MembershipBlock
 from ._core.kernel.membership.membership import Membership
 from ._core.kernel.operations import Operation, Operations
 from ._core.kernel.outcomes import COME_BACK, correct_outcome, withheld
-from ._core.kernel.questions import Question, TIMEOUT_S
+from ._core.kernel.node_requests import NodeRequest, TIMEOUT_S
 from ._core.kernel.remote_methods import describe_with, remote_method
 from ._core.kernel.requirement import Requirement
 from ._core.kernel.runtime import Block, Runtime
@@ -56,7 +56,7 @@ from ._core.security.api_keys import ApiKeys
 from ._core.security.pki.credentials import NodeCredentials
 
 # Journals, leases, timers and other building blocks on the Store
-from ._core.kernel.chores import Chore
+from ._core.kernel.maintenance import MaintenanceJob
 from ._core.kernel.claims import Claim, Lost
 from ._core.kernel.commits import EXECUTION_KEYS, erase, fitting, in_parts, joined, piece_bytes
 from ._core.kernel.contention import Attempts
@@ -102,7 +102,7 @@ from ._core.kernel.timers import Timers, timer_key
 
 # Code that is not async
 from ._core.kernel.synchronous.blocking import Blocking, Synchronous, blocking, blocking_type
-from ._core.kernel.synchronous.mistakes import on_a_loop
+from ._core.kernel.synchronous.misuse import on_a_loop
 from ._core.kernel.synchronous.plain import as_async, in_thread, is_plain
 from ._core.kernel.synchronous.portal import Portal, has_loop
 from ._core.kernel.synchronous.presence import Presence
@@ -137,7 +137,7 @@ from ._core.state.coordination.coordination import Coordination
 from ._core.state.maps import Map, declare_map, maps_of
 from ._core.state.strong.batches import in_batches, read_many
 from ._core.state.strong.binding import MapBinding, binding_of
-from ._core.state.strong.catalog import Catalog
+from ._core.state.strong.catalog import MapCatalog
 from ._core.state.strong.deadlines import deadline_of, without_deadline
 from ._core.state.strong.draft import Draft
 from ._core.state.strong.fencing import commit_fenced, unapplied
@@ -153,12 +153,12 @@ from ._core.work.tables.connector import (
     Dialect,
     Isolation,
     OwnSql,
-    Result,
+    SqlResult,
     Sql,
     Trouble,
     trouble_of,
 )
-from ._core.work.tables.letters import arguments_in, lane_of
+from ._core.work.tables.outbox import arguments_in, lane_of
 from ._core.work.tables.steps import SqlStep
 from ._core.work.tables.tables import AnyHandle, AnyWorkflow, BaseTables
 from ._core.work.workflows.records import Status
@@ -178,7 +178,7 @@ from ._core.gateway.admin.text import counted, listed, moment, span
 from ._core.gateway.admin.values import Json, Limit, Listed, json_of, shown
 
 # HTTP
-from ._core.gateway.accepted import Accepted, Connections, too_many_connections
+from ._core.gateway.accepted import Accepted, AcceptedConnections, too_many_connections
 from ._core.gateway.access import Access, unauthorized
 from ._core.gateway.app import Gateway, Route
 from ._core.gateway.config import GatewayConfig
@@ -197,7 +197,7 @@ from ._core.gateway.problems import (
     internal_problem,
 )
 from ._core.gateway.request import AsgiMessage, Disconnected, Headers, read_body
-from ._core.gateway.server import Listener
+from ._core.gateway.server import HttpListener
 from ._core.gateway.tracing import start_span
 
 # The codec
@@ -272,7 +272,7 @@ from ._core.ports.external import (
     as_text,
 )
 from ._core.ports.forks import keep_from_children, keep_transport_from_children, return_to_children
-from ._core.ports.guarantees import Consistency, Scope
+from ._core.ports.guarantees import Consistency, SharingScope
 from ._core.ports.log import (
     Bounds,
     Log,
@@ -342,7 +342,7 @@ from ._core.engines.tcp.links import TcpLinks
 if TYPE_CHECKING:
     # Commands
     from ._core.cli.api_keys import Roles, checked_roles
-    from ._core.cli.generator import File, Generated, Program, Terminal, command, confirm, view
+    from ._core.cli.generator import File, Generated, CliProgram, Terminal, command, confirm, view
     from ._core.cli.main import main
     from ._core.cli.options import as_json, connected, no_node, read_json, run_async
     from ._core.cli.output import (
@@ -400,6 +400,7 @@ __all__ = [
     "VIEWER",
     "WORKERS",
     "Accepted",
+    "AcceptedConnections",
     "Access",
     "Again",
     "Announcement",
@@ -426,7 +427,6 @@ __all__ = [
     "Buffer",
     "Call",
     "Caller",
-    "Catalog",
     "Cell",
     "Change",
     "ChangeBatch",
@@ -434,15 +434,14 @@ __all__ = [
     "Channels",
     "Check",
     "Choice",
-    "Chore",
     "Claim",
     "Cli",
+    "CliProgram",
     "Clock",
     "ClusterClock",
     "Codec",
     "Columns",
     "Commit",
-    "Connections",
     "Connector",
     "Consistency",
     "Coordination",
@@ -450,7 +449,7 @@ __all__ = [
     "Count",
     "Counter",
     "Declarations",
-    "Declared",
+    "DeclaredFailure",
     "Destination",
     "Dialect",
     "Disconnected",
@@ -464,7 +463,6 @@ __all__ = [
     "Entry",
     "ErrorGroups",
     "ErrorRegistry",
-    "Event",
     "EventKind",
     "Exchange",
     "Execution",
@@ -496,6 +494,7 @@ __all__ = [
     "HasGroups",
     "Headers",
     "HttpError",
+    "HttpListener",
     "ImplicitQueues",
     "Intent",
     "Inventory",
@@ -508,16 +507,18 @@ __all__ = [
     "Limit",
     "Link",
     "Listed",
-    "Listener",
     "Log",
     "LogGuarantees",
     "Lost",
+    "MaintenanceJob",
     "Map",
     "MapBinding",
+    "MapCatalog",
     "MapSummary",
     "Markup",
     "Member",
     "MemberDraft",
+    "MemberEvent",
     "MemberState",
     "Membership",
     "MembershipBlock",
@@ -528,6 +529,7 @@ __all__ = [
     "NodeCredentials",
     "NodeLease",
     "NodeLeases",
+    "NodeRequest",
     "Once",
     "OpenEngines",
     "Opened",
@@ -545,9 +547,7 @@ __all__ = [
     "Portal",
     "Presence",
     "Problem",
-    "Program",
     "Put",
-    "Question",
     "QueueMessage",
     "Range",
     "Rate",
@@ -561,7 +561,6 @@ __all__ = [
     "Request",
     "Requirement",
     "ResponseHeaders",
-    "Result",
     "Retention",
     "RetryPolicy",
     "Roles",
@@ -573,13 +572,14 @@ __all__ = [
     "Schedule",
     "ScheduleRecord",
     "ScheduleRunner",
-    "Scope",
     "Segment",
     "Serialized",
     "Settings",
+    "SharingScope",
     "Span",
     "Sql",
     "SqlConnection",
+    "SqlResult",
     "SqlStep",
     "Staged",
     "Start",

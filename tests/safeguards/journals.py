@@ -95,15 +95,15 @@ def publish_outside_executions(patch: pytest.MonkeyPatch) -> None:
 @safeguard("events: reading what the last owner has done")
 def trust_the_cursor_alone(patch: pytest.MonkeyPatch) -> None:
     """A new owner handles again what was committed since the cursor was saved."""
-    from coterie.events.checkpoints import Checkpoint
+    from coterie.events.checkpoints import ProgressCheckpoint
 
-    handled = Checkpoint._handled
+    handled = ProgressCheckpoint._handled
 
-    async def none(checkpoint: Checkpoint) -> set[int]:
+    async def none(checkpoint: ProgressCheckpoint) -> set[int]:
         await handled(checkpoint)
         return set()
 
-    patch.setattr(Checkpoint, "_handled", none)
+    patch.setattr(ProgressCheckpoint, "_handled", none)
 
 
 @safeguard("records of SQL steps")

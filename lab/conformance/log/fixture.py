@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Protocol
 
-from coterie._core.ports.guarantees import Durability, Scope
+from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.ports.log import Log, Record, Stored
 
 __all__ = ["TOPIC", "LogFixture", "append", "durable", "everything", "several_clients", "values"]
@@ -40,7 +40,7 @@ def durable(fixture: LogFixture) -> bool:
 
 def several_clients(fixture: LogFixture) -> bool:
     """Whether a second client is another object, which can be closed by itself."""
-    return fixture.log.guarantees.scope > Scope.PROCESS
+    return fixture.log.guarantees.scope > SharingScope.PROCESS
 
 
 async def append(log: Log, *texts: bytes, topic: str = TOPIC, partition: int = 0) -> int:

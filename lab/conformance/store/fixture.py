@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Protocol
 
-from coterie._core.ports.guarantees import Durability, Scope
+from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.ports.store import ChangeBatch, Check, Commit, Entry, Put, Store
 
 from ..suite import eventually
@@ -64,7 +64,7 @@ def durable(fixture: StoreFixture) -> bool:
 
 def several_clients(fixture: StoreFixture) -> bool:
     """Whether a second client is another object, which can be closed by itself."""
-    return fixture.store.guarantees.scope > Scope.PROCESS
+    return fixture.store.guarantees.scope > SharingScope.PROCESS
 
 
 def lease_ttl_s(store: Store) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie._core.node.engines import open_engine
-from coterie._core.ports import Engine, Scope
+from coterie._core.ports import Engine, SharingScope
 from coterie._core.ports.system import SystemClock, SystemEntropy
 
 from .system import System
@@ -26,7 +26,7 @@ class RunningSystem(System):
 
     async def set_up(self) -> None:
         engine = await self._open()
-        if engine.store is not None and engine.store.guarantees.scope is Scope.PROCESS:
+        if engine.store is not None and engine.store.guarantees.scope is SharingScope.PROCESS:
             self._shared = _Shared(engine)  # A second engine would hold other data, so all clients share one.
         else:
             await engine.close()

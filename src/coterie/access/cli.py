@@ -9,7 +9,7 @@ from coterie import App, Principal, Workflow
 from coterie.errors import InvalidArgument
 from coterie.lowlevel import (
     Cli,
-    Program,
+    CliProgram,
     Roles,
     as_json,
     checked_roles,
@@ -28,7 +28,7 @@ __all__ = ["can"]
 
 @command("security can", (as_json,))
 def can(
-    program: Program,
+    program: CliProgram,
     principal: str,
     what: tuple[str, ...] = (),
     *,

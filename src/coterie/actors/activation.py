@@ -45,9 +45,9 @@ from coterie.lowlevel import (
 )
 
 from .detector import DeadlockDetector
-from .effects import Timer
+from .effects import ActorTimer
 from .mailbox import Mailbox
-from .records import REPLY, Interrupted, Moved, Reply, encode, read_reply
+from .records import REPLY, ActorReply, Interrupted, Moved, encode, read_reply
 from .recovery import Unfinished, count_failure, find_unfinished
 from .saving import Saver
 from .stored import StoredActor
@@ -305,7 +305,7 @@ class Activation:
             self.pending -= 1
             self.mailbox.release(turn)
 
-    def _replay(self, turn: Turn, reply: Reply) -> bytes:
+    def _replay(self, turn: Turn, reply: ActorReply) -> bytes:
         if reply.digest != turn.digest:
             raise KeyReused(
                 f"{turn.method.spec.target} was called with this idempotency key and other arguments",
@@ -336,7 +336,7 @@ class Activation:
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
         if writes or (turn.replies and (not turn.first or turn.has_effects)):
             record = (
-                self._resources.payload_hook.encode(encode(Reply(turn.digest, reply)))
+                self._resources.payload_hook.encode(encode(ActorReply(turn.digest, reply)))
                 if turn.replies
                 else None
             )
@@ -391,7 +391,7 @@ class Activation:
         if turn.replies and (is_answer or turn.has_effects):
             sent = errors.to_failure(error)
             fields = sent.code, sent.message, sent.hint, sent.outcome
-            record = self._resources.payload_hook.encode(encode(Reply(turn.digest, sent.detail, fields)))
+            record = self._resources.payload_hook.encode(encode(ActorReply(turn.digest, sent.detail, fields)))
         if writes or record:
             fits = len(record or b"") <= self._resources.limits.max_value_bytes
             self._save(turn, self._state, writes, record if fits else None)
@@ -419,7 +419,7 @@ class Activation:
                 raise
             raise RuntimeError("it waited for something that was cancelled") from error
 
-    def _set_timer(self, name: str, timer: Timer | None) -> None:
+    def _set_timer(self, name: str, timer: ActorTimer | None) -> None:
         if name in self._timers:
             self._timers.pop(name).cancel()
         if timer is not None and not self._ended:
@@ -428,7 +428,7 @@ class Activation:
             )
             self._timers[name] = handle
 
-    async def _tick(self, timer: Timer, handle: asyncio.TimerHandle) -> None:
+    async def _tick(self, timer: ActorTimer, handle: asyncio.TimerHandle) -> None:
         def is_set() -> bool:
             return self._timers.get(timer.method.name) is handle
 

@@ -22,13 +22,13 @@ from coterie.lowlevel import (
     Declarations,
     DoctorCheck,
     Entry,
-    Event,
     EventKind,
     Extension,
     Facts,
     Family,
     Finding,
     Groups,
+    MemberEvent,
     MembershipBlock,
     Requirement,
     Runtime,
@@ -45,7 +45,7 @@ from .client import ActorRemote
 from .detector import DeadlockDetector
 from .doctor import CHECKS, actor_findings
 from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
-from .host import Host
+from .host import ActorHost
 from .placement import CAN_READ, Placement
 from .records import PARTITIONS, group_keys
 from .resources import Resources
@@ -69,7 +69,7 @@ class ActorBlock(Extension):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.services: ServiceBlock = runtime.block(ServiceBlock)
-        self.hosts: dict[str, Host] = {}
+        self.hosts: dict[str, ActorHost] = {}
         self.channels: Channels = Channels(runtime.ports.wire)
         """Not shared with services, because a channel is closed when the node behind it loses its lease."""
         self.detector: DeadlockDetector = DeadlockDetector(runtime)
@@ -119,7 +119,7 @@ class ActorBlock(Extension):
                 receive = _no_host if host is None else host.receiver(spec.method(name))
                 self.services.receive_with(method, Receiver(receive, forward))
 
-    def _host(self, spec: ActorSpec, placement: Placement) -> Host:
+    def _host(self, spec: ActorSpec, placement: Placement) -> ActorHost:
         """Return a host of an actor type."""
         runtime = self.runtime
         resources = Resources(
@@ -131,13 +131,13 @@ class ActorBlock(Extension):
             new_id=self.new_id,
         )
         self.events.add((spec.name, "parked"), 0)  # From 0, so that an alert sees the first one.
-        return Host(resources, self.detector)
+        return ActorHost(resources, self.detector)
 
     def new_id(self) -> str:
         """Return an id for a message, which no other message in the cluster has."""
         return f"{self.runtime.id}{next(self._numbers)}"
 
-    def _cut_off(self, event: Event) -> None:
+    def _cut_off(self, event: MemberEvent) -> None:
         """Fail the calls that wait for a frozen node, so that they are resent to the next owner."""
         if event.kind is EventKind.LEFT and event.member.address in self.channels:
             self.channels.drop(event.member.address)

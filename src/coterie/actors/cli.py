@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from msgspec.structs import asdict
 
 from coterie.lowlevel import (
+    CliProgram,
     Generated,
-    Program,
     Runtime,
     command,
     echo,
@@ -31,7 +31,7 @@ GROUPS = {"actors": "Show where actors live, which are hot, and their reminders.
 
 
 @command("actors list")
-def overview(program: Program) -> None:
+def overview(program: CliProgram) -> None:
     """Show each node's share of each actor type, and the ten busiest actors.
 
     Examples:

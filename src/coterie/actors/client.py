@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coterie.errors import CallCycle, CoterieError, Outcome, Unavailable
 from coterie.lowlevel import CURRENT, Call, Channels, Failure, Metadata, backoff_s, wait_at_most, within
 from coterie.services import ServiceBlock
-from coterie.services.lowlevel import MethodPlan, Peer, Pending, Remote, callee, too_late
+from coterie.services.lowlevel import MethodPlan, Peer, PendingCall, Remote, callee, too_late
 from coterie.services.resilience import Load
 
 from .placement import Placement
@@ -26,7 +26,7 @@ _LAST_ATTEMPT_S = 0.05
 """No resend starts with less time than this. It would only turn a known outcome into an unknown one."""
 
 
-class _Delivery(Pending, kw_only=True):
+class _Delivery(PendingCall, kw_only=True):
     """A message on its way."""
 
     here: Call
@@ -87,7 +87,7 @@ class ActorRemote(Remote):
             raise CallCycle(f"{target} is at the end of a chain of {_MAX_DEPTH} calls between actors")
         return replace(metadata, message=self._new_id(), idempotency_key=here.key, retry=0)
 
-    async def _request_here(self, call: Pending, inner: Call) -> Any:
+    async def _request_here(self, call: PendingCall, inner: Call) -> Any:
         dispatcher = self._services.dispatcher
         assert dispatcher is not None  # noqa: S101 - this node has an address
         token = CURRENT.set(inner)
@@ -103,7 +103,7 @@ class ActorRemote(Remote):
 
     # The parts of `Remote.run`.
 
-    async def attempt(self, call: Pending, peer: Peer) -> Any:
+    async def attempt(self, call: PendingCall, peer: Peer) -> Any:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
         timeout_s, metadata = min(call.deadline - self._time(), call.plan.attempt_timeout_s), call.metadata
         if timeout_s <= 0:
@@ -115,7 +115,7 @@ class ActorRemote(Remote):
         channel = self._channels[peer.address]
         return await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
 
-    def after(self, call: Pending, peer: Peer, error: Exception) -> float:
+    def after(self, call: PendingCall, peer: Peer, error: Exception) -> float:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
         call.unreachable, call.refusal = "", None
         if not isinstance(error, CoterieError | Failure):
@@ -135,7 +135,7 @@ class ActorRemote(Remote):
             call.count_attempt()
         return 0.0
 
-    async def find(self, call: Pending) -> Peer:
+    async def find(self, call: PendingCall) -> Peer:
         """Return the owner. If the last attempt missed the actor, first wait a little for another owner."""
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
         placement, partition = self._placement, partition_of(call.key)

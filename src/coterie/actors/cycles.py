@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from coterie.errors import CallCycle
 
-__all__ = ["Wait", "cycle_error", "deadlocks"]
+__all__ = ["MailboxWait", "cycle_error", "deadlocks"]
 
 
-class Wait(NamedTuple):
+class MailboxWait(NamedTuple):
     """A message in a mailbox. All fields are labels of turns."""
 
     message: str
@@ -26,7 +26,7 @@ class Wait(NamedTuple):
         return self.message != self.holder, self.message
 
 
-def deadlocks(waits: Sequence[Wait]) -> Iterator[tuple[str, CallCycle]]:
+def deadlocks(waits: Sequence[MailboxWait]) -> Iterator[tuple[str, CallCycle]]:
     """Yield the messages to refuse. All nodes choose the same one in each cycle."""
     blocking = defaultdict(list)
     for wait in waits:
@@ -45,7 +45,7 @@ def deadlocks(waits: Sequence[Wait]) -> Iterator[tuple[str, CallCycle]]:
                     paths.append((wait.holder, (*chains, _chain(wait, holder))))
 
 
-def _chain(wait: Wait, start: str) -> Sequence[str]:
+def _chain(wait: MailboxWait, start: str) -> Sequence[str]:
     return (*wait.callers[wait.callers.index(start) :], wait.message)
 
 

@@ -7,15 +7,15 @@ from itertools import islice
 from typing import NoReturn
 
 from coterie.errors import CoterieError
-from coterie.lowlevel import MembershipBlock, Question, Runtime
+from coterie.lowlevel import MembershipBlock, NodeRequest, Runtime
 
-from .cycles import Wait, deadlocks
+from .cycles import MailboxWait, deadlocks
 from .mailbox import Mailbox
 from .turns import Turn
 
 __all__ = ["DeadlockDetector"]
 
-_WAITS = Question[None, list[Wait]]("actor_waits")
+_WAITS = NodeRequest[None, list[MailboxWait]]("actor_waits")
 _PATIENCE_S = 0.1
 _ASK_S = 0.5
 _MAX_REPORTED = 1000
@@ -34,7 +34,7 @@ class DeadlockDetector:
     async def wait(self, turn: Turn, mailbox: Mailbox) -> None:
         """Like `mailbox.wait`, for a message from another actor. Raises `CallCycle` for a deadlock."""
         if mailbox.holder is not None:
-            for _, error in deadlocks([Wait(turn.label, turn.callers, mailbox.holder.label)]):
+            for _, error in deadlocks([MailboxWait(turn.label, turn.callers, mailbox.holder.label)]):
                 turn.actor.resources.count("cycle")
                 raise error
         self._waiting[turn] = mailbox
@@ -65,15 +65,15 @@ class DeadlockDetector:
                 turn.actor.resources.count("cycle")
                 mailbox.refuse(turn, victims[turn.label])
 
-    async def _ask(self, address: str) -> list[Wait]:
+    async def _ask(self, address: str) -> list[MailboxWait]:
         try:
             return await _WAITS.ask(self._runtime.channels[address], None, timeout_s=_ASK_S)
         except CoterieError:
             return []  # The deadlines of the calls end a deadlock that involves this node.
 
-    def _waits(self) -> list[Wait]:
+    def _waits(self) -> list[MailboxWait]:
         return [
-            Wait(turn.label, turn.callers, holder.label)
+            MailboxWait(turn.label, turn.callers, holder.label)
             for turn, mailbox in islice(self._waiting.items(), _MAX_REPORTED)
             if (holder := mailbox.holder) is not None and holder is not turn
         ]

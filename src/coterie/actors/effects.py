@@ -15,18 +15,18 @@ from coterie.lowlevel import UNREADABLE, Check, Entry
 from coterie.services.lowlevel import stored_call
 
 from .records import Reminder, derived_id, encode, read_reminder
-from .spec import Method
+from .spec import ActorMethod
 from .stored import StoredActor
 
-__all__ = ["Effects", "Timer"]
+__all__ = ["ActorTimer", "Effects"]
 
 _MIN_PERIOD_S = 0.01
 
 
-class Timer(NamedTuple):
+class ActorTimer(NamedTuple):
     """A future call that is kept in memory only."""
 
-    method: Method
+    method: ActorMethod
     arguments: tuple[Any, ...]
     after_s: float
     every_s: float | None
@@ -41,7 +41,7 @@ class Effects:
         self.check: Check | None = None
         """The reminder that the turn runs for."""
         self.due: dict[str, float] = {}
-        self.timers: dict[str, Timer | None] = {}
+        self.timers: dict[str, ActorTimer | None] = {}
         self.on_commit: list[Callable[[], None]] = []
         self.initial: bytes | None = None
         """After `delete_state`: the state that needs no entry."""
@@ -107,7 +107,7 @@ class Effects:
     ) -> None:
         _check_times(after_s, every_s)
         method = self._method(method_name)
-        self.timers[method.name] = Timer(method, args, after_s, every_s)
+        self.timers[method.name] = ActorTimer(method, args, after_s, every_s)
 
     def cancel_timer(self, method_name: str) -> None:
         self.timers[self._method(method_name).name] = None
@@ -121,10 +121,10 @@ class Effects:
         self.initial = self._spec.states.codec.encode(state)
         return state
 
-    def _key(self, method: Method, name: str) -> str:
+    def _key(self, method: ActorMethod, name: str) -> str:
         return self._spec.keys.reminder(self._actor.key, f"{method.name}:{name}".removesuffix(":"))
 
-    def _method(self, name: str) -> Method:
+    def _method(self, name: str) -> ActorMethod:
         method = self._spec.method(name)
         if method.reentrant:
             raise InvalidArgument(

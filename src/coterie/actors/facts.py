@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from coterie.lowlevel import Question
+from coterie.lowlevel import NodeRequest
 
 __all__ = ["ACTIVATIONS", "ACTORS", "EDITED", "ActiveActor", "NodeActors"]
 
@@ -33,6 +33,6 @@ class ActiveActor(msgspec.Struct, frozen=True):
     """It gets at least 100 messages a second and a quarter of its type's on the node, or 32 are waiting."""
 
 
-ACTORS = Question[None, dict[str, NodeActors]]("actors")
-ACTIVATIONS = Question[tuple[str, str, int], list[ActiveActor]]("activations")
-EDITED = Question[str, None]("actor_edited")
+ACTORS = NodeRequest[None, dict[str, NodeActors]]("actors")
+ACTIVATIONS = NodeRequest[tuple[str, str, int], list[ActiveActor]]("activations")
+EDITED = NodeRequest[str, None]("actor_edited")

@@ -1,4 +1,4 @@
-"""`Host`: the partitions and the activations of one actor type on a node."""
+"""`ActorHost`: the partitions and the activations of one actor type on a node."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from .detector import DeadlockDetector
 from .records import Moved, derived_id, partition_of
 from .reminders import Reminders
 from .resources import Resources
-from .spec import ActorSpec, Method
+from .spec import ActorMethod, ActorSpec
 from .stored import OwnedPartition, StoredActor
 from .turns import Turn
 
-__all__ = ["Host", "Partition"]
+__all__ = ["ActorHost", "Partition"]
 
 _SWEEP_S = 2.0
 _POLL_S = 0.005
@@ -72,7 +72,7 @@ class Partition:
                 activation.passivate("moved")
 
 
-class Host:
+class ActorHost:
     """Delivers messages to the actors of one type, and activates and passivates them."""
 
     def __init__(self, resources: Resources, detector: DeadlockDetector) -> None:
@@ -96,7 +96,7 @@ class Host:
         self.partitions[number] = Partition(owned, reminders, lambda: self.partitions.pop(number))
         return self.partitions[number]
 
-    def receiver(self, method: Method) -> Callable[..., Coroutine[Any, Any, bytes]]:
+    def receiver(self, method: ActorMethod) -> Callable[..., Coroutine[Any, Any, bytes]]:
         """Return what answers calls of a method with encoded replies, or with `Moved` on the wrong node."""
         spec = self.spec
 

@@ -13,16 +13,16 @@ from coterie.errors import Conflict, TooLarge, Unavailable
 from coterie.lowlevel import ABSENT, Check, Commit, Lost, Put
 
 from .effects import Effects
-from .records import ERROR_BYTES, Interrupted, Message, Reminder, encode
+from .records import ERROR_BYTES, ActorMessage, Interrupted, Reminder, encode
 from .stored import StoredActor
 
-__all__ = ["Intent", "commit_intent"]
+__all__ = ["TurnIntent", "commit_intent"]
 
 
-class Intent:
+class TurnIntent:
     """The record of a turn that must be finished once it has had an outside effect."""
 
-    def __init__(self, actor: StoredActor, message: Message, *, recorded: bool = False) -> None:
+    def __init__(self, actor: StoredActor, message: ActorMessage, *, recorded: bool = False) -> None:
         self.sent: bool = recorded
         """Whether the Store may have the record."""
         self.recorded: bool = recorded

@@ -29,9 +29,9 @@ from coterie.services import ServiceSettings
 from .records import (
     REPLY,
     RETRY_WINDOW_S,
-    Message,
+    ActorMessage,
+    ActorReply,
     Reminder,
-    Reply,
     encode,
     is_intent,
     read_message,
@@ -79,7 +79,7 @@ async def delete_journal(store: Store, spec: ActorSpec, record: Reminder, cleanu
     await erase(store, (*await _journal(store, spec, record), cleanup.key), (cleanup,))
 
 
-async def _skipped(runtime: Runtime, record: Reminder, message: Message) -> Commit:
+async def _skipped(runtime: Runtime, record: Reminder, message: ActorMessage) -> Commit:
     """Return the commit that deletes or advances the reminder that a message runs for."""
     entry = await runtime.ports.store.get(message.reminder)
     if entry is None or (reminder := read_reminder(entry.value)).turn_id != record.id:
@@ -90,10 +90,10 @@ async def _skipped(runtime: Runtime, record: Reminder, message: Message) -> Comm
     return Commit((Put(entry.key, encode(reminder.following(runtime.ports.clock.time()))),), (), unchanged)
 
 
-async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
+async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message: ActorMessage) -> Commit:
     """Return the commit that records an error as the reply, for a caller that sends the message again."""
     error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
-    reply = runtime.app.payload_hook.encode(encode(Reply(message.digest, b"", error)))
+    reply = runtime.app.payload_hook.encode(encode(ActorReply(message.digest, b"", error)))
     lease = await Retention(
         runtime.ports.store, max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
     ).lease()

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from coterie.errors import CoterieError, LeaseLost
-from coterie.lowlevel import ChangeBatch, Commit, MembershipBlock, Put, Question, Retention, Runtime
+from coterie.lowlevel import ChangeBatch, Commit, MembershipBlock, NodeRequest, Put, Retention, Runtime
 from coterie.services import ServiceBlock
 
 from .records import PARTITIONS, group_keys
@@ -14,7 +14,7 @@ from .spec import ActorSpec
 
 __all__ = ["CAN_READ", "Placement"]
 
-CAN_READ = Question[tuple[str, str, bytes], bool]("actor_can_read")
+CAN_READ = NodeRequest[tuple[str, str, bytes], bool]("actor_can_read")
 _ASK_S = 1.0
 _PIN_S = 60.0
 """How long a partition stays on the node that it was moved to for a message. Then the plan applies again."""

@@ -2,9 +2,9 @@
 
 map/<type>/<key>                                 the state
 actor/group/...                                  plans and owners of partitions, as for consumer groups
-actor/reminder/<type>/<partition>/<key>/<name>   a `Reminder`, or the record of an unfinished `Message`
+actor/reminder/<type>/<partition>/<key>/<name>   a `Reminder`, or the record of an unfinished `ActorMessage`
 actor/reminder/<type>/<partition>/<message id>   a `Reminder` to delete the pages of a message that has ended
-actor/reply/<message id>                         a `Reply`; it expires
+actor/reply/<message id>                         a `ActorReply`; it expires
 actor/step/<message id>/...                      the pages of a message's execution, until it has ended
 """
 
@@ -28,11 +28,11 @@ __all__ = [
     "RETRY_WINDOW_S",
     "UNFINISHED",
     "ActorKeys",
+    "ActorMessage",
+    "ActorReply",
     "Interrupted",
-    "Message",
     "Moved",
     "Reminder",
-    "Reply",
     "derived_id",
     "encode",
     "group_keys",
@@ -67,7 +67,7 @@ class Interrupted(Unavailable):
     code = "actor_interrupted"
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ActorMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a node needs to run a message again without its caller."""
 
     target: str
@@ -80,7 +80,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     caller: Caller | None = None
 
 
-class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ActorReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How a message ended. A duplicate of it gets the same answer."""
 
     digest: bytes
@@ -154,8 +154,10 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
-read_message: Callable[[bytes], Message] = record_decoder(Message, "an unfinished message of an actor")
-read_reply: Callable[[bytes], Reply] = record_decoder(Reply, "the reply of an actor")
+read_message: Callable[[bytes], ActorMessage] = record_decoder(
+    ActorMessage, "an unfinished message of an actor"
+)
+read_reply: Callable[[bytes], ActorReply] = record_decoder(ActorReply, "the reply of an actor")
 read_reminder: Callable[[bytes], Reminder] = record_decoder(Reminder, "a reminder of an actor")
 
 

@@ -11,8 +11,8 @@ from coterie.errors import Outcome, Parked
 from coterie.lowlevel import Again, Check, Commit, Done, Entry, Failed, Put
 
 from .effects import Effects
-from .intents import Intent, commit_intent
-from .records import UNFINISHED, Message, encode, read_message, read_reminder
+from .intents import TurnIntent, commit_intent
+from .records import UNFINISHED, ActorMessage, encode, read_message, read_reminder
 from .stored import StoredActor
 from .turns import Turn
 
@@ -22,9 +22,9 @@ __all__ = ["Unfinished", "count_failure", "find_unfinished"]
 class Unfinished:
     """An interrupted message, whose record is in `entry`, and the turn that is to finish it."""
 
-    def __init__(self, turn: Turn, message: Message, entry: Entry) -> None:
+    def __init__(self, turn: Turn, message: ActorMessage, entry: Entry) -> None:
         self.turn: Turn = turn
-        self.intent: Intent = Intent(turn.actor, message, recorded=True)
+        self.intent: TurnIntent = TurnIntent(turn.actor, message, recorded=True)
         self._message = message
         self._entry = entry
         turn.digest, turn.caller, turn.intent = message.digest, message.caller, self.intent
@@ -97,7 +97,7 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str)
     return Unfinished(turn, message, entry)
 
 
-async def _reminder_of(actor: StoredActor, message: Message, id_: str) -> Entry | None:
+async def _reminder_of(actor: StoredActor, message: ActorMessage, id_: str) -> Entry | None:
     """Return the reminder that a message runs for, unless it has been cancelled or replaced."""
     entry = await actor.get(message.reminder) if message.reminder else None
     return entry if entry is not None and read_reminder(entry.value).turn_id == id_ else None

@@ -28,7 +28,7 @@ from coterie.services import ServiceSettings
 
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
-from .spec import ActorSpec, Method
+from .spec import ActorMethod, ActorSpec
 
 __all__ = ["Resources"]
 
@@ -69,7 +69,7 @@ class Resources:
         self._placement = placement
         self._events = events
 
-    async def read_call(self, key: str, target: str, body: bytes) -> tuple[Method, tuple[Any, ...]]:
+    async def read_call(self, key: str, target: str, body: bytes) -> tuple[ActorMethod, tuple[Any, ...]]:
         """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
         try:
             return self.spec.method_at(target), self.decoder(target)(body)

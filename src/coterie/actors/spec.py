@@ -37,7 +37,7 @@ from coterie.services.lowlevel import (
 from .facts import EDITED
 from .records import ActorKeys, Moved
 
-__all__ = ["ActorClass", "ActorOptions", "ActorSpec", "Method"]
+__all__ = ["ActorClass", "ActorMethod", "ActorOptions", "ActorSpec"]
 
 KEY = "actor_key"
 """The first parameter of each method of the service."""
@@ -84,7 +84,7 @@ class ActorClass(NamedTuple):
     """Which of `on_activate` and `on_passivate` it overrides."""
 
 
-class Method(msgspec.Struct, frozen=True, eq=False):
+class ActorMethod(msgspec.Struct, frozen=True, eq=False):
     """A method of an actor. `spec` describes it without the key."""
 
     name: str
@@ -113,7 +113,7 @@ class ActorSpec:
         self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
         self.repeatable: bool = options.get("repeatable", False)
         self.hooks: frozenset[str] = actor.hooks
-        self._methods: dict[str, Method] = {}
+        self._methods: dict[str, ActorMethod] = {}
         stubs = {name: self._stub(self.method(name)) for name in actor.methods}
         facade = type(self.name, (), {"__doc__": cls.__doc__, **stubs})
         service(app, policy=options.get("policy"), allow=options.get("allow"))(facade)
@@ -129,7 +129,7 @@ class ActorSpec:
     def __repr__(self) -> str:
         return f"the actor {self.name}"
 
-    def method(self, name: str) -> Method:
+    def method(self, name: str) -> ActorMethod:
         """Return a method, public or not; raise `NotFound` if this version of the class lacks it."""
         if name not in self._methods:
             function = method_of(self.cls, name) if hasattr(self.cls, name) else None
@@ -153,14 +153,14 @@ class ActorSpec:
                 or outer is not function
                 or any(op.opname == "SEND" for op in dis.get_instructions(outer))
             )
-            self._methods[name] = Method(name, spec, _positional(outer), reentrant, deduplicated, awaits)
+            self._methods[name] = ActorMethod(name, spec, _positional(outer), reentrant, deduplicated, awaits)
         return self._methods[name]
 
-    def method_at(self, target: str) -> Method:
+    def method_at(self, target: str) -> ActorMethod:
         """Return the method that a target such as `Cart.add(sku)` names."""
         return self.method(target.partition("(")[0].partition(".")[2])
 
-    def _stub(self, method: Method) -> Any:
+    def _stub(self, method: ActorMethod) -> Any:
         """Return a method of the service: it has the signature of the actor's method, after the key."""
 
         async def refuse(*_: object) -> None:

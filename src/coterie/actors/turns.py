@@ -25,9 +25,9 @@ from coterie.lowlevel import (
 from coterie.services.lowlevel import stored_call
 
 from .effects import Effects
-from .intents import Intent
-from .records import Interrupted, Message, Reminder
-from .spec import Method
+from .intents import TurnIntent
+from .records import ActorMessage, Interrupted, Reminder
+from .spec import ActorMethod
 from .stored import StoredActor
 
 __all__ = ["Turn", "effects_of"]
@@ -41,7 +41,7 @@ class Turn(msgspec.Struct, eq=False):
     """One run of a method. It is the `Scope` of the message, whose execution is made at the first step."""
 
     actor: StoredActor
-    method: Method
+    method: ActorMethod
     arguments: tuple[Any, ...]
     id: str
     """The same for all attempts at a message."""
@@ -53,7 +53,7 @@ class Turn(msgspec.Struct, eq=False):
     """Whether the reply is recorded."""
     digest: bytes = b""
     """Of the arguments, if the message has an idempotency key. Its reply is then kept for `replies_s`."""
-    intent: Intent | None = None
+    intent: TurnIntent | None = None
     effects: Effects | None = None
     execution: Execution | None = None
     caller: Caller | None = None
@@ -115,8 +115,10 @@ class Turn(msgspec.Struct, eq=False):
             spec, now = self.method.spec, self.actor.resources.loop.time()
             target, body = stored_call(spec, self.arguments)
             timeout_s = (here.deadline or now) - now
-            message = Message(target, body, self.digest, here.principal, timeout_s, reminder, self.caller)
-            self.intent = Intent(self.actor, message)
+            message = ActorMessage(
+                target, body, self.digest, here.principal, timeout_s, reminder, self.caller
+            )
+            self.intent = TurnIntent(self.actor, message)
 
     def clean_up(self) -> None:
         """Let the commit of this turn delete its intent and its journal, if the Store may have them.

@@ -37,17 +37,17 @@ from coterie.lowlevel import is_in_body
 
 from .steps import RETRY, ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 
-__all__ = ["Durability"]
+__all__ = ["CoterieDurability"]
 
 Params = TypeVar("Params")
 Wire = TypeVar("Wire")
 Result = TypeVar("Result")
 
 
-class Durability(BaseDurabilityCapability[AgentDepsT]):
+class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
     """Makes each call of a model or a tool a step, while the agent runs in the body of a workflow.
 
-        agent = Agent("openai:gpt-5", name="support", tools=[refund], capabilities=[Durability()])
+        agent = Agent("openai:gpt-5", name="support", tools=[refund], capabilities=[CoterieDurability()])
 
     Elsewhere the agent runs as usual. The model's text is written to `output` as it arrives. `tools` has the
     options of tools by their names, and `retry` says how a failed call of the model is retried. `models`,

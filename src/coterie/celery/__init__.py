@@ -8,11 +8,11 @@ Celery's own tracer, which calls hooks and signals, follows the canvas, and stor
 
 try:
     from .consumer import CeleryTaskError
-    from .messages import Message
+    from .messages import CeleryMessage
     from .worker import CeleryWorker
 except ModuleNotFoundError as _error:
     if _error.name not in {"billiard", "celery", "kombu"}:
         raise
     raise ModuleNotFoundError(f"{_error}: pip install 'coterie[celery]'", name=_error.name) from _error
 
-__all__ = ["CeleryTaskError", "CeleryWorker", "Message"]
+__all__ = ["CeleryMessage", "CeleryTaskError", "CeleryWorker"]

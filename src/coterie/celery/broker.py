@@ -20,7 +20,7 @@ from coterie.lowlevel import (
     AnyWorkflow,
     ErrorRegistry,
     ImplicitQueues,
-    Question,
+    NodeRequest,
     Runs,
     Start,
     apply_row,
@@ -33,7 +33,7 @@ from coterie.lowlevel import (
 
 from . import requests
 from .execution import run_name
-from .messages import ORIGIN, Message, revoked_by
+from .messages import ORIGIN, CeleryMessage, revoked_by
 
 __all__ = ["COMMAND", "Broker", "CeleryTask", "Loop"]
 
@@ -42,7 +42,7 @@ _log = logging.getLogger("coterie.celery")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-COMMAND = Question[str, str]("celery.control")
+COMMAND = NodeRequest[str, str]("celery.control")
 """A command of Celery, and the node's reply, both in JSON. A node that is not addressed replies nothing."""
 _REQUEUED = Retry(attempts=100)
 """For a message that Celery puts back into its queue. A task's own retries are new messages."""
@@ -73,7 +73,7 @@ class Broker:
         starter: Any = run.options() if isinstance(run, Workflow) else run
         if is_worker_process():
             row, handle = of_start(self.app.authorizer.enforce, starter, args, kwargs)
-            requests.ask(requests.Start(row.body))
+            requests.ask(requests.StartRun(row.body))
             return handle
         return starter.workflow.handle(starter.sync.start(*args, **kwargs).id)  # type: ignore[no-any-return]
 
@@ -87,16 +87,16 @@ class Broker:
         """Whether nodes share a test's connections, so that beat and Celery's worker signals stay off."""
         return False
 
-    def send(self, message: Message) -> None:
+    def send(self, message: CeleryMessage) -> None:
         """Start the run of a message. This blocks, and is never called on an event loop."""
         if is_worker_process():
-            requests.ask(requests.Send(message))
+            requests.ask(requests.SendMessage(message))
         else:
             self.starter(message).sync.start(message)
 
     # For the transport.
 
-    def publish(self, message: Message, headers: dict[str, Any]) -> None:
+    def publish(self, message: CeleryMessage, headers: dict[str, Any]) -> None:
         """Send a message with these headers, or keep it until the end of the task that it succeeds."""
         origin = ORIGIN.get()
         if origin is not None and origin.is_succeeded_by(headers):
@@ -154,7 +154,7 @@ class Broker:
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(work).result()
 
-    def starter(self, message: Message) -> Any:
+    def starter(self, message: CeleryMessage) -> Any:
         """Return what starts the run of a message."""
         if (queue := self.queues.get(message.queue)) is None:
             raise InvalidArgument(f"there are too many queues for another one, {message.queue!r}")
@@ -174,14 +174,14 @@ class Broker:
 
     async def answer(self, start_limits: Callable[[requests.Limits], None], question: bytes) -> bytes:
         """On a node, do what one of its worker processes has asked for."""
-        answer = requests.Answer()
+        answer = requests.NodeReply()
         try:
             match requests.read_request(question):
                 case requests.Limits() as limits:
                     start_limits(limits)
-                case requests.Send(message):
+                case requests.SendMessage(message):
                     await self.starter(message).start(message)
-                case requests.Start(row):
+                case requests.StartRun(row):
                     await apply_row(current().bindings[Runs].runtime, row)
                 case requests.Broadcast(command):
                     answer.replies = await self.broadcast(command)
@@ -189,17 +189,17 @@ class Broker:
             answer.error = error.code, error.message, error.outcome
         return msgspec.msgpack.encode(answer)
 
-    async def consume(self, message: Message) -> str:
+    async def consume(self, message: CeleryMessage) -> str:
         """Run a message on the node of the calling code."""
         raise NotImplementedError
 
 
-async def _signature(message: Message) -> str:
+async def _signature(message: CeleryMessage) -> str:
     """What the run of a Celery task takes, and what it returns: Celery's state, such as `SUCCESS`."""
     raise NotImplementedError
 
 
-class CeleryTask(Task[[Message], str]):
+class CeleryTask(Task[[CeleryMessage], str]):
     """The runs of one Celery task, under its own name."""
 
     def __init__(self, broker: Broker, name: str) -> None:

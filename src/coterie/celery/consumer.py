@@ -1,4 +1,4 @@
-"""`Consumer`: what a node does with the run of a Celery task, in place of Celery's worker."""
+"""`CeleryConsumer`: what a node does with the run of a Celery task, in place of Celery's worker."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from coterie.errors import RateLimited, RemoteError
 from coterie.lowlevel import Job, Runtime, Workers, in_thread, patiently, step_here, worker_step
 
 from .broker import Broker
-from .execution import SOFT_LIMIT, Delivery, Outcome, execute, needs_process, report, transaction_of
-from .messages import Message, revocations_of
+from .execution import SOFT_LIMIT, CeleryDelivery, TaskOutcome, execute, needs_process, report, transaction_of
+from .messages import CeleryMessage, revocations_of
 from .requests import Limits
 
-__all__ = ["Active", "CeleryTaskError", "Consumer"]
+__all__ = ["Active", "CeleryConsumer", "CeleryTaskError"]
 
 _LONGEST_WAIT_S = 1.0
 """A task that its rate limit holds up for longer gives its slot back meanwhile."""
@@ -38,7 +38,7 @@ class CeleryTaskError(Exception):
 class Active:
     """A task that the node is working on, since `began` in seconds since 1970."""
 
-    delivery: Delivery
+    delivery: CeleryDelivery
     began: float
     scope: asyncio.Timeout | None = None
     """If it runs in a worker process, the end of this scope kills that."""
@@ -64,7 +64,7 @@ class Active:
                 self.timers.append(asyncio.get_running_loop().call_later(seconds, action))
 
 
-class Consumer:
+class CeleryConsumer:
     """Runs the messages of a broker on one node. `job` runs one in a worker process.
 
     Celery's signals get it as their sender, where they expect `app` and `hostname`.
@@ -85,11 +85,11 @@ class Consumer:
         self._promised_until: dict[str, float] = {}
         """By task: until when its rate is used up by those that were told to come back later."""
 
-    async def consume(self, message: Message) -> str:
+    async def consume(self, message: CeleryMessage) -> str:
         """Run a message, and return the state in which Celery has left it. Raises `CeleryTaskError`."""
         task, step = self.app.tasks[message.task], step_here("a Celery task")
         is_orphaned = step.run.head.is_orphaned
-        delivery = Delivery(message, self.hostname, is_redelivered=is_orphaned or step.attempt > 1)
+        delivery = CeleryDelivery(message, self.hostname, is_redelivered=is_orphaned or step.attempt > 1)
         if is_orphaned and not task.acks_late and transaction_of(task) is None:
             lost = WorkerLostError(f"the node that had begun {message.task} has died or stopped")
             outcome = await in_thread(report, self.app, delivery, lost)
@@ -112,7 +112,7 @@ class Consumer:
     def _random(self) -> float:
         return self.runtime.ports.entropy.random()
 
-    async def _is_revoked(self, message: Message) -> bool:
+    async def _is_revoked(self, message: CeleryMessage) -> bool:
         return any([await self.broker.revoked.get(key, False) for key in revocations_of(message)])
 
     async def _wait_for_rate(self, task: Any) -> None:
@@ -128,7 +128,7 @@ class Consumer:
         self._free_at[task.name] = free_at + 1 / per_s
         await asyncio.sleep(free_at - now)
 
-    async def _execute(self, task: Any, delivery: Delivery) -> Outcome:
+    async def _execute(self, task: Any, delivery: CeleryDelivery) -> TaskOutcome:
         workers = self.runtime.bindings[Workers]
         wants_process = delivery.message.has_time_limit or needs_process(task)
         self.active.append(active := Active(delivery, self.runtime.ports.clock.time()))
@@ -140,13 +140,13 @@ class Consumer:
         finally:
             self.active.remove(active)
 
-    async def _execute_in_process(self, workers: Workers, task: Any, active: Active) -> Outcome:
+    async def _execute_in_process(self, workers: Workers, task: Any, active: Active) -> TaskOutcome:
         declared, answer = self._job.declared, partial(self.broker.answer, active.start_limits)
         arguments = msgspec.msgpack.encode({"app": self.runtime.app.name, "delivery": active.delivery})
         try:
             async with asyncio.timeout(None) as active.scope:
                 result = await workers.run(self._job, arguments, worker_step(), answer=answer)
-                return cast("Outcome", declared.result.decode(result))
+                return cast("TaskOutcome", declared.result.decode(result))
         except (TimeoutError, RemoteError) as error:
             reason = active.reason or WorkerLostError(str(error))
         finally:
@@ -154,6 +154,6 @@ class Consumer:
             for timer in active.timers:
                 timer.cancel()
         if isinstance(reason, WorkerLostError) and transaction_of(task) is not None:
-            return Outcome(error=f"WorkerLostError: {reason}", requeue=True)
+            return TaskOutcome(error=f"WorkerLostError: {reason}", requeue=True)
         outcome = await in_thread(report, self.app, active.delivery, reason)
-        return Outcome(states.REVOKED) if isinstance(reason, Terminated) else outcome
+        return TaskOutcome(states.REVOKED) if isinstance(reason, Terminated) else outcome

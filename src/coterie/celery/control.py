@@ -20,7 +20,7 @@ from kombu.utils import json
 from coterie.errors import Unsupported
 from coterie.lowlevel import in_thread
 
-from .consumer import Consumer
+from .consumer import CeleryConsumer
 from .messages import revocations_of, revoked_by
 
 __all__ = ["check_supported", "reply_to"]
@@ -30,18 +30,18 @@ _OF_CELERY = {"ping", "registered", "conf", "report", "clock", "revoked"}
 """The commands for which Celery's own code needs no worker of Celery."""
 
 
-def _requests(consumer: Consumer, *, safe: bool = False) -> list[dict[str, Any]]:
+def _requests(consumer: CeleryConsumer, *, safe: bool = False) -> list[dict[str, Any]]:
     return [
         each.delivery.request(consumer.app).info(safe=safe) | {"time_start": each.began}
         for each in tuple(consumer.active)
     ]
 
 
-def _query_task(consumer: Consumer, ids: list[str]) -> dict[str, object]:
+def _query_task(consumer: CeleryConsumer, ids: list[str]) -> dict[str, object]:
     return {each["id"]: ["active", each] for each in _requests(consumer) if each["id"] in maybe_list(ids)}
 
 
-def _stats(consumer: Consumer) -> dict[str, object]:
+def _stats(consumer: CeleryConsumer) -> dict[str, object]:
     return {
         "pid": os.getpid(),
         "uptime": round(consumer.runtime.ports.clock.time() - consumer.began),
@@ -50,7 +50,7 @@ def _stats(consumer: Consumer) -> dict[str, object]:
     }
 
 
-def _active_queues(consumer: Consumer) -> list[dict[str, str]]:
+def _active_queues(consumer: CeleryConsumer) -> list[dict[str, str]]:
     return [{"name": name} for name in consumer.runtime.config.queue_names or consumer.broker.queues]
 
 
@@ -71,7 +71,7 @@ def check_supported(method: str) -> None:
         raise Unsupported(f"nodes do not take Celery's command {method!r}", hint="see `coterie --help`")
 
 
-async def reply_to(consumer: Consumer, text: str) -> str:
+async def reply_to(consumer: CeleryConsumer, text: str) -> str:
     """Answer `COMMAND` on a node."""
     command, hostname = json.loads(text), consumer.hostname
     method, arguments = command["method"], command["arguments"]
@@ -89,7 +89,7 @@ async def reply_to(consumer: Consumer, text: str) -> str:
     return str(json.dumps({hostname: reply}))
 
 
-def _inspect(consumer: Consumer, method: str, arguments: dict[str, Any]) -> object:
+def _inspect(consumer: CeleryConsumer, method: str, arguments: dict[str, Any]) -> object:
     try:
         if method in _INSPECTING:
             return _INSPECTING[method](consumer, **arguments)

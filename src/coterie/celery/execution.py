@@ -27,12 +27,12 @@ from kombu.utils.imports import symbol_by_name
 
 from coterie.lowlevel import SqlStep, SystemClock, quoted
 
-from .messages import ORIGIN, Message, Origin
+from .messages import ORIGIN, CeleryMessage, Origin
 
 __all__ = [
     "SOFT_LIMIT",
-    "Delivery",
-    "Outcome",
+    "CeleryDelivery",
+    "TaskOutcome",
     "execute",
     "needs_process",
     "report",
@@ -46,10 +46,10 @@ SOFT_LIMIT = signal.SIGUSR1
 """The signal by which a node tells a worker process that its task has reached the soft time limit."""
 
 
-class Delivery(msgspec.Struct, frozen=True):
+class CeleryDelivery(msgspec.Struct, frozen=True):
     """A message on the node that Celery knows as `hostname`."""
 
-    message: Message
+    message: CeleryMessage
     hostname: str
     is_redelivered: bool = False
     is_revoked: bool = False
@@ -72,14 +72,14 @@ class Delivery(msgspec.Struct, frozen=True):
         )
 
 
-class Outcome(msgspec.Struct):
+class TaskOutcome(msgspec.Struct):
     """How Celery has ended a task."""
 
     state: str = states.FAILURE
     error: str = ""
     traceback: str = ""
     requeue: bool = False
-    successors: list[Message] = []
+    successors: list[CeleryMessage] = []
 
     def note_rejection(self, _logger: object, _errors: object, requeue: bool) -> None:
         """Serve as the `on_reject` of a request."""
@@ -109,10 +109,12 @@ def transaction_of(task: Any) -> SqlStep[..., Any] | None:
     return found
 
 
-def execute(celery: Any, delivery: Delivery, start_limits: Callable[[float, float], None] | None) -> Outcome:
+def execute(
+    celery: Any, delivery: CeleryDelivery, start_limits: Callable[[float, float], None] | None
+) -> TaskOutcome:
     """Run a task. `start_limits` gets its soft and its hard time limit in seconds, where 0 means none."""
     celery.set_current()
-    outcome = Outcome()
+    outcome = TaskOutcome()
     try:
         request = delivery.request(celery, on_reject=outcome.note_rejection)
         data = {
@@ -125,7 +127,7 @@ def execute(celery: Any, delivery: Delivery, start_limits: Callable[[float, floa
         if delivery.is_revoked:
             state.revoked.add(request.id)
         if request.revoked():  # Also if it has expired.
-            return Outcome(states.REVOKED)
+            return TaskOutcome(states.REVOKED)
         signals.task_received.send(sender=None, request=request)
         with _as_origin(delivery.message, request) as origin, _limited(request, start_limits):
             outcome.successors = origin.successors
@@ -135,7 +137,7 @@ def execute(celery: Any, delivery: Delivery, start_limits: Callable[[float, floa
     return outcome
 
 
-def _trace(celery: Any, request: Any, outcome: Outcome) -> None:
+def _trace(celery: Any, request: Any, outcome: TaskOutcome) -> None:
     """Do what a pool of Celery does with a request."""
     request.on_accepted(os.getpid(), SystemClock().monotonic())
     context = request.request_dict
@@ -165,7 +167,7 @@ class _Results(NamedTuple):
 
 
 @contextmanager
-def _as_origin(message: Message, request: Any) -> Generator[Origin, None, None]:
+def _as_origin(message: CeleryMessage, request: Any) -> Generator[Origin, None, None]:
     with ExitStack() as stack:
         origin = Origin(message.key, lambda: False, request)
         if (transaction := transaction_of(request.task)) is not None:
@@ -200,10 +202,10 @@ def _limited(
         signal.signal(SOFT_LIMIT, signal.SIG_IGN)
 
 
-def report(celery: Any, delivery: Delivery, error: Exception) -> Outcome:
+def report(celery: Any, delivery: CeleryDelivery, error: Exception) -> TaskOutcome:
     """Tell Celery that a task was killed, so that it stores that, sends signals and calls errbacks."""
     celery.set_current()
-    outcome = Outcome()
+    outcome = TaskOutcome()
     outcome.note_error(error)
     try:
         request = delivery.request(celery, on_reject=outcome.note_rejection)

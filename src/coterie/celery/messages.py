@@ -1,4 +1,4 @@
-"""`Message`: a message of Celery as the argument of a run, and how it gets the id of that run.
+"""`CeleryMessage`: a message of Celery as the argument of a run, and how it gets the id of that run.
 
 Work that sends messages may be repeated after a crash: a tick of beat, or the callbacks that follow a
 transaction. Its messages then get the same ids as before, so that each of them starts only one run.
@@ -23,7 +23,7 @@ from coterie.lowlevel import SystemEntropy
 
 __all__ = [
     "ORIGIN",
-    "Message",
+    "CeleryMessage",
     "Origin",
     "digest",
     "message_of",
@@ -35,7 +35,7 @@ __all__ = [
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_-]")
 
 
-class Message(msgspec.Struct, frozen=True, omit_defaults=True):
+class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """One message for a Celery task. The fields beside `content` are those that a node needs to route it."""
 
     task: str
@@ -65,7 +65,7 @@ class Origin:
     """Whether another attempt at this work would send the same messages from here on."""
     request: Any = None
     is_transaction: bool = False
-    successors: list[Message] = field(default_factory=list)
+    successors: list[CeleryMessage] = field(default_factory=list)
     """The task's retry, or what replaces it. They wait for its end, so that no rollback takes them back."""
     failure: Exception | None = None
     """Why a message could not be sent. Celery's scheduler only logs that."""
@@ -93,11 +93,11 @@ class Origin:
 ORIGIN: ContextVar[Origin | None] = ContextVar("coterie.celery.origin", default=None)
 
 
-def message_of(published: dict[str, Any], queue: str, priority: int) -> Message:
+def message_of(published: dict[str, Any], queue: str, priority: int) -> CeleryMessage:
     """Return the message for what kombu has published to a queue."""
     headers, origin = published["headers"], ORIGIN.get()
     task_id = str(headers["id"])
-    return Message(
+    return CeleryMessage(
         task=headers["task"],
         task_id=task_id,
         key=(origin and origin.key_for(headers)) or f"{task_id[:40]}-{SystemEntropy().secret(6).hex()}",
@@ -110,7 +110,7 @@ def message_of(published: dict[str, Any], queue: str, priority: int) -> Message:
     )
 
 
-def revocations_of(message: Message) -> list[str]:
+def revocations_of(message: CeleryMessage) -> list[str]:
     """Return the keys in the map of revocations that apply to a message: for its id, and for its stamps."""
     keys = [digest(message.task_id)]
     if '"stamps": {}' not in message.content:  # Most have none, and need no decoding.

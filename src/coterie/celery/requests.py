@@ -10,9 +10,9 @@ import msgspec
 from coterie.errors import Outcome
 from coterie.lowlevel import ask_node, error_of_code
 
-from .messages import Message
+from .messages import CeleryMessage
 
-__all__ = ["Answer", "Broadcast", "Limits", "Send", "Start", "ask", "read_request"]
+__all__ = ["Broadcast", "Limits", "NodeReply", "SendMessage", "StartRun", "ask", "read_request"]
 
 
 class Limits(msgspec.Struct, tag=True):
@@ -23,13 +23,13 @@ class Limits(msgspec.Struct, tag=True):
     hard_s: float
 
 
-class Send(msgspec.Struct, tag=True):
+class SendMessage(msgspec.Struct, tag=True):
     """Start the run of a message."""
 
-    message: Message
+    message: CeleryMessage
 
 
-class Start(msgspec.Struct, tag=True):
+class StartRun(msgspec.Struct, tag=True):
     """Start a task or a workflow of Coterie. `row` is encoded as for the outbox."""
 
     row: bytes
@@ -41,7 +41,7 @@ class Broadcast(msgspec.Struct, tag=True):
     command: str
 
 
-class Answer(msgspec.Struct):
+class NodeReply(msgspec.Struct):
     """How the node has done what was asked."""
 
     replies: list[str] = []
@@ -49,13 +49,13 @@ class Answer(msgspec.Struct):
     """Its code, its message and its outcome."""
 
 
-_Request: TypeAlias = Limits | Send | Start | Broadcast
+_Request: TypeAlias = Limits | SendMessage | StartRun | Broadcast
 read_request: Callable[[bytes], _Request] = msgspec.msgpack.Decoder(_Request).decode
 
 
 def ask(request: _Request) -> list[str]:
     """Block until the node has done what is asked. Return the replies to a `Broadcast`."""
-    answered = msgspec.msgpack.decode(ask_node(msgspec.msgpack.encode(request)), type=Answer)
+    answered = msgspec.msgpack.decode(ask_node(msgspec.msgpack.encode(request)), type=NodeReply)
     if answered.error is not None:
         code, message, outcome = answered.error
         raise error_of_code(code)(message, outcome=outcome)

@@ -31,10 +31,10 @@ from coterie.lowlevel import (
 from . import requests
 from .beat import Beat, LastRun
 from .broker import COMMAND, Broker, CeleryTask, Loop
-from .consumer import CeleryTaskError, Consumer
+from .consumer import CeleryConsumer, CeleryTaskError
 from .control import reply_to
-from .execution import Delivery, Outcome, execute, needs_process
-from .messages import Message, queue_name
+from .execution import CeleryDelivery, TaskOutcome, execute, needs_process
+from .messages import CeleryMessage, queue_name
 from .options import check_options, log_ignored_options
 from .transport import BROKERS
 
@@ -60,7 +60,7 @@ class CeleryWorker(Broker):
         app.leader("celery-beat")(self._beat)
         app.presence.loaders.append(self.load)
         self.last_runs: StrongMap[LastRun] = app.map("celery-beat", LastRun)
-        signature = app.presence.adopt(Task[..., Outcome]("celery", _execute_in_process))
+        signature = app.presence.adopt(Task[..., TaskOutcome]("celery", _execute_in_process))
         self.job: Job = Job(signature, _execute_in_process, memory_mb=0)
         """What a worker process calls, for any task."""
         self.job.keeps_workers = True
@@ -70,8 +70,8 @@ class CeleryWorker(Broker):
         BROKERS.pop(app.name, None)
         BROKERS[app.name] = self
 
-    async def consume(self, message: Message) -> str:
-        return await current().bindings[Consumer].consume(message)
+    async def consume(self, message: CeleryMessage) -> str:
+        return await current().bindings[CeleryConsumer].consume(message)
 
     def load(self) -> None:
         """Import and declare Celery's tasks, as its worker would. This also checks its options."""
@@ -143,7 +143,7 @@ class _Sender:
     pool_cls: str = "solo"
 
 
-def _execute_in_process(app: str, delivery: Delivery) -> Outcome:
+def _execute_in_process(app: str, delivery: CeleryDelivery) -> TaskOutcome:
     worker = cast("CeleryWorker", BROKERS[app])
     worker.initialize(delivery.hostname)
 
@@ -158,17 +158,17 @@ class CeleryBlock(Extension):
 
     name = "celery"
     order = 38
-    _consumer: Consumer | None = None
+    _consumer: CeleryConsumer | None = None
 
     async def open(self) -> None:
         runtime, worker = self.runtime, self.runtime.app.declared(CeleryWorker)["celery"]
         runtime.bindings[Loop] = Loop()
         if runtime.node:
             await aside(worker.load)
-            runtime.bindings[Consumer] = Consumer(worker, worker.job, runtime)
+            runtime.bindings[CeleryConsumer] = CeleryConsumer(worker, worker.job, runtime)
 
     async def prepare(self) -> None:
-        consumer = self._consumer = self.runtime.bindings[Consumer]
+        consumer = self._consumer = self.runtime.bindings[CeleryConsumer]
         worker = self.runtime.app.declared(CeleryWorker)["celery"]
         workers = self.runtime.bindings[Workers]
         forks = workers.size and workers.are_real and any(map(needs_process, worker.celery.tasks.values()))

@@ -16,7 +16,7 @@ from celery.result import AsyncResult, ResultSet
 from django.apps import apps
 from django.db import connections
 
-from coterie.celery import CeleryWorker, Message
+from coterie.celery import CeleryMessage, CeleryWorker
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .connections import close_with_thread, in_test_case, in_transaction, is_testing
@@ -44,7 +44,7 @@ class _DjangoWorker(CeleryWorker):
     def is_under_test(self) -> bool:
         return is_testing()
 
-    def send(self, message: Message) -> None:
+    def send(self, message: CeleryMessage) -> None:
         connection = connections[db.name]
         if threading.current_thread() is not threading.main_thread():
             close_with_thread(connection)

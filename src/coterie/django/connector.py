@@ -13,7 +13,7 @@ from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import Connector, Dialect, Isolation, OwnSql, Result, Sql
+from coterie.lowlevel import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 
 from .connections import Shared, close_if_lost, close_with_thread, discard, in_test_case, in_transaction
 
@@ -35,12 +35,14 @@ class _Connection:
         self._dialect = Dialect.called(connection.vendor)
         self._after_commit = after_commit
 
-    def execute(self, statement: str, **parameters: object) -> Result:
+    def execute(self, statement: str, **parameters: object) -> SqlResult:
         values: list[Any] = [parameters[name] for name in _PARAMETER.findall(statement)]
         with self._connection.cursor() as cursor:
             cursor.execute(_PARAMETER.sub("%s", statement), values)
             columns = [each[0] for each in cursor.description or ()]
-            result = Result(cursor.fetchall(), 0, columns) if columns else Result((), cursor.rowcount, ())
+            result = (
+                SqlResult(cursor.fetchall(), 0, columns) if columns else SqlResult((), cursor.rowcount, ())
+            )
         if self._after_commit is not None:
             self._connection.on_commit(self._after_commit)
         return result

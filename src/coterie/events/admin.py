@@ -16,10 +16,10 @@ from coterie.errors import InvalidArgument, NotFound, Unavailable
 from coterie.lowlevel import Cli, Listed, Runtime, action, find_declared, json_of, query, shown
 
 from . import Topic
+from .dead_letter_format import CALL
 from .dead_letters import DeadLetter, DeadLetters
 from .external import ExternalLog
 from .facts import TopicFacts, facts_of, with_rates
-from .letters import CALL
 
 __all__ = [
     "MAX_COUNTED",

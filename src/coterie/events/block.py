@@ -47,13 +47,13 @@ from .delegation import assist
 from .doctor import CHECKS, examine
 from .external import ExternalLog
 from .facts import LagMetrics, progress_of
-from .handling import Handler
-from .keys import INBOX, RELAY, Keys
+from .handling import EventHandler
+from .keys import INBOX, RELAY, TopicKeys
 from .log_clock import LogClock
 from .native import NativeConsumer, NativeGroup
 from .publishing import IDS_S, PUBLISHES, Publisher
 from .queues import Inbox, sending_topic
-from .relay import Relay
+from .relay import TopicRelay
 from .sweeping import Sweeper
 from .topic import BaseTopic, Subscription, Topics
 from .views import Views, check_version, coordinator_unit
@@ -103,7 +103,7 @@ class TopicBlock(Extension):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self._keys = Keys(runtime.app.name)
+        self._keys = TopicKeys(runtime.app.name)
         self._publishers: dict[BaseTopic[Any], Publisher] = {}
         self._native: dict[Subscription[Any], NativeGroup] = {}
         self._external: dict[BaseTopic[Any], ExternalTopic | ExternalQueue] = {}
@@ -124,7 +124,7 @@ class TopicBlock(Extension):
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return IDS_S if entry.key.startswith((Keys(app).ids, Keys(app).journals)) else 0.0
+        return IDS_S if entry.key.startswith((TopicKeys(app).ids, TopicKeys(app).journals)) else 0.0
 
     async def open(self) -> None:
         runtime = self.runtime
@@ -178,7 +178,7 @@ class TopicBlock(Extension):
             runtime.units += tuple(unit.name for unit in units)
             for subscription in subscriptions:
                 if subscription.delegates:
-                    assist(runtime, Handler(runtime, subscription, self._events))
+                    assist(runtime, EventHandler(runtime, subscription, self._events))
 
     def _open_external(
         self, topics: Iterable[BaseTopic[Any]]
@@ -207,13 +207,13 @@ class TopicBlock(Extension):
 
     def _relays(self, topic: BaseTopic[Any], log_clock: LogClock) -> Unit:
         publisher = self._publishers[topic]
-        relay = partial(Relay, self.runtime, topic=topic, publisher=publisher, log_clock=log_clock)
+        relay = partial(TopicRelay, self.runtime, topic=topic, publisher=publisher, log_clock=log_clock)
         return Unit(
             f"{RELAY}/{topic.name}", topic.partitions, relay, growing=lambda: publisher.routing.layout.base
         )
 
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
-        handler = Handler(self.runtime, subscription, self._events)
+        handler = EventHandler(self.runtime, subscription, self._events)
         consumer = Consumer(self.runtime, owner, handler, self._publishers[subscription.topic])
         return (
             NativeConsumer(self.runtime, self._native[subscription], owner, consumer)

@@ -1,4 +1,4 @@
-"""`Checkpoint`: what the Store knows of a group's progress in one partition.
+"""`ProgressCheckpoint`: what the Store knows of a group's progress in one partition.
 
 The cursor is written about once a second. In between, each commit of a handler adds a record to a journal:
 `<offset>` says that events are done, and below `<offset>/` are the pages of its handler's execution. A batch
@@ -40,18 +40,18 @@ from coterie.lowlevel import (
 )
 
 from .events import encode, journal_of
-from .keys import Keys
+from .keys import TopicKeys
 from .parked import PARKED, REPLAY, ParkedJournal
 from .positions import mark_before, replaced_from, start_of
-from .progress import MAX_EVENTS, Cursor, Progress, read_cursor
+from .progress import MAX_EVENTS, Cursor, GroupProgress, read_cursor
 from .publishing import Publisher
 from .restored import forget_lost, offsets_of
 from .topic import Subscription
 
 __all__ = [
     "PARENT_POLL_S",
-    "Checkpoint",
     "EventExecution",
+    "ProgressCheckpoint",
     "done_step",
     "fix_start",
     "open_journal",
@@ -72,7 +72,7 @@ def open_journal(
     on_doubt: Callable[[], None],
 ) -> Journal:
     """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
-    prefix = Keys(runtime.app.name).done(subscription.name, partition)
+    prefix = TopicKeys(runtime.app.name).done(subscription.name, partition)
     return Journal(
         runtime.ports.store, prefix, owner=owner, payload_hook=runtime.app.payload_hook, on_doubt=on_doubt
     )
@@ -116,7 +116,7 @@ async def owed_keys(publisher: Publisher, unit: str, partition: int) -> set[str]
 
 async def fix_start(runtime: Runtime, subscription: Subscription[Any], publisher: Publisher) -> None:
     """Decide where a new group begins. Partitions that are added later are read from their beginning."""
-    store, keys, start = runtime.ports.store, Keys(runtime.app.name), subscription.start
+    store, keys, start = runtime.ports.store, TopicKeys(runtime.app.name), subscription.start
     if start == "earliest" or await store.get(keys.cursor(subscription.name, 0)) is not None:
         return
 
@@ -161,11 +161,11 @@ class EventExecution(msgspec.Struct):
         return self.built
 
 
-class Checkpoint:
+class ProgressCheckpoint:
     """Loads and saves the progress in the partition of `owner`."""
 
     def __init__(self, runtime: Runtime, owner: Ownership, subscription: Subscription[object]) -> None:
-        keys = Keys(runtime.app.name)
+        keys = TopicKeys(runtime.app.name)
         self._store = runtime.ports.store
         self.journal: Journal = open_journal(runtime, subscription, owner.partition, owner, owner.doubt)
         self._owner = owner
@@ -180,7 +180,7 @@ class Checkpoint:
         self.suspects_below: int = 0
         """One of the events below this offset may be what has killed the last owners."""
 
-    async def load(self, publisher: Publisher, *, first: bool) -> tuple[Progress, list[int]]:
+    async def load(self, publisher: Publisher, *, first: bool) -> tuple[GroupProgress, list[int]]:
         """Return the group's progress, and the offsets of the open events that must be added to it.
 
         `first` says that this owner has not loaded it before.
@@ -210,7 +210,7 @@ class Checkpoint:
             self.suspects_below = min(end, cursor.position + MAX_EVENTS) if self._deaths[0] >= SUSPECT else 0
         marks = cursor.marks or await mark_before(publisher.log, *where, cursor.position)
         await self._write(cursor := replace(cursor, has_run=not held, marks=marks))
-        progress = Progress(cursor, subscription.group, handled, order=subscription.order, held=held)
+        progress = GroupProgress(cursor, subscription.group, handled, order=subscription.order, held=held)
         progress.begun = self._sort_pages()
         progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
         return progress, [offset for offset in cursor.open if offset not in handled]
@@ -257,12 +257,12 @@ class Checkpoint:
         self._replayed_by[offset] = event.offset
         return await self.parked(offset).resume(event)
 
-    async def write(self, progress: Progress) -> None:
+    async def write(self, progress: GroupProgress) -> None:
         """Write the cursor."""
         async with self._saving:
             await self._write(progress.cursor())
 
-    async def save(self, progress: Progress, *, last: bool = False) -> None:
+    async def save(self, progress: GroupProgress, *, last: bool = False) -> None:
         """Write the cursor, and then delete the records that it covers. `last` says that the owner leaves."""
         async with self._saving:
             if last:

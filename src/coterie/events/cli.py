@@ -13,8 +13,8 @@ from coterie.errors import InvalidArgument
 from coterie.lowlevel import (
     Cell,
     Cli,
+    CliProgram,
     Json,
-    Program,
     Runtime,
     command,
     confirm,
@@ -102,7 +102,7 @@ def _rate(per_s: float | None) -> str:
 
 @command("topics publish", acts=True)
 def publish(
-    program: Program,
+    program: CliProgram,
     name: TopicName,
     event: Json,
     *,
@@ -129,7 +129,7 @@ def publish(
 
 @command("topics tail")
 def tail(
-    program: Program,
+    program: CliProgram,
     name: TopicName,
     *,
     start: _From = "latest",
@@ -176,7 +176,7 @@ def _print_event(topic: Topic[Any], event: Event[Any], *, json_: bool) -> None:
 
 @command("topics replay", acts=True)
 def replay(
-    program: Program,
+    program: CliProgram,
     name: TopicName,
     *,
     group: str,

@@ -1,6 +1,6 @@
 """`Consumer`: runs a group's handler for the events of one partition.
 
-A `Fetcher` fills the lanes of `Progress`. Workers take ready lanes and call the handler, and a `Checkpoint`
+A `Fetcher` fills the lanes of `GroupProgress`. Workers take ready lanes and call the handler, and a `ProgressCheckpoint`
 saves what is done. A worker handles one event after the other, so a quick handler costs no task and no timer.
 """
 
@@ -37,12 +37,12 @@ from coterie.lowlevel import (
     unexpected,
 )
 
-from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step, owed_keys
+from .checkpoints import PARENT_POLL_S, EventExecution, ProgressCheckpoint, done_step, owed_keys
 from .delegation import AssistantDied, delegate, is_on_a_thread
 from .events import journal_of
 from .fetching import Fetcher
-from .handling import Handler, Shorter, Undecodable
-from .progress import Lane, Progress, events_of
+from .handling import EventHandler, Shorter, Undecodable
+from .progress import GroupProgress, KeyLane, events_of
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits
 
@@ -73,7 +73,9 @@ _HERE = ""
 class Consumer:
     """Handles the events of the partition that `owner` owns."""
 
-    def __init__(self, runtime: Runtime, owner: Ownership, handler: Handler, publisher: Publisher) -> None:
+    def __init__(
+        self, runtime: Runtime, owner: Ownership, handler: EventHandler, publisher: Publisher
+    ) -> None:
         self._runtime = runtime
         self._owner = owner
         self._handler = handler
@@ -82,7 +84,7 @@ class Consumer:
         self._finishing = self._has_loaded = False
 
     @property
-    def progress(self) -> Progress | None:
+    def progress(self) -> GroupProgress | None:
         """What is done and open at this moment; None until that was loaded."""
         return None if self._dispatcher is None else self._dispatcher.progress
 
@@ -90,7 +92,7 @@ class Consumer:
         """Handle events until cancelled. After an error, the next call starts from what the Store has."""
         await self._owner.settle()
         await self._publisher.routing.current()  # Another node may have added the partition.
-        checkpoint = Checkpoint(self._runtime, self._owner, self._handler.subscription)
+        checkpoint = ProgressCheckpoint(self._runtime, self._owner, self._handler.subscription)
         progress, still_open = await checkpoint.load(self._publisher, first=not self._has_loaded)
         self._has_loaded = True
         dispatcher = _Dispatcher(
@@ -124,9 +126,9 @@ class _Worker(msgspec.Struct, eq=False):
     """A task that calls the handler on the node at `address`."""
 
     address: str
-    lane: Lane | None = None
+    lane: KeyLane | None = None
     """While the handler runs: the lane of its event, or the first lane of its batch."""
-    batch: Mapping[Lane, int] | None = None
+    batch: Mapping[KeyLane, int] | None = None
     """How many events of each lane the batch has."""
     scope: EventExecution | None = None
     began: float = 0.0
@@ -157,11 +159,11 @@ class _Dispatcher:
         self,
         runtime: Runtime,
         owner: Ownership,
-        handler: Handler,
+        handler: EventHandler,
         publisher: Publisher,
         *,
-        checkpoint: Checkpoint,
-        progress: Progress,
+        checkpoint: ProgressCheckpoint,
+        progress: GroupProgress,
     ) -> None:
         subscription = handler.subscription
         self.progress = progress
@@ -421,14 +423,14 @@ class _Dispatcher:
         if self._fits > _STEADY:
             self._most = min(self._subscription.most, 2 * self._most)
 
-    async def _keep_together(self, lanes: Mapping[Lane, int]) -> None:
+    async def _keep_together(self, lanes: Mapping[KeyLane, int]) -> None:
         """Before the first effect of a batch, let the cursor say which events it has."""
         batch = next(iter(lanes)).batch or self.progress.keep_together(lanes)
         if not batch.is_saved:
             await self._checkpoint.write(self.progress)
             batch.is_saved = True
 
-    async def _resume(self, worker: _Worker, lane: Lane, scope: EventExecution) -> None:
+    async def _resume(self, worker: _Worker, lane: KeyLane, scope: EventExecution) -> None:
         """Call the handler for events that may have been begun before, unless the supervisor refuses."""
         owner, checkpoint, last = self._owner, self._checkpoint, scope.events[-1]
         is_suspect = last.offset < checkpoint.suspects_below
@@ -467,7 +469,7 @@ class _Dispatcher:
                     self._changed.clear()
                     await self._changed.wait()
 
-    def _done(self, lanes: Mapping[Lane, int]) -> None:
+    def _done(self, lanes: Mapping[KeyLane, int]) -> None:
         progress = self.progress
         for lane, count in lanes.items():
             for _ in range(count):
@@ -527,13 +529,13 @@ class _Dispatcher:
             self._most, self._fits = error.events, 0 if error.is_usual else _STEADY
         return isinstance(error, Shorter)
 
-    async def _dissolve(self, lanes: Iterable[Lane]) -> None:
+    async def _dissolve(self, lanes: Iterable[KeyLane]) -> None:
         """Split a batch into single events again, since it has had no effect after all."""
         for lane in lanes:
             lane.batch = None
         await patiently(partial(self._checkpoint.write, self.progress), self._random)
 
-    async def _judge(self, lane: Lane, scope: EventExecution, error: BaseException) -> Again | Failed:
+    async def _judge(self, lane: KeyLane, scope: EventExecution, error: BaseException) -> Again | Failed:
         if type(error) is Conflict and self._subscription.gives == "stretch":
             error = Overloaded(error.message)  # A view must not lose an event to contention.
         policy = self._subscription.retry
@@ -548,7 +550,7 @@ class _Dispatcher:
             is_final=lambda each: gives_up and isinstance(each, Undecodable),
         )
 
-    def _retry(self, address: str, lanes: Mapping[Lane, int], verdict: Again) -> None:
+    def _retry(self, address: str, lanes: Mapping[KeyLane, int], verdict: Again) -> None:
         """Retry after a pause.
 
         In an outage the events keep their slot meanwhile, which slows the consumer.
@@ -569,7 +571,7 @@ class _Dispatcher:
         self._slots[address] += slots
         self._loop.call_later(verdict.pause_s, retry)
 
-    async def _give_up(self, lanes: Mapping[Lane, int], verdict: Failed, *, has_effects: bool) -> None:
+    async def _give_up(self, lanes: Mapping[KeyLane, int], verdict: Failed, *, has_effects: bool) -> None:
         """Make dead letters of events. If the group has none, they hold up their keys until they succeed."""
         events, batch, (tries, error) = events_of(lanes), next(iter(lanes)).batch, astuple(verdict)
         if self._subscription.dead_letter is None:
@@ -593,7 +595,7 @@ class _Dispatcher:
                 self.progress.done(lane)
         self._release(lanes)
 
-    def _release(self, lanes: Iterable[Lane]) -> None:
+    def _release(self, lanes: Iterable[KeyLane]) -> None:
         for lane in lanes:
             self.progress.release(lane)
         self._dispatch()

@@ -17,9 +17,9 @@ import msgspec
 from coterie.errors import Conflict, NotFound, TooLarge
 from coterie.lowlevel import ABSENT, Bounds, Check, Commit, Put, Record, Runtime, Stored, erase, read_all
 
+from .dead_letter_format import CALL, FAILURE
 from .events import ID, JOURNAL, OMITTED, ONLY, default_id, header, number_of
-from .keys import RELAY, Keys
-from .letters import CALL, FAILURE
+from .keys import RELAY, TopicKeys
 from .parked import BATCH, PARKED, REPLAY
 from .publishing import Publisher
 from .reading import Position
@@ -131,7 +131,9 @@ class DeadLetters:
 
     async def _erase_journal(self, letter: DeadLetter, but: tuple[str, ...], *checks: Check) -> None:
         if letter.journal:
-            done = Keys(self._runtime.app.name).done(f"{letter.group}/{self._topic.name}", letter.partition)
+            done = TopicKeys(self._runtime.app.name).done(
+                f"{letter.group}/{self._topic.name}", letter.partition
+            )
             prefix = f"{done}{int(letter.journal):016}/"
             keys = [entry.key for entry in reversed(await read_all(self._store, prefix))]
             await erase(self._store, [key for key in keys if not key[len(prefix) :].startswith(but)], checks)
@@ -153,7 +155,7 @@ class DeadLetters:
 
     async def _partitions(self) -> list[tuple[Publisher, int, str, Bounds]]:
         """Return each partition that may hold letters, with the prefix of its markers and its bounds."""
-        keys, found = Keys(self._runtime.app.name), []
+        keys, found = TopicKeys(self._runtime.app.name), []
         for source in self._sources:
             publisher = self._runtime.bindings[Publisher, source]
             await publisher.create()
@@ -174,7 +176,7 @@ async def expendable_below(runtime: Runtime, topic: BaseTopic[Any], partition: i
     """
     groups = runtime.app.declared(Subscription).values()
     if topic.holds_dead_letters or any(each.dead_letter is topic for each in groups):
-        prefix = Keys(runtime.app.name).resolved(topic.name, partition)
+        prefix = TopicKeys(runtime.app.name).resolved(topic.name, partition)
         publisher = runtime.bindings[Publisher, topic]
         signs = (JOURNAL, CALL) if any(each.topic is topic for each in groups) else ("trace",)
         async with aclosing(records_within(publisher, partition, expired)) as letters:

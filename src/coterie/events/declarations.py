@@ -22,9 +22,9 @@ from .views import (
     Latest,
     SessionWindow,
     Sliding,
-    Source,
     Tumbling,
     Views,
+    ViewSource,
     fold_over,
     join_over,
 )
@@ -128,7 +128,7 @@ class View(BaseView):
         partial_rebuild: bool = False,
     ) -> None:
         app.use(TopicBlock)
-        sources = [Source(topic, key, at)]
+        sources = [ViewSource(topic, key, at)]
         operator = fold_over(window)(sources, into, fold, into.encode_plain(initial), then, window)
         self._declare(app, into.name, operator, into, version, partial_rebuild=partial_rebuild)
 
@@ -178,7 +178,7 @@ class Join(View):
         partial_rebuild: bool = False,
     ) -> None:
         app.use(TopicBlock)
-        sources = [Source(left, left_key, left_at), Source(right, right_key, right_at)]
+        sources = [ViewSource(left, left_key, left_at), ViewSource(right, right_key, right_at)]
         operator = join_over(window)(sources, window, then, unmatched)
         self._declare(app, name, operator, None, version, partial_rebuild=partial_rebuild)
 

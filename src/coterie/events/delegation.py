@@ -20,8 +20,8 @@ from coterie.lowlevel import (
     Check,
     Execution,
     Fence,
+    NodeRequest,
     Ownership,
-    Question,
     Runtime,
     Stored,
     is_cancelled,
@@ -32,8 +32,8 @@ from coterie.lowlevel import (
     unexpected,
 )
 
-from .checkpoints import Checkpoint, EventExecution, open_journal
-from .handling import Handler, Undecodable
+from .checkpoints import EventExecution, ProgressCheckpoint, open_journal
+from .handling import EventHandler, Undecodable
 
 __all__ = ["AssistantDied", "assist", "delegate", "is_on_a_thread"]
 
@@ -74,13 +74,13 @@ class _Result(msgspec.Struct, frozen=True):
     """Whether a commit got no answer."""
 
 
-_HANDLE = Question[_Assignment, _Result]("handle")
-_HAS_THREADS = Question[tuple[int, int], bool]("has threads")
+_HANDLE = NodeRequest[_Assignment, _Result]("handle")
+_HAS_THREADS = NodeRequest[tuple[int, int], bool]("has threads")
 """Whether a thread still works on the event at this partition and offset."""
 _ERRORS = {"outage": Unavailable, "diverged": Diverged, "undecodable": Undecodable, "failed": AssistantError}
 
 
-def assist(runtime: Runtime, handler: Handler) -> None:
+def assist(runtime: Runtime, handler: EventHandler) -> None:
     """Run the handler on this node whenever the owner of a partition asks for it."""
     subscription = handler.subscription
     running: dict[Execution, tuple[int, int]] = {}
@@ -130,7 +130,7 @@ async def is_on_a_thread(channel: Channel, owner: Ownership, events: Sequence[St
 async def delegate(
     channel: Channel,
     owner: Ownership,
-    checkpoint: Checkpoint,
+    checkpoint: ProgressCheckpoint,
     events: Sequence[Stored],
     attempt: int,
     *,

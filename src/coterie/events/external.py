@@ -26,7 +26,7 @@ from coterie.lowlevel import (
 
 from .definition import TopicDefinition
 from .events import ID, RESERVED, escaped, header, unescaped
-from .keys import Keys
+from .keys import TopicKeys
 
 __all__ = ["ExternalLog"]
 
@@ -45,7 +45,7 @@ class ExternalLog:
     """
 
     def __init__(
-        self, runtime: Runtime, keys: Keys, topic: TopicDefinition[Any], external: ExternalTopic
+        self, runtime: Runtime, keys: TopicKeys, topic: TopicDefinition[Any], external: ExternalTopic
     ) -> None:
         self.external = external
         self._on_node = runtime.node

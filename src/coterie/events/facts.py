@@ -24,10 +24,10 @@ from coterie.lowlevel import (
 )
 
 from .consumer import Consumer
-from .keys import Keys
+from .keys import TopicKeys
 from .native import NativeConsumer
 from .positions import count_events
-from .progress import Progress
+from .progress import GroupProgress
 from .publishing import Publisher
 from .topic import BaseTopic, Subscription
 
@@ -91,7 +91,7 @@ async def facts_of(runtime: Runtime, topic: BaseTopic[Any]) -> TopicFacts:
     publisher = runtime.bindings[Publisher, topic]
     await publisher.create()
     names = {each.group for each in runtime.app.declared(Subscription).values() if each.topic is topic}
-    for entry in await read_all(runtime.ports.store, Keys(runtime.app.name).cursors):
+    for entry in await read_all(runtime.ports.store, TopicKeys(runtime.app.name).cursors):
         _, group, of, _ = entry.key.rsplit("/", 3)
         if of == topic.name:
             names.add(group)
@@ -108,7 +108,7 @@ async def facts_of(runtime: Runtime, topic: BaseTopic[Any]) -> TopicFacts:
 
 async def _partition(runtime: Runtime, topic: BaseTopic[Any], group: str, partition: int) -> PartitionFacts:
     publisher = runtime.bindings[Publisher, topic]
-    store, keys, unit = runtime.ports.store, Keys(runtime.app.name), f"{group}/{topic.name}"
+    store, keys, unit = runtime.ports.store, TopicKeys(runtime.app.name), f"{group}/{topic.name}"
     declared = runtime.app.declared(Subscription).get(unit)
     cursor, bounds, lag = await publisher.backlog(unit, partition, declared.start if declared else "earliest")
     oldest = (
@@ -145,7 +145,7 @@ def with_rates(before: TopicFacts, after: TopicFacts, seconds: float) -> TopicFa
     return msgspec.structs.replace(after, published_per_s=round(published / seconds, 1), groups=groups)
 
 
-def progress_of(owner: Ownership) -> Progress | None:
+def progress_of(owner: Ownership) -> GroupProgress | None:
     """Return what the consumer of a partition has in memory, if it has one that has started."""
     worker = owner.worker.consumer if isinstance(owner.worker, NativeConsumer) else owner.worker
     return worker.progress if isinstance(worker, Consumer) else None

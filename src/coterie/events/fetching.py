@@ -12,9 +12,9 @@ from coterie.errors import NotFound
 from coterie.lowlevel import Segment
 
 from .appending import size_of
-from .handling import Handler
+from .handling import EventHandler
 from .positions import Mark, replaced_from
-from .progress import MAX_BYTES, Progress
+from .progress import MAX_BYTES, GroupProgress
 from .publishing import Publisher
 
 __all__ = ["Fetcher"]
@@ -36,8 +36,8 @@ class Fetcher:
         self,
         publisher: Publisher,
         partition: int,
-        progress: Progress,
-        handler: Handler,
+        progress: GroupProgress,
+        handler: EventHandler,
         fetched: Callable[[], None],
     ) -> None:
         self._log = publisher.log

@@ -17,7 +17,7 @@ import msgspec
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from coterie.lowlevel import UNREADABLE, Codec, EngineDescriptor, Record, type_name
 
-__all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Pending", "Raw", "when_ready"]
+__all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Raw", "SchemaPending", "when_ready"]
 
 E = TypeVar("E")
 
@@ -26,7 +26,7 @@ Headers = Mapping[str, str]
 _CONTENT_TYPE = "content-type"
 
 
-class Pending(Unavailable):
+class SchemaPending(Unavailable):
     """A format cannot encode or decode an event until `lookup` has finished."""
 
     def __init__(self, message: str, lookup: Future[Any]) -> None:
@@ -39,7 +39,7 @@ async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
     while True:
         try:
             return convert(*arguments)
-        except Pending as pending:
+        except SchemaPending as pending:
             lookup = pending.lookup
         await asyncio.shield(asyncio.wrap_future(lookup))  # Others wait for it too.
 

@@ -1,4 +1,4 @@
-"""`Handler`: calls the handler of a subscription, and decides what happens when it fails.
+"""`EventHandler`: calls the handler of a subscription, and decides what happens when it fails.
 
 It does not know where events come from. Whoever reads a partition or a queue keeps track of what is done.
 """
@@ -31,12 +31,12 @@ from coterie.lowlevel import (
 )
 
 from .checkpoints import EventExecution
+from .dead_letter_format import letter_of
 from .events import JOURNAL, event_of, time_of
-from .letters import letter_of
 from .topic import Subscription
 from .tracing import processing
 
-__all__ = ["Delivery", "Handler", "Shorter", "Stretch", "Undecodable"]
+__all__ = ["Delivery", "EventHandler", "EventRange", "Shorter", "Undecodable"]
 
 _log = logging.getLogger("coterie.topics")
 
@@ -45,7 +45,7 @@ class Undecodable(Exception):
     """The event is not of the topic's type, so another attempt cannot succeed."""
 
 
-class Stretch(msgspec.Struct, frozen=True):
+class EventRange(msgspec.Struct, frozen=True):
     """Events that follow each other in a partition, and their values."""
 
     partition: int
@@ -54,7 +54,7 @@ class Stretch(msgspec.Struct, frozen=True):
 
 
 class Shorter(Exception):
-    """The handler of a `Stretch` takes only so many `events` at once. That does not count as an attempt."""
+    """The handler of a `EventRange` takes only so many `events` at once. That does not count as an attempt."""
 
     def __init__(self, events: int, *, is_usual: bool = False) -> None:
         super().__init__(f"the handler takes the first {events} events, and then the others")
@@ -74,7 +74,7 @@ class Delivery(msgspec.Struct, frozen=True):
     """The id of the node that runs the handler."""
 
 
-class Handler:
+class EventHandler:
     """Runs the handler of `subscription` on this node. `counter` counts events by what became of them."""
 
     def __init__(self, runtime: Runtime, subscription: Subscription[Any], counter: Counter) -> None:
@@ -130,7 +130,7 @@ class Handler:
                 return [topic.decode(each.record) for each in execution.batch or events]
             if gives == "stretch":
                 decoded = events if self.subscription.decodes else ()
-                return Stretch(partition, events, [topic.decode(each.record) for each in decoded])
+                return EventRange(partition, events, [topic.decode(each.record) for each in decoded])
             value = topic.decode(events[0].record)
         except (InvalidArgument, *UNREADABLE) as error:
             raise self._undecodable(error) from error

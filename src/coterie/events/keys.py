@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from coterie.lowlevel import MOSTLY_IDLE, GroupKeys, quoted
 
-__all__ = ["INBOX", "RELAY", "SENDING", "Keys"]
+__all__ = ["INBOX", "RELAY", "SENDING", "TopicKeys"]
 
 RELAY: str = MOSTLY_IDLE
 """The group that looks after the partitions themselves. No other group can have this name."""
@@ -27,7 +27,7 @@ SENDING = ":out"
 """Ends the name of the topic that takes what is published to such a queue."""
 
 
-class Keys(GroupKeys):
+class TopicKeys(GroupKeys):
     """The keys of the topics of an app."""
 
     def __init__(self, app: str) -> None:

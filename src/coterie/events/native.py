@@ -17,7 +17,7 @@ from coterie.lowlevel import Background, Commit, GroupMember, Groups, HasGroups,
 
 from .consumer import Consumer
 from .events import encode
-from .keys import Keys
+from .keys import TopicKeys
 from .progress import Cursor, read_cursor
 from .topic import Subscription
 
@@ -69,7 +69,7 @@ class NativeConsumer:
         self._owner = owner
         self.consumer: Consumer = consumer
         self._ports = runtime.ports
-        self._key = Keys(runtime.app.name).cursor(owner.unit, owner.partition)
+        self._key = TopicKeys(runtime.app.name).cursor(owner.unit, owner.partition)
         self._copied = -1
         """The offset that the broker's group has, or -1."""
         self._adopted = False

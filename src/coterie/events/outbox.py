@@ -1,4 +1,4 @@
-"""`Outbox`: events that a commit to the Store publishes. They wait there for the relay of their partition."""
+"""`TopicOutbox`: events that a commit to the Store publishes. They wait there for the relay of their partition."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from coterie.lowlevel import (
     Background,
     ClusterClock,
     MembershipBlock,
+    NodeRequest,
     Put,
-    Question,
     Record,
     Runtime,
     read_all,
@@ -22,11 +22,11 @@ from coterie.lowlevel import (
 )
 
 from .events import ID, encode, read_outgoing, with_header
-from .keys import RELAY, Keys
+from .keys import RELAY, TopicKeys
 
-__all__ = ["Outbox", "checked_delay", "staged_at"]
+__all__ = ["TopicOutbox", "checked_delay", "staged_at"]
 
-_RELAY = Question[int, None]("relay")
+_RELAY = NodeRequest[int, None]("relay")
 _MAX_EVENTS = 10_000
 _MAX_BYTES = 64 * 1024 * 1024
 """The limits of the outbox of one partition."""
@@ -52,10 +52,10 @@ def checked_delay(after_s: float) -> float:
     return float(after_s)
 
 
-class Outbox:
+class TopicOutbox:
     """The outboxes of the partitions of `topic`."""
 
-    def __init__(self, runtime: Runtime, keys: Keys, topic: str) -> None:
+    def __init__(self, runtime: Runtime, keys: TopicKeys, topic: str) -> None:
         self.relays: dict[int, Callable[[], None]] = {}
         """What wakes the relays that run on this node, by partition."""
         self._runtime = runtime

@@ -4,7 +4,7 @@ Events with the same key form a lane, and are handled one after the other. Lanes
 first event of a lane is stuck and memory runs short, the key is parked: its later events stay in the Log, and
 only the offset of the first one is remembered. So a stuck key costs a few bytes, however many events it has.
 
-A handler's journal fits only the events that it was given. So a `Batch` stays together after an effect.
+A handler's journal fits only the events that it was given. So a `EventBatch` stays together after an effect.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .appending import size_of
 from .events import ONLY, header, journal_of, number_of
 from .positions import Mark
 
-__all__ = ["Batch", "Cursor", "Lane", "Parked", "Progress", "events_of", "read_cursor"]
+__all__ = ["Cursor", "EventBatch", "GroupProgress", "KeyLane", "ParkedKey", "events_of", "read_cursor"]
 
 Order: TypeAlias = Literal["none", "key", "partition"]
 """Which events are handled one after the other."""
@@ -35,7 +35,7 @@ _MAX_PARKED_KEY = 256
 """With so many keys of so many characters, a cursor still fits into one entry of the Store."""
 
 
-class Parked(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ParkedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The events of one key that have to be read again: about `count` of them, from `offset` on."""
 
     offset: int
@@ -51,7 +51,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     open: tuple[int, ...] = ()
     number: int = 0
     """The greatest outbox number among the events before the position."""
-    parked: Mapping[str, Parked] = {}
+    parked: Mapping[str, ParkedKey] = {}
     rewound: int | None = None
     """The offset from which a replay was ordered, until a consumer has cleared the journal for it."""
     retrying: int = 0
@@ -59,13 +59,13 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     deaths: tuple[int, int] = (0, 0)
     """How many owners in a row have vanished while `committed` was the same, and what it was."""
     batches: tuple[tuple[int, ...], ...] = ()
-    """The offsets of each `Batch`."""
+    """The offsets of each `EventBatch`."""
     waiting: int = 0
     """How many handlers have had an effect, and have met nothing but outages for long."""
     has_run: bool = False
     """Whether it was written by a consumer that no longer waits for the parent of its partition."""
     marks: tuple[Mark, ...] = ()
-    """See `Progress.marks`."""
+    """See `GroupProgress.marks`."""
 
     @property
     def committed(self) -> int:
@@ -88,13 +88,13 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
 read_cursor: Callable[[bytes], Cursor] = record_decoder(Cursor, "the progress of a group")
 
 
-class Lane(msgspec.Struct, eq=False):
+class KeyLane(msgspec.Struct, eq=False):
     """The open events of one key, in order. An event that needs no order has a lane of its own."""
 
     key: str | int
     events: list[Stored]
     busy: bool = True
-    """Whether the lane is in `Progress.ready`, is being handled, or waits for a retry."""
+    """Whether the lane is in `GroupProgress.ready`, is being handled, or waits for a retry."""
     staged: int = 0
     """How many of the first events were handled, and wait for their shared commit."""
     alone: int = 0
@@ -107,15 +107,15 @@ class Lane(msgspec.Struct, eq=False):
     """Whether an assistant has died during the last attempt."""
     waiting: bool = False
     """See `Cursor.waiting`."""
-    batch: Batch | None = None
+    batch: EventBatch | None = None
     """The batch that its first events belong to."""
 
 
-class Batch(msgspec.Struct, eq=False):
+class EventBatch(msgspec.Struct, eq=False):
     """Events that are only handled together, since their handler may have had an effect."""
 
     offsets: tuple[int, ...]
-    lanes: Counter[Lane]
+    lanes: Counter[KeyLane]
     """How many of the first events of each lane belong to it."""
     is_saved: bool = False
     """Whether the Store's cursor certainly has it."""
@@ -126,13 +126,13 @@ class Batch(msgspec.Struct, eq=False):
         return self.lanes.total() == len(self.offsets)
 
 
-def events_of(lanes: Mapping[Lane, int]) -> list[Stored]:
+def events_of(lanes: Mapping[KeyLane, int]) -> list[Stored]:
     """Return so many of the first events of each lane, in the order of their offsets."""
     events = (event for lane, count in lanes.items() for event in lane.events[:count])
     return sorted(events, key=attrgetter("offset"))
 
 
-class Progress:
+class GroupProgress:
     """The open events of `group` in a partition. `handled` are offsets that were done after `cursor`."""
 
     def __init__(
@@ -144,15 +144,15 @@ class Progress:
         order: Order = "key",
         held: Set[str] = frozenset(),
     ) -> None:
-        self.ready: deque[Lane] = deque()
+        self.ready: deque[KeyLane] = deque()
         """The lanes whose next event can be handled. Whoever takes one must `release` it."""
-        self.stuck: dict[str | int, Lane] = {}
+        self.stuck: dict[str | int, KeyLane] = {}
         """The lanes whose first event has failed, or takes long."""
         self.position: int = cursor.position
         """The offset at which reading continues."""
         self.count: int = 0
         """How many events are in memory."""
-        self.parked: dict[str, Parked] = dict(cursor.parked)
+        self.parked: dict[str, ParkedKey] = dict(cursor.parked)
         self.begun_below: int = 0
         """No handler has seen a parked event at this offset or above."""
         self.begun: set[int] = set()
@@ -164,11 +164,11 @@ class Progress:
         self._number = cursor.number
         self.held: set[str] = set(held)
         """The keys whose earlier events are in another partition, and are not done yet."""
-        self._lanes: dict[str | int, Lane] = {key: Lane(key, []) for key in sorted(held)}
+        self._lanes: dict[str | int, KeyLane] = {key: KeyLane(key, []) for key in sorted(held)}
         self.stuck.update(self._lanes)
         self._groups = {"", group}
         self._handled = set(handled)
-        batches = [Batch(offsets, Counter(), is_saved=True) for offsets in cursor.batches]
+        batches = [EventBatch(offsets, Counter(), is_saved=True) for offsets in cursor.batches]
         self._batch_of = {offset: batch for batch in batches for offset in batch.offsets}
         self._by_key = order == "key"
         self._one_lane = order == "partition"
@@ -223,7 +223,7 @@ class Progress:
                 if not wanted:
                     continue
             if parked and (rest := parked.get(record.key)):
-                parked[record.key] = Parked(rest.offset, rest.count + 1, rest.number)
+                parked[record.key] = ParkedKey(rest.offset, rest.count + 1, rest.number)
             else:
                 self.add(event)
         self.position = max(self.position, segment.next_offset)
@@ -250,7 +250,7 @@ class Progress:
         key = (self._by_key and record.key) or (-1 if self._one_lane else event.offset)
         lane = self._lanes.get(key)
         if lane is None:
-            lane = self._lanes[key] = Lane(key, [event])
+            lane = self._lanes[key] = KeyLane(key, [event])
             self.ready.append(lane)
         else:
             lane.events.append(event)
@@ -262,34 +262,34 @@ class Progress:
 
     # Events are handled.
 
-    def take_batch(self, most: int) -> dict[Lane, int]:
+    def take_batch(self, most: int) -> dict[KeyLane, int]:
         """Take ready lanes for up to `most` events; return how many of its first events each one gives.
 
-        A `Batch` is taken as it is, and an event that may have a journal is taken alone.
+        A `EventBatch` is taken as it is, and an event that may have a journal is taken alone.
         """
         if (kept := self.ready[0].batch) is not None:
             self.ready = deque(lane for lane in self.ready if lane.batch is not kept)
             return dict(kept.lanes)
-        batch: dict[Lane, int] = {}
+        batch: dict[KeyLane, int] = {}
         while most and self.ready and (count := self._count_new(self.ready[0], most)):
             batch[self.ready.popleft()] = count
             most -= count
         return batch or {self.ready.popleft(): 1}
 
-    def _count_new(self, lane: Lane, most: int) -> int:
+    def _count_new(self, lane: KeyLane, most: int) -> int:
         """Return how many of the first events of a lane may join a new batch, up to `most`."""
         count = 0 if lane.alone else min(most, len(lane.events))
         begun = (at for at in range(count) if lane.events[at].offset in self.begun)
         return next(begun, count) if self.begun else count
 
-    def keep_together(self, lanes: Mapping[Lane, int]) -> Batch:
-        """Make a `Batch` of what `take_batch` has returned."""
-        batch = Batch(tuple(event.offset for event in events_of(lanes)), Counter(lanes))
+    def keep_together(self, lanes: Mapping[KeyLane, int]) -> EventBatch:
+        """Make a `EventBatch` of what `take_batch` has returned."""
+        batch = EventBatch(tuple(event.offset for event in events_of(lanes)), Counter(lanes))
         for lane, count in lanes.items():
             lane.batch, lane.alone = batch, count
         return batch
 
-    def done(self, lane: Lane) -> None:
+    def done(self, lane: KeyLane) -> None:
         """Note that the first event of a lane is done."""
         self.count -= 1
         event = lane.events.pop(0)
@@ -304,12 +304,12 @@ class Progress:
         if self.stuck:
             self.stuck.pop(lane.key, None)
 
-    def fail(self, lane: Lane) -> None:
+    def fail(self, lane: KeyLane) -> None:
         """Note that the first event of a lane will be tried again."""
         lane.alone = lane.alone or 1
         self.stuck[lane.key] = lane
 
-    def release(self, lane: Lane) -> None:
+    def release(self, lane: KeyLane) -> None:
         """Let the next event of a lane be handled, as soon as there is one."""
         lane.busy = len(lane.events) > lane.staged and not (lane.alone and lane.staged)
         if lane.busy:
@@ -327,9 +327,9 @@ class Progress:
             if not waiting or isinstance(key, int) or len(key) > _MAX_PARKED_KEY:
                 continue
             if key in self.parked or len(self.parked) < _MAX_PARKED:
-                rest = self.parked.get(key) or Parked(self.position, 0, self._number)
+                rest = self.parked.get(key) or ParkedKey(self.position, 0, self._number)
                 first = next(filter(None, (number_of(each.record) for each in waiting)), rest.number + 1)
-                self.parked[key] = Parked(waiting[0].offset, rest.count + len(waiting), first - 1)
+                self.parked[key] = ParkedKey(waiting[0].offset, rest.count + len(waiting), first - 1)
                 self.begun_below = max(self.begun_below, waiting[-1].offset + 1)
                 self.count -= len(waiting)
                 self._bytes -= sum(size_of(each.record) for each in waiting)
@@ -351,11 +351,11 @@ class Progress:
             rest = resumed.get(event.record.key)
             if rest is not None and rest.offset <= event.offset < end:
                 wanted, number = self._screen(event, rest.number)
-                resumed[event.record.key] = Parked(rest.offset, max(0, rest.count - wanted), number)
+                resumed[event.record.key] = ParkedKey(rest.offset, max(0, rest.count - wanted), number)
                 if wanted:
                     self.add(event)
         for key, rest in resumed.items():
             if end < self.position:
-                self.parked[key] = Parked(end, rest.count, rest.number)
+                self.parked[key] = ParkedKey(end, rest.count, rest.number)
             else:
                 del self.parked[key]

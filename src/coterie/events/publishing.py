@@ -48,8 +48,8 @@ from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
 from .events import PARTITION, with_header
 from .external import ExternalLog
-from .keys import Keys
-from .outbox import Outbox
+from .keys import TopicKeys
+from .outbox import TopicOutbox
 from .positions import Start, count_events, start_of
 from .progress import Cursor, read_cursor
 from .reading import Tail
@@ -84,7 +84,7 @@ class Publication(msgspec.Struct, frozen=True):
     after_s: float = 0.0
 
 
-class Backlog(NamedTuple):
+class GroupBacklog(NamedTuple):
     """A group's saved cursor in a partition, and about how many events it has yet to handle there."""
 
     cursor: Cursor
@@ -98,7 +98,7 @@ class Publisher:
     def __init__(
         self,
         runtime: Runtime,
-        keys: Keys,
+        keys: TopicKeys,
         topic: TopicDefinition[Any],
         external: ExternalTopic | None,
         sender: Publisher | None,
@@ -121,7 +121,7 @@ class Publisher:
         self._store: Store = runtime.ports.store
         self.entropy: Entropy = runtime.ports.entropy
         self._ids = Retention(self._store, IDS_S)
-        self.outbox: Outbox = Outbox(runtime, keys, topic.name)
+        self.outbox: TopicOutbox = TopicOutbox(runtime, keys, topic.name)
         self.wake: Callable[[int], None] = self.outbox.wake
         self._external = log if isinstance(log, ExternalLog) else None
         self._observed = runtime.operations.observed("publish")
@@ -336,7 +336,7 @@ class Publisher:
             await asyncio.sleep(_POLL_S)
         return parent, min(offset, (await self.log.bounds(self.name, parent)).next)  # It may be replaced.
 
-    async def backlog(self, unit: str, partition: int, start: Start = "earliest") -> Backlog:
+    async def backlog(self, unit: str, partition: int, start: Start = "earliest") -> GroupBacklog:
         """Return what a group has yet to do in a partition. If it has never run, it will begin at `start`."""
         if (entry := await self._store.get(self._keys.cursor(unit, partition))) is not None:
             cursor = read_cursor(entry.value)
@@ -344,7 +344,7 @@ class Publisher:
             cursor = Cursor(await start_of(self.log, self.name, partition, start))
         bounds = await self.log.bounds(self.name, partition)
         unread = count_events(max(cursor.position, bounds.first), bounds.next)
-        return Backlog(cursor, bounds, cursor.unfinished + unread)
+        return GroupBacklog(cursor, bounds, cursor.unfinished + unread)
 
     async def lag(self, unit: str, start: Start) -> int:
         """Return about how many events a group has yet to handle."""

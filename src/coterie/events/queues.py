@@ -32,7 +32,7 @@ from coterie.lowlevel import (
     Record,
     Retention,
     Runtime,
-    Scope,
+    SharingScope,
     as_text,
     fitting,
     outage_pause_s,
@@ -41,7 +41,7 @@ from coterie.lowlevel import (
 
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
-from .keys import SENDING, Keys
+from .keys import SENDING, TopicKeys
 from .publishing import IDS_S, Publisher
 from .topic import BaseTopic, Subscription
 
@@ -81,7 +81,7 @@ class Inbox:
         self._groups = groups
         self._topic = groups[0].topic
         self._queue = queue
-        self._keys = Keys(runtime.app.name)
+        self._keys = TopicKeys(runtime.app.name)
         self._store = runtime.ports.store
         self._entropy = runtime.ports.entropy
         self._ids = Retention(self._store, IDS_S)
@@ -232,7 +232,7 @@ class _Sender:
     """A queue as an `ExternalTopic` with one partition, which can only be written."""
 
     guarantees = LogGuarantees(
-        engine="queue", durability=Durability.NONE, scope=Scope.NETWORK, max_append_records=100
+        engine="queue", durability=Durability.NONE, scope=SharingScope.NETWORK, max_append_records=100
     )
 
     def __init__(self, runtime: Runtime, queue: ExternalQueue) -> None:

@@ -81,7 +81,7 @@ class _Cache:
             del self.records[:-keep]
 
 
-class Source(Protocol):
+class TailSource(Protocol):
     """What a `Tail` needs of the publisher of its topic."""
 
     log: Log
@@ -96,7 +96,7 @@ class Source(Protocol):
 class Tail(Generic[E]):
     """Follows the end of a topic while it has readers."""
 
-    def __init__(self, topic: TopicDefinition[E], source: Source, random: Callable[[], float]) -> None:
+    def __init__(self, topic: TopicDefinition[E], source: TailSource, random: Callable[[], float]) -> None:
         self.topic: TopicDefinition[E] = topic
         self.caches: list[_Cache] = []
         self.parents: dict[int, tuple[int, int] | None] = {}

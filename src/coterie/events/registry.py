@@ -21,7 +21,7 @@ from uuid import UUID
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from coterie.lowlevel import as_bytes, mask_url, strict_tls
 
-from .formats import Headers, Pending
+from .formats import Headers, SchemaPending
 
 __all__ = ["Registry", "prefix_of", "split_prefix", "versions_path"]
 
@@ -77,10 +77,10 @@ class Registry:
         self._lookups: dict[str, tuple[Future[Any], float]] = {}
 
     def cached(self, path: str, load: Callable[[str], T]) -> T:
-        """Return `load(path)`, which runs once, in a thread. Raises `Pending` until it has finished."""
+        """Return `load(path)`, which runs once, in a thread. Raises `SchemaPending` until it has finished."""
         lookup, began = self._lookups.get(path) or self._start(path, load)
         if not lookup.done():
-            raise Pending(f"{self._name} has not answered yet", lookup)
+            raise SchemaPending(f"{self._name} has not answered yet", lookup)
         if (error := lookup.exception()) is None:
             result: T = lookup.result()
             return result
@@ -88,13 +88,13 @@ class Registry:
             _OUTAGE_S if isinstance(error, Unavailable) else _REFUSAL_S
         ):
             raise error.with_traceback(None)
-        raise Pending(str(error), self._start(path, load)[0])
+        raise SchemaPending(str(error), self._start(path, load)[0])
 
     def _start(self, path: str, load: Callable[[str], object]) -> tuple[Future[Any], float]:
         if len(self._lookups) >= _MAX_LOOKUPS:
             oldest = next(iter(self._lookups))
             if not (lookup := self._lookups[oldest][0]).done():
-                raise Pending(f"{_MAX_LOOKUPS} lookups wait for {self._name}", lookup)
+                raise SchemaPending(f"{_MAX_LOOKUPS} lookups wait for {self._name}", lookup)
             del self._lookups[oldest]
         started = self._lookups[path] = self._threads.submit(load, path), asyncio.get_running_loop().time()
         return started

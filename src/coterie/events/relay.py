@@ -1,4 +1,4 @@
-"""`Relay`: moves the events of one partition from the outbox to the Log, and enforces retention.
+"""`TopicRelay`: moves the events of one partition from the outbox to the Log, and enforces retention.
 
 It also serves the partitions that were split from its own: see `routing`.
 
@@ -40,9 +40,9 @@ from coterie.lowlevel import (
 )
 
 from .appending import MAX_APPEND_BYTES, chunks
+from .dead_letter_format import letter_of
 from .events import NUMBER, PARTITION, TIME, encode, header, number_of, read_outgoing, time_of, with_header
-from .keys import RELAY, SENDING, Keys
-from .letters import letter_of
+from .keys import RELAY, SENDING, TopicKeys
 from .log_clock import LogClock
 from .outbox import staged_at
 from .publishing import Publisher
@@ -50,7 +50,7 @@ from .retention import trim
 from .routing import APPEND_S, Layout
 from .topic import BaseTopic
 
-__all__ = ["Relay"]
+__all__ = ["TopicRelay"]
 
 _log = logging.getLogger("coterie.topics")
 
@@ -75,7 +75,7 @@ class _Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _read_plan: Callable[[bytes], _Plan] = record_decoder(_Plan, "events on their way")
 
 
-class Relay:
+class TopicRelay:
     """Relays for the partition that `owner` owns."""
 
     def __init__(
@@ -86,7 +86,7 @@ class Relay:
         publisher: Publisher,
         log_clock: LogClock,
     ) -> None:
-        keys = Keys(runtime.app.name)
+        keys = TopicKeys(runtime.app.name)
         self._runtime = runtime
         self._topic = topic
         self._publisher = publisher

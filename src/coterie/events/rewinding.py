@@ -16,7 +16,7 @@ from coterie.lowlevel import Check, Commit, Put, Runtime
 
 from .checkpoints import fix_start
 from .events import encode, number_of
-from .keys import Keys
+from .keys import TopicKeys
 from .positions import Start, count_events, start_of
 from .progress import read_cursor
 from .publishing import Publisher
@@ -52,7 +52,7 @@ async def plan_rewind(subscription: Subscription[Any], partition: int, start: St
 
 async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) -> None:
     """Have a group handle all events from an offset on. Unhandled events before it are not skipped."""
-    store, keys = runtime.ports.store, Keys(runtime.app.name)
+    store, keys = runtime.ports.store, TopicKeys(runtime.app.name)
     key, owner = keys.cursor(subscription.name, to.partition), keys.owner(subscription.name, to.partition)
     publisher = runtime.bindings[Publisher, subscription.topic]
     before = await publisher.log.read(

@@ -42,7 +42,7 @@ from coterie.lowlevel import (
 
 from .definition import TopicDefinition
 from .events import encode
-from .keys import Keys
+from .keys import TopicKeys
 
 __all__ = ["APPEND_S", "GrownLog", "Layout", "Routing"]
 
@@ -94,7 +94,7 @@ class Routing:
         """When the last read of the layout began, by the monotonic clock."""
         self._store = runtime.ports.store
         self._monotonic = runtime.ports.clock.monotonic
-        self._keys = Keys(runtime.app.name)
+        self._keys = TopicKeys(runtime.app.name)
         self._topic = topic
         self._log = log
         self._name = name

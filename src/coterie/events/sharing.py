@@ -29,9 +29,9 @@ from coterie.lowlevel import (
     outage_pause_s,
 )
 
-from .checkpoints import Checkpoint, EventExecution, done_step
-from .handling import Handler
-from .progress import Lane, Progress
+from .checkpoints import EventExecution, ProgressCheckpoint, done_step
+from .handling import EventHandler
+from .progress import GroupProgress, KeyLane
 
 __all__ = ["Rerun", "SharedCommits"]
 
@@ -44,7 +44,7 @@ class Rerun(Conflict):
     """The handler has to run again, through no fault of its event. That does not count as an attempt."""
 
 
-class GroupMember(Transaction):
+class SharedCommitMember(Transaction):
     """A transaction that shares its commit with the rest of its group."""
 
     draft: MemberDraft
@@ -81,9 +81,9 @@ class SharedCommits:
     def __init__(
         self,
         runtime: Runtime,
-        handler: Handler,
-        checkpoint: Checkpoint,
-        progress: Progress,
+        handler: EventHandler,
+        checkpoint: ProgressCheckpoint,
+        progress: GroupProgress,
         committed: Callable[[], None],
     ) -> None:
         transaction = handler.subscription.transaction
@@ -98,7 +98,7 @@ class SharedCommits:
         self._checkpoint = checkpoint
         self._progress = progress
         self._committed = committed
-        self._lanes: list[Lane] = []
+        self._lanes: list[KeyLane] = []
         """The lanes with staged events."""
         self._operations: list[Operation] = []
         self._staged, self._ended = asyncio.Event(), asyncio.Event()
@@ -106,16 +106,16 @@ class SharedCommits:
         self._skip = self._next_skip = 0
         """How many events do not try to share: a handler that needed its own commit probably will again."""
 
-    def accepts(self, lane: Lane) -> bool:
+    def accepts(self, lane: KeyLane) -> bool:
         """Return whether the next event of a lane should go to `call`, rather than commit alone."""
         if self._skip and not lane.staged:
             self._skip -= 1
             return False
         return not lane.alone
 
-    async def call(self, partition: int, lane: Lane, execution: EventExecution) -> None:
+    async def call(self, partition: int, lane: KeyLane, execution: EventExecution) -> None:
         """Handle the next event of a lane, and stage it for the next commit. May raise `Rerun`."""
-        handler, txn = self._handler, GroupMember(MemberDraft(self._binding.store, self.group.entries))
+        handler, txn = self._handler, SharedCommitMember(MemberDraft(self._binding.store, self.group.entries))
         events = execution.events
         operation = handler.operation(partition, events, 1).__enter__() if handler.observed else None
         try:
@@ -141,10 +141,10 @@ class SharedCommits:
         if operation is not None:
             self._operations.append(operation)
 
-    def _has_room(self, txn: GroupMember) -> bool:
+    def _has_room(self, txn: SharedCommitMember) -> bool:
         return not self.closed and (not self._lanes or self.group.fits(txn.draft))
 
-    async def _wait_for_room(self, txn: GroupMember) -> None:
+    async def _wait_for_room(self, txn: SharedCommitMember) -> None:
         if self._waiting and not self.closed:
             await asyncio.sleep(0)  # Those who waited for the last commit go first.
         self._waiting += 1
@@ -155,14 +155,14 @@ class SharedCommits:
         finally:
             self._waiting -= 1
 
-    async def _is_failure(self, error: Exception, txn: GroupMember) -> bool:
+    async def _is_failure(self, error: Exception, txn: SharedCommitMember) -> bool:
         """Return whether the handler would also have raised `error` in a transaction of its own."""
         if isinstance(error, NeedsOwnCommit):
             self._skip = self._next_skip = min(_MAX_SKIPPED, 2 * self._next_skip + 1)
             return False
         return isinstance(error, OUTAGES) or await txn.is_current()
 
-    def _stage(self, lane: Lane, event: Stored, txn: GroupMember) -> None:
+    def _stage(self, lane: KeyLane, event: Stored, txn: SharedCommitMember) -> None:
         if lane.events[lane.staged] is not event:
             raise Rerun("an earlier event of the key has not committed")
         if not self.group.add(txn.draft):

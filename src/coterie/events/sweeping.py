@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from typing import NoReturn
 
-from coterie.lowlevel import ChangeBatch, Chore, ClusterClock, Runtime, follow
+from coterie.lowlevel import ChangeBatch, ClusterClock, MaintenanceJob, Runtime, follow
 
-from .keys import RELAY, Keys
-from .outbox import Outbox, staged_at
+from .keys import RELAY, TopicKeys
+from .outbox import TopicOutbox, staged_at
 
 __all__ = ["Sweeper"]
 
@@ -18,12 +18,12 @@ _SWEEP_S = 5.0
 class Sweeper:
     """Looks after `outboxes`, which are given by topic."""
 
-    def __init__(self, runtime: Runtime, keys: Keys, outboxes: Mapping[str, Outbox]) -> None:
+    def __init__(self, runtime: Runtime, keys: TopicKeys, outboxes: Mapping[str, TopicOutbox]) -> None:
         self._store = runtime.ports.store
         self._clock = runtime.bindings[ClusterClock]
         self._keys = keys
         self._outboxes = outboxes
-        self._chore = Chore(
+        self._chore = MaintenanceJob(
             runtime, lambda member: any(unit.startswith(f"{RELAY}/") for unit in member.units)
         )
 
@@ -39,7 +39,7 @@ class Sweeper:
                 if staged_at(key) <= self._clock.time() + _SWEEP_S * (self._chore.rounds + 1):
                     self._wake(outbox, partition)
 
-    async def _first_events(self, prefix: str) -> AsyncIterator[tuple[Outbox, int, str]]:
+    async def _first_events(self, prefix: str) -> AsyncIterator[tuple[TopicOutbox, int, str]]:
         """Yield the key of the first event of each partition that has any. The others cost nothing."""
         after = ""
         while entries := (await self._store.scan(prefix, after=after, limit=1)).entries:
@@ -48,7 +48,7 @@ class Sweeper:
             if topic in self._outboxes:
                 yield self._outboxes[topic], int(partition), entries[0].key
 
-    def _wake(self, outbox: Outbox, partition: int) -> None:
+    def _wake(self, outbox: TopicOutbox, partition: int) -> None:
         if partition in outbox.relays or self._chore.is_mine:
             outbox.wake(partition)
 

@@ -59,14 +59,22 @@ from coterie.lowlevel import (
 from . import forms
 from .definition import TopicDefinition
 from .events import ID, PROGRAMS_ID, Event, checked_id, encode, escaped
-from .formats import Format, MessagePack, Pending, when_ready
+from .formats import Format, MessagePack, SchemaPending, when_ready
 from .outbox import checked_delay
 from .positions import Start, checked_start
 from .progress import Order
 from .publishing import Publisher
 from .tracing import producing, with_context
 
-__all__ = ["BaseTopic", "EventWrite", "GivenHeaders", "Options", "Subscribing", "Subscription", "Topics"]
+__all__ = [
+    "BaseTopic",
+    "EventWrite",
+    "GivenHeaders",
+    "Subscribing",
+    "Subscription",
+    "SubscriptionOptions",
+    "Topics",
+]
 
 E = TypeVar("E")
 E_co = TypeVar("E_co", covariant=True)
@@ -186,7 +194,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         id_ = "" if id == "" else checked_id(id)
         try:
             outgoing = self.outgoing(event, key, headers)
-        except Pending:
+        except SchemaPending:
             outgoing = await when_ready(self.outgoing, event, key, headers)
         publisher = self.binding()
         if publisher.operations.is_restricted:
@@ -262,7 +270,12 @@ class BaseTopic(TopicDefinition[E], Destination):
                 yield event
 
     def subscribe(
-        self, *, group: str, ordered: bool = True, concurrency: int = 64, **options: Unpack[Options[E]]
+        self,
+        *,
+        group: str,
+        ordered: bool = True,
+        concurrency: int = 64,
+        **options: Unpack[SubscriptionOptions[E]],
     ) -> Subscribing[E]:
         """Make a function, `async` or plain, the handler of `group`. Each group gets each event.
 
@@ -275,18 +288,28 @@ class BaseTopic(TopicDefinition[E], Destination):
         A failing event is retried and then goes to the dead letters. Meanwhile only its key waits.
         `Unavailable`, `Overloaded` and `DeadlineExceeded` are outages, and are retried without limit.
         The options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s`, `handover_s` and `native`:
-        see `Options`.
+        see `SubscriptionOptions`.
         """
         return self._subscribing("value", group=group, ordered=ordered, concurrency=concurrency, **options)
 
     def subscribe_events(
-        self, *, group: str, ordered: bool = True, concurrency: int = 64, **options: Unpack[Options[E]]
+        self,
+        *,
+        group: str,
+        ordered: bool = True,
+        concurrency: int = 64,
+        **options: Unpack[SubscriptionOptions[E]],
     ) -> Subscribing[Event[E]]:
         """Like `subscribe`, for a handler that gets the whole `Event`, with its key, time and attempt."""
         return self._subscribing("event", group=group, ordered=ordered, concurrency=concurrency, **options)
 
     def subscribe_many(
-        self, *, group: str, most: int = 100, within_s: float = 0.05, **options: Unpack[Options[E]]
+        self,
+        *,
+        group: str,
+        most: int = 100,
+        within_s: float = 0.05,
+        **options: Unpack[SubscriptionOptions[E]],
     ) -> Subscribing[Sequence[E]]:
         """Like `subscribe`, for a handler that gets up to `most` events of a partition at once.
 
@@ -383,7 +406,7 @@ def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -
     return (*(each for each in own.items() if each[0] not in names), *pairs)
 
 
-class Options(TypedDict, Generic[E], total=False):
+class SubscriptionOptions(TypedDict, Generic[E], total=False):
     """The options that `subscribe`, `subscribe_events` and `subscribe_many` have in common."""
 
     start: Start

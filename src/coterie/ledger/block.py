@@ -22,7 +22,7 @@ from coterie.lowlevel import (
 
 from .http import LEDGERS, LedgerPages
 from .ledger import Ledgers
-from .records import Storage
+from .records import LedgerStorage
 from .sealing import Sealer
 
 __all__ = ["LedgerBlock", "LedgerSettings"]
@@ -66,7 +66,7 @@ class LedgerBlock(Extension):
     async def open(self) -> None:
         runtime = self.runtime
         for ledger in runtime.app.state(Ledgers).values():
-            runtime.bindings[Storage, ledger.name] = ledger.storage
+            runtime.bindings[LedgerStorage, ledger.name] = ledger.storage
             if not runtime.node:
                 continue
             signer, policy = ledger.signer(), ledger.policy()

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 from coterie.errors import AlreadyExists, InvalidArgument
 from coterie.lowlevel import (
     Cli,
+    CliProgram,
     File,
-    Program,
     Runtime,
     Terminal,
     as_json,
@@ -45,7 +45,7 @@ def key(terminal: Terminal, origin: str, file: File) -> None:
 
 
 @command("ledger show")
-def show(program: Program, name: str = "") -> None:
+def show(program: CliProgram, name: str = "") -> None:
     """Show how far each ledger is. With a NAME, print its latest checkpoint, to be kept somewhere else.
 
     Examples:
@@ -70,7 +70,7 @@ def show(program: Program, name: str = "") -> None:
 
 
 @command("ledger prove")
-def prove(program: Program, name: str, id_: str, file: File, *, position: bool = False) -> None:
+def prove(program: CliProgram, name: str, id_: str, file: File, *, position: bool = False) -> None:
     """Write the event ID of the ledger NAME to FILE, and its proof to FILE.tlog-proof.
 
     Options:
@@ -102,7 +102,7 @@ def check(terminal: Terminal, file: File, policy: File) -> None:
 
 @command("ledger verify")
 def verify(
-    program: Program, name: str, *, files: Annotated[tuple[str, ...], Cli("--checkpoint")] = ()
+    program: CliProgram, name: str, *, files: Annotated[tuple[str, ...], Cli("--checkpoint")] = ()
 ) -> None:
     """Read all of the ledger NAME, and check each hash. Exits with 1 at the first entry that was changed.
 
@@ -117,7 +117,7 @@ def verify(
     program.report(f"All {size:,} entries are intact.", entries=size)
 
 
-def _named(program: Program, name: str) -> Ledger[Any]:
+def _named(program: CliProgram, name: str) -> Ledger[Any]:
     return find_declared("ledger", name, program.app.declared(Ledger))
 
 

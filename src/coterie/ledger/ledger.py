@@ -21,7 +21,7 @@ from .merkle import WIDTH, Tile, inclusion, leaf_of
 from .notes import Checkpoint, Signer, checked_origin
 from .policy import Policy
 from .receipts import ERASURE, SALT_BYTES, Proof, Receipt, entry_of
-from .records import Erasure, Record, Storage, id_key, read_erasure
+from .records import Erasure, LedgerRecord, LedgerStorage, id_key, read_erasure
 from .sequencing import Sequencer
 
 __all__ = ["BaseLedger", "LedgerEntry", "LedgerStatus", "Ledgers"]
@@ -68,7 +68,7 @@ class BaseLedger(Generic[E]):
     ) -> None:
         self.name: str = topic.name
         self.origin: str = checked_origin(origin)
-        self.storage: Storage = Storage(topic.name, topic.payload_hook)
+        self.storage: LedgerStorage = LedgerStorage(topic.name, topic.payload_hook)
         self.sequencer: Sequencer = Sequencer(topic, self.storage, id_of)
         self._topic = topic
         self._key = key
@@ -250,7 +250,7 @@ class BaseLedger(Generic[E]):
 
     async def _leaves(self, start: int, end: int, gone: set[int]) -> AsyncIterator[bytes]:
         """Yield the leaves of entries that fit their records. Keep those without an erasure in `gone`."""
-        storage, entries, checked = self.storage, list[bytes](), list[Record]()
+        storage, entries, checked = self.storage, list[bytes](), list[LedgerRecord]()
         async for position, record in storage.records(start, end):
             number, at = divmod(position, WIDTH)
             if at == 0 or not entries:
@@ -269,7 +269,7 @@ class BaseLedger(Generic[E]):
                 checked.clear()
             yield leaf_of(entries[at])
 
-    def _erased_by(self, record: Record) -> int:
+    def _erased_by(self, record: LedgerRecord) -> int:
         with suppress(msgspec.DecodeError, UnicodeError):
             if record.extra[SALT_BYTES:] == ERASURE:
                 return read_erasure(record.data).position
@@ -283,14 +283,14 @@ class Ledgers(dict[str, BaseLedger[Any]]):
 @Transactional
 async def _erase(txn: Transaction, ledger: str, position: int, id_: str | None, reason: str) -> None:
     bindings = current().bindings
-    storage: Storage = bindings[Storage, ledger]
+    storage: LedgerStorage = bindings[LedgerStorage, ledger]
     head = await storage.head(txn)
     if await storage.remove(txn, position, id_):
         extra = bindings[Entropy].secret(SALT_BYTES) + ERASURE
         await storage.append(
-            txn, head, [Record(head.size, extra, msgspec.json.encode(Erasure(position, reason)))]
+            txn, head, [LedgerRecord(head.size, extra, msgspec.json.encode(Erasure(position, reason)))]
         )
 
 
-def _named(record: Record) -> str:
+def _named(record: LedgerRecord) -> str:
     return f"entry {record.position}" + (f", the event {record.id!r}," if record.id else "")

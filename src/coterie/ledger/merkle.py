@@ -13,8 +13,8 @@ from typing import NamedTuple
 __all__ = [
     "HASH",
     "WIDTH",
-    "Edge",
-    "Span",
+    "LeafRange",
+    "RightEdge",
     "Tile",
     "consistency",
     "inclusion",
@@ -38,7 +38,7 @@ class Tile(NamedTuple):
         return max(0, min(WIDTH, (size >> _HEIGHT * self.level) - WIDTH * self.number))
 
 
-class Span(NamedTuple):
+class LeafRange(NamedTuple):
     """The subtree of the leaves from `start` up to `end`."""
 
     start: int
@@ -55,7 +55,7 @@ class Span(NamedTuple):
             start += 1 << height
 
 
-class Edge:
+class RightEdge:
     """The tiles of a tree that are not full. Its root, and each append, need no others."""
 
     def __init__(self, size: int, tiles: Mapping[Tile, bytes]) -> None:
@@ -82,14 +82,14 @@ class Edge:
         return changed
 
     def root(self) -> bytes:
-        return root_of(Span(0, self.size), self.tiles)
+        return root_of(LeafRange(0, self.size), self.tiles)
 
 
 def leaf_of(entry: bytes) -> bytes:
     return sha256(b"\0" + entry).digest()
 
 
-def root_of(span: Span, tiles: Mapping[Tile, bytes]) -> bytes:
+def root_of(span: LeafRange, tiles: Mapping[Tile, bytes]) -> bytes:
     """Return the hash of a subtree. `tiles` must have those of its `parts`."""
     roots = [_fold(tiles[tile][part]) for tile, part in span.parts()]
     root = roots.pop() if roots else sha256().digest()
@@ -98,7 +98,7 @@ def root_of(span: Span, tiles: Mapping[Tile, bytes]) -> bytes:
     return root
 
 
-def inclusion(index: int, size: int) -> list[Span]:
+def inclusion(index: int, size: int) -> list[LeafRange]:
     """Return the subtrees whose hashes prove that a leaf is in a tree, from the bottom up."""
     start, end, spans = 0, size, []
     while end - start > 1:
@@ -108,7 +108,7 @@ def inclusion(index: int, size: int) -> list[Span]:
     return spans[::-1]
 
 
-def consistency(old: int, size: int) -> list[Span]:
+def consistency(old: int, size: int) -> list[LeafRange]:
     """Return the subtrees whose hashes prove that a tree continues that of its first `old` leaves."""
     start, end, spans = 0, size, []
     while 0 < old < end:
@@ -116,7 +116,7 @@ def consistency(old: int, size: int) -> list[Span]:
         (start, end), other = (left, right) if old <= right.start else (right, left)
         spans.append(other)
     if start:  # Otherwise the subtree that is left is the old tree, whose root the verifier has.
-        spans.append(Span(start, end))
+        spans.append(LeafRange(start, end))
     return spans[::-1]
 
 
@@ -130,7 +130,7 @@ def root_from(leaf: bytes, index: int, size: int, proof: Iterable[bytes]) -> byt
     return leaf
 
 
-def roots_from(old: int, root: bytes, proof: Iterable[tuple[Span, bytes]]) -> tuple[bytes, bytes]:
+def roots_from(old: int, root: bytes, proof: Iterable[tuple[LeafRange, bytes]]) -> tuple[bytes, bytes]:
     """Return the old and the new root that a proof of consistency leads to. It may build on `root`."""
     before = after = root
     for span, other in proof:
@@ -143,10 +143,10 @@ def roots_from(old: int, root: bytes, proof: Iterable[tuple[Span, bytes]]) -> tu
     return before, after
 
 
-def _halves(start: int, end: int) -> tuple[Span, Span]:
+def _halves(start: int, end: int) -> tuple[LeafRange, LeafRange]:
     """Split a subtree. The size of the left part is the largest power of two below that of the whole."""
     middle = start + (1 << ((end - start - 1).bit_length() - 1))
-    return Span(start, middle), Span(middle, end)
+    return LeafRange(start, middle), LeafRange(middle, end)
 
 
 def _parent(left: bytes, right: bytes) -> bytes:

@@ -17,12 +17,12 @@ from .merkle import HASH, WIDTH, leaf_of
 from .receipts import EVENT, SALT_BYTES, entry_of
 from .tree import Tree, key_of
 
-__all__ = ["HEAD", "Erasure", "Head", "Record", "Seal", "Storage", "id_key", "read_erasure"]
+__all__ = ["HEAD", "Erasure", "LedgerRecord", "LedgerStorage", "Seal", "TreeHead", "id_key", "read_erasure"]
 
 HEAD = "head"
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True):
+class TreeHead(msgspec.Struct, frozen=True, array_like=True):
     """The size of the tree, and the place and time in the topic of the last event that it has seen."""
 
     size: int = 0
@@ -30,7 +30,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     time: float = 0.0
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True):
+class LedgerRecord(msgspec.Struct, frozen=True, array_like=True):
     """What an entry is the hash of. See `receipts`."""
 
     position: int
@@ -63,7 +63,7 @@ class Seal(msgspec.Struct, frozen=True):
     """Why nothing is signed any more."""
 
 
-_read_head = record_decoder(Head, "the size of a ledger")
+_read_head = record_decoder(TreeHead, "the size of a ledger")
 _read_seal = record_decoder(Seal, "the checkpoints of a ledger")
 read_erasure: Callable[[bytes], Erasure] = msgspec.json.Decoder(Erasure).decode
 
@@ -73,15 +73,15 @@ def id_key(id_: str) -> str:
     return sha256(id_.encode(errors="replace")).hexdigest()[:32]
 
 
-class Storage:
+class LedgerStorage:
     """The maps of the ledger `name`. No map of a program can have a dot in its name."""
 
     def __init__(self, name: str, payload_hook: PayloadHook) -> None:
         # A tree that loses its end would be signed twice, differently.
         self.parts: StrongMap[bytes] = StrongMap(f"{name}.tree", bytes, durability=Durability.POWER_LOSS)
         """The head, tiles, the entries of each tile, and seals."""
-        self.pages: StrongMap[list[Record]] = StrongMap(
-            f"{name}.records", list[Record], payload_hook=payload_hook
+        self.pages: StrongMap[list[LedgerRecord]] = StrongMap(
+            f"{name}.records", list[LedgerRecord], payload_hook=payload_hook
         )
         """The records that were appended together, under the position of the last."""
         self.ids: StrongMap[int] = StrongMap(f"{name}.ids", int)
@@ -89,9 +89,9 @@ class Storage:
         self._what = f"the ledger {name!r}"
         self.tree: Tree = Tree(self._what, self.parts.get, hint="see docs/ledger.md#after-an-alarm")
 
-    async def head(self, txn: Transaction | None = None) -> Head:
+    async def head(self, txn: Transaction | None = None) -> TreeHead:
         stored = await self.parts.get(HEAD, b"") if txn is None else await txn.get(self.parts, HEAD, b"")
-        return _read_head(stored) if stored else Head()
+        return _read_head(stored) if stored else TreeHead()
 
     async def seal(self, origin: str) -> Seal:
         stored = await self.parts.get(self.seal_key(origin))
@@ -108,7 +108,7 @@ class Storage:
             raise self.tree.tampered(f"entry {number * WIDTH + len(stored) // HASH} is missing")
         return [stored[at : at + HASH] for at in range(0, width * HASH, HASH)]
 
-    async def page_at(self, position: int) -> tuple[int, list[Record]] | None:
+    async def page_at(self, position: int) -> tuple[int, list[LedgerRecord]] | None:
         """Return the last position and the records of the page that has, or had, the one at `position`."""
         binding = binding_of(self.pages)
         after = binding.locate(_page_key(position - 1)) if position else ""
@@ -119,11 +119,11 @@ class Storage:
             raise self.tree.tampered(f"{last!r:.60} stands among its records")
         return int(last), self.pages.decode(found[0])
 
-    async def record_at(self, position: int) -> Record | None:
+    async def record_at(self, position: int) -> LedgerRecord | None:
         _, records = await self.page_at(position) or (0, [])
         return next((each for each in records if each.position == position), None)
 
-    async def records(self, start: int, end: int) -> AsyncIterator[tuple[int, Record | None]]:
+    async def records(self, start: int, end: int) -> AsyncIterator[tuple[int, LedgerRecord | None]]:
         """Yield each position from `start` up to `end`, with its record unless that is gone."""
         while start < end:
             last, records = await self.page_at(start) or (end, [])
@@ -132,7 +132,7 @@ class Storage:
                 yield position, found.get(position)
             start = max(start, last) + 1
 
-    async def verify_ids(self, records: Iterable[Record]) -> None:
+    async def verify_ids(self, records: Iterable[LedgerRecord]) -> None:
         """Raise `CorruptData` unless each record is found by its id, perhaps behind an earlier one."""
         keys = {each.position: id_key(id_) for each in records if (id_ := each.id)}
         firsts = await self.ids.get_many(keys.values())
@@ -142,7 +142,7 @@ class Storage:
             ):
                 raise self.tree.tampered(f"entry {position} is no longer found by its id")
 
-    async def append(self, txn: Transaction, head: Head, records: Sequence[Record]) -> None:
+    async def append(self, txn: Transaction, head: TreeHead, records: Sequence[LedgerRecord]) -> None:
         """Add records to the tree. `head` is the one that `txn` has read, but for its place in the topic."""
         entries = [entry_of(each.extra, each.data) for each in records]
         edge = await Tree(self._what, partial(txn.get, self.parts)).edge(head.size)
@@ -154,7 +154,7 @@ class Storage:
                 txn.put(self.parts, key, b"".join([earlier, *entries[max(0, first) : first + WIDTH]]))
         if records:
             txn.put(self.pages, _page_key(edge.size - 1), list(records))
-        txn.put(self.parts, HEAD, msgspec.msgpack.encode(Head(edge.size, head.offset, head.time)))
+        txn.put(self.parts, HEAD, msgspec.msgpack.encode(TreeHead(edge.size, head.offset, head.time)))
 
     async def remove(self, txn: Transaction, position: int, id_: str | None) -> bool:
         """Delete the record of an event, and return whether it was there. `txn` must have read the head."""

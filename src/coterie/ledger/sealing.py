@@ -22,7 +22,7 @@ from coterie.lowlevel import Background, Clock, Entropy, wait_at_most
 
 from .notes import Checkpoint, Signer, Verifier
 from .policy import Policy
-from .records import HEAD, Seal, Storage
+from .records import HEAD, LedgerStorage, Seal
 from .witnesses import WitnessClient
 
 __all__ = ["Sealer"]
@@ -38,7 +38,7 @@ class Sealer:
     """Seals one ledger whenever its node leads."""
 
     def __init__(
-        self, storage: Storage, signer: Signer, policy: Policy, clock: Clock, entropy: Entropy
+        self, storage: LedgerStorage, signer: Signer, policy: Policy, clock: Clock, entropy: Entropy
     ) -> None:
         self._storage = storage
         self._signer = signer
@@ -167,5 +167,5 @@ class Sealer:
     async def _store(self, lease: Lease, **changes: str | float) -> None:
         seal = replace(await self._storage.seal(self._origin), **changes)
         await self._storage.parts.put(
-            Storage.seal_key(self._origin), msgspec.msgpack.encode(seal), fence=lease
+            LedgerStorage.seal_key(self._origin), msgspec.msgpack.encode(seal), fence=lease
         )

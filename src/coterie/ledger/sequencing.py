@@ -9,11 +9,11 @@ from typing import Any
 from coterie import Transaction
 from coterie.errors import CoterieError, InvalidConfiguration
 from coterie.events import Subscription, Topic
-from coterie.events.lowlevel import LEDGER_GROUP, Shorter, Stretch, given_id
+from coterie.events.lowlevel import LEDGER_GROUP, EventRange, Shorter, given_id
 from coterie.lowlevel import OUTAGES, Entropy, Stored, current
 
 from .receipts import EVENT, SALT_BYTES
-from .records import Head, Record, Storage, id_key
+from .records import LedgerRecord, LedgerStorage, TreeHead, id_key
 
 __all__ = ["MAX_EVENT_BYTES", "Sequencer"]
 
@@ -29,7 +29,7 @@ _MOST = 100
 class Sequencer:
     """Every change of a ledger writes its head. So a transaction that reads it need check no other key."""
 
-    def __init__(self, topic: Topic[Any], storage: Storage, id_of: Callable[[Any], str] | None) -> None:
+    def __init__(self, topic: Topic[Any], storage: LedgerStorage, id_of: Callable[[Any], str] | None) -> None:
         self._topic = topic
         self._storage = storage
         self._id_of = id_of
@@ -48,7 +48,7 @@ class Sequencer:
             hint="a topic never loses partitions: give the ledger a new topic with partitions=1",
         )
 
-    async def _append(self, stretch: Stretch, txn: Transaction) -> None:
+    async def _append(self, stretch: EventRange, txn: Transaction) -> None:
         if stretch.partition:  # The head has one offset. These events wait, and are not lost.
             raise self._has_no_order()
         storage, last = self._storage, stretch.events[-1]
@@ -59,7 +59,7 @@ class Sequencer:
         events = [(await self._id(each), self._topic.plain(each.record).value) for each in new]
         keys = {id_: id_key(id_) for id_, _ in events if id_}
         firsts = await storage.ids.get_many(keys.values())
-        salts, records = current().bindings[Entropy].secret(SALT_BYTES * len(events)), list[Record]()
+        salts, records = current().bindings[Entropy].secret(SALT_BYTES * len(events)), list[LedgerRecord]()
         for id_, data in events:
             position, key = head.size + len(records), keys.get(id_)
             if key is not None and (first := firsts.setdefault(key, position)) != position:
@@ -70,10 +70,10 @@ class Sequencer:
             if key is not None:
                 txn.put(storage.ids, key, position)
             salt = salts[SALT_BYTES * len(records) :][:SALT_BYTES]
-            records.append(Record(position, salt + EVENT + id_.encode(errors="replace"), data))
+            records.append(LedgerRecord(position, salt + EVENT + id_.encode(errors="replace"), data))
         if new:
             time = max(head.time, *(each.time for each in new))
-            await storage.append(txn, Head(head.size, last.offset, time), records)
+            await storage.append(txn, TreeHead(head.size, last.offset, time), records)
 
     async def _id(self, event: Stored) -> str:
         """Return the id of an event, or nothing. No event may be left out, or hold up the others."""

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mappin
 
 from coterie.errors import CorruptData
 
-from .merkle import HASH, WIDTH, Edge, Span, Tile, consistency, root_of, roots_from
+from .merkle import HASH, WIDTH, LeafRange, RightEdge, Tile, consistency, root_of, roots_from
 
 __all__ = ["Tree", "key_of"]
 
@@ -17,7 +17,7 @@ def key_of(tile: Tile) -> str:
 
 
 class Tree:
-    """Reads tiles through `read`. Its owner keeps the size, and commits it together with what `Edge` appends.
+    """Reads tiles through `read`. Its owner keeps the size, and commits it together with what `RightEdge` appends.
 
     Since tiles only grow, those that are read after a size contain the tree of that size. All methods raise
     `CorruptData` if they do not. `name` and `hint` are for messages.
@@ -39,10 +39,10 @@ class Tree:
             raise self.tampered(f"hashes are missing from {key_of(tile)}")
         return hashes[:length]
 
-    async def edge(self, size: int) -> Edge:
-        return Edge(size, {each: await self.tile(each, size) for each in Edge.tiles_of(size)})
+    async def edge(self, size: int) -> RightEdge:
+        return RightEdge(size, {each: await self.tile(each, size) for each in RightEdge.tiles_of(size)})
 
-    async def hashes(self, spans: Sequence[Span]) -> list[bytes]:
+    async def hashes(self, spans: Sequence[LeafRange]) -> list[bytes]:
         """Return the hash of each subtree."""
         size = max((each.end for each in spans), default=0)
         needed = dict.fromkeys(tile for each in spans for tile, _ in each.parts())

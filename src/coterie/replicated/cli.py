@@ -14,8 +14,8 @@ from coterie import App, NodeConfig
 from coterie.errors import Unavailable
 from coterie.lowlevel import (
     Cell,
+    CliProgram,
     Map,
-    Program,
     command,
     connect,
     declare_map,
@@ -46,7 +46,7 @@ _MAX_EDGES = 20
 
 
 @command("maps copies")
-def list_copies(program: Program, name: str | None = None) -> None:
+def list_copies(program: CliProgram, name: str | None = None) -> None:
     """Show the nodes that copy maps and whether the engine has their changes, or each copy of the map NAME.
 
     "undelivered" counts the changes that a node has and the engine lacks, and "behind" the records that it

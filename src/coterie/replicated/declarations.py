@@ -21,7 +21,7 @@ from coterie import App, Item, MapChange
 from coterie.errors import Unsupported
 from coterie.lowlevel import DAY_S, Range, recorded, recording
 
-from .crdt import EMPTY, Entries, Mergeable
+from .crdt import EMPTY, CrdtEntries, Mergeable
 from .edge.extension import EdgesBlock
 from .large.block import LargeMapBlock
 from .merged.block import ReplicationBlock
@@ -42,7 +42,7 @@ class _KeyOperations(MergedMap[M]):
 
         if recording() is None:
             return self.kind.view(await self._read(access, stored, fresh=fresh))
-        return self.kind.view(Entries.decode(await recorded(f"get {self.name}", encoded, bytes, stored)))
+        return self.kind.view(CrdtEntries.decode(await recorded(f"get {self.name}", encoded, bytes, stored)))
 
     async def get_item(self, key: str) -> Item[M]:
         """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
@@ -116,7 +116,7 @@ class EventualMap(_KeyOperations[M]):
         found = recorded_scan(f"scan {self.name}", present, bytes, base + prefix, limit=limit)
         async with aclosing(found):
             async for stored, encoded in found:
-                yield Item(stored[len(base) :], self.kind.view(Entries.decode(encoded)), 0)
+                yield Item(stored[len(base) :], self.kind.view(CrdtEntries.decode(encoded)), 0)
 
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[M], None]:
         """Yield each change of the keys that start with `prefix`, beginning with the values that exist.
@@ -219,7 +219,9 @@ class CausalMap(MergedMap[M]):
         async with aclosing(found):
             async for stored, (encoded, token) in found:
                 needs.include(token)  # The rest of a replayed scan must not be older than its beginning.
-                yield SeenItem(stored[len(base) :], self.kind.view(Entries.decode(encoded)), 0, token=token)
+                yield SeenItem(
+                    stored[len(base) :], self.kind.view(CrdtEntries.decode(encoded)), 0, token=token
+                )
 
     async def watch(
         self, prefix: str = "", *, after: str | Iterable[str] = "", initial: bool = True
@@ -239,16 +241,16 @@ class CausalMap(MergedMap[M]):
         await self._write(access.after(needs), stored, edit, durable=durable)
         return (await self._written(EMPTY, needs)).token
 
-    async def _written(self, entries: Entries, needs: Dependencies) -> Seen[M]:
+    async def _written(self, entries: CrdtEntries, needs: Dependencies) -> Seen[M]:
         """Return the result of a write. A replay gets the same token, since it may have been passed on."""
 
-        async def result() -> Entries:
+        async def result() -> CrdtEntries:
             return entries
 
         return await self._seen(f"the token of {self.name}", result, needs)
 
     async def _seen(
-        self, step: str, read: Callable[[], Awaitable[Entries]], needs: Dependencies, *arguments: object
+        self, step: str, read: Callable[[], Awaitable[CrdtEntries]], needs: Dependencies, *arguments: object
     ) -> Seen[M]:
         async def encoded() -> tuple[bytes, str]:
             return (await read()).encode(), needs.token
@@ -256,7 +258,7 @@ class CausalMap(MergedMap[M]):
         if recording() is None:
             return Seen(self.kind.view(await read()), needs.token)
         entries, token = await recorded(step, encoded, tuple[bytes, str], *arguments)
-        return Seen(self.kind.view(Entries.decode(entries)), token)
+        return Seen(self.kind.view(CrdtEntries.decode(entries)), token)
 
 
 class LargeMap(_KeyOperations[M]):

@@ -45,7 +45,7 @@ GROUPS = {"services": "Call services, show their circuit breakers, and describe 
 _STREAM_S, _STREAM_ITEMS = 3.0, 20
 
 
-class Method(msgspec.Struct, frozen=True):
+class MethodInfo(msgspec.Struct, frozen=True):
     """A method such as `Shop.buy`, with the JSON Schema of its arguments."""
 
     method: str
@@ -56,7 +56,7 @@ class Method(msgspec.Struct, frozen=True):
     schema: dict[str, Any]
 
 
-class Reply(msgspec.Struct, frozen=True):
+class CallResult(msgspec.Struct, frozen=True):
     """The result of a call as JSON, or the first items of a stream."""
 
     values: list[str]
@@ -95,10 +95,10 @@ def signature_of(spec: MethodSpec) -> str:
 
 
 @query("services call")
-async def methods(runtime: Runtime) -> list[Method]:
+async def methods(runtime: Runtime) -> list[MethodInfo]:
     """Return what can be called."""
     return [
-        Method(
+        MethodInfo(
             name,
             signature_of(spec),
             spec.doc,
@@ -129,7 +129,7 @@ async def replies(app: Declarations, method: MethodSpec, arguments: Any) -> Asyn
     consequence="This is a real call with real effects. It runs as the app itself, so no rule restricts it.",
     done="{method} answered.",
 )
-async def call(runtime: Runtime, method: str, arguments: str = "{}") -> Reply:
+async def call(runtime: Runtime, method: str, arguments: str = "{}") -> CallResult:
     """Call a method with a JSON object of arguments. A stream is followed for 3 seconds, or 20 items."""
     app, clock = runtime.app, runtime.ports.clock
     spec, began, values = find_method(app, method), clock.monotonic(), []
@@ -143,7 +143,7 @@ async def call(runtime: Runtime, method: str, arguments: str = "{}") -> Reply:
     except TimeoutError:
         if not limit.expired():
             raise
-    return Reply(values, clock.monotonic() - began)
+    return CallResult(values, clock.monotonic() - began)
 
 
 class TrippedBreaker(msgspec.Struct, frozen=True):

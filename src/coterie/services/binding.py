@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from coterie.errors import Outcome, Unavailable
 from coterie.lowlevel import CURRENT, Call, Channels, Entropy, ErrorRegistry, Failure, Metadata, within
 
-from .dispatch import Dispatcher
+from .dispatch import CallDispatcher
 from .outcomes import too_late
 from .plans import MethodPlan, Plans
 from .quorums import Quorum, ask_quorum
-from .remote import FAIR_S, Directory, Pending, Remote
+from .remote import FAIR_S, Directory, PendingCall, Remote
 from .spec import MethodSpec, ServiceSpec
 
 __all__ = ["Send", "ServiceBinding", "callee"]
@@ -59,7 +59,7 @@ class ServiceBinding:
         self.deduplicates: bool = delegate is not None
         """Whether the service recognises every repeated call by its key."""
         self.spec = spec
-        self._dispatcher: Dispatcher | None = None
+        self._dispatcher: CallDispatcher | None = None
         self._delegate = delegate
         self._is_balanced = is_balanced
         self._directory = directory
@@ -84,7 +84,7 @@ class ServiceBinding:
         """Return the method, address and state of each breaker that is not closed."""
         return [(plan.method.target, *each) for plan in self.plans.values() for each in plan.router.tripped()]
 
-    def host(self, dispatcher: Dispatcher) -> None:
+    def host(self, dispatcher: CallDispatcher) -> None:
         """Let `dispatcher` answer the calls from now on, in process."""
         self._dispatcher = dispatcher
 
@@ -179,11 +179,11 @@ class ServiceBinding:
         metadata: Metadata | None,
         deadline: float,
         given: tuple[tuple[Any, ...], dict[str, Any]],
-    ) -> Pending:
+    ) -> PendingCall:
         until = min(deadline, self._time() + _PATIENCE_S)
         args, kwargs = given
         values = (*args, *kwargs.values()) if kwargs else args
-        return Pending(plan, *sent, metadata, deadline, until, plan.key(args, kwargs), values)
+        return PendingCall(plan, *sent, metadata, deadline, until, plan.key(args, kwargs), values)
 
     async def _send(
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float

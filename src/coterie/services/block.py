@@ -25,10 +25,10 @@ from coterie.lowlevel import (
     Family,
     Finding,
     Gateway,
+    HttpListener,
     Key,
-    Listener,
     MembershipBlock,
-    Question,
+    NodeRequest,
     Reading,
     Route,
     Runtime,
@@ -38,11 +38,11 @@ from coterie.lowlevel import (
 )
 
 from .binding import Send, ServiceBinding
-from .catalog import Catalog, services_of
+from .catalog import ServiceCatalog, services_of
 from .clients import ClientSpec
-from .contracts import Route as ClientRoute
+from .contracts import ClientRoute as ClientRoute
 from .directory import OFFER, Offer, ServiceDirectory
-from .dispatch import Dispatcher, Receiver
+from .dispatch import CallDispatcher, Receiver
 from .doctor import CHECKS, TROUBLE, policy_findings
 from .exports import ExportBlock
 from .fallbacks import Fallbacks
@@ -63,7 +63,7 @@ from .versions import offer_methods
 
 __all__ = ["BREAKERS", "ServiceBlock"]
 
-BREAKERS = Question[None, list[tuple[str, str, str]]]("breakers")
+BREAKERS = NodeRequest[None, list[tuple[str, str, str]]]("breakers")
 _STREAM_GRACE_S = 5.0
 """How long a draining node lets streams run before it ends them."""
 
@@ -84,14 +84,14 @@ class ServiceBlock(Extension):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self.catalog: Catalog = services_of(runtime.app)
+        self.catalog: ServiceCatalog = services_of(runtime.app)
         self._settings = runtime.config.of(ServiceSettings)
         membership = runtime.block(MembershipBlock)
         self.directory: ServiceDirectory = ServiceDirectory(
             membership.membership, lambda: membership.suspected
         )
         membership.on_change.append(self.directory.refresh)
-        self.dispatcher: Dispatcher | None = None
+        self.dispatcher: CallDispatcher | None = None
         """Answers calls to this node; None in a process that only calls, and before the node is prepared."""
         self.replies: Replies = Replies(
             runtime.ports.store,
@@ -207,7 +207,9 @@ class ServiceBlock(Extension):
         runtime, services = self.runtime, self.catalog.services
         instances = {name: await self._instance(spec) for name, spec in services.items()}
         observed = runtime.operations.observed("serve") or runtime.operations.is_restricted
-        self.dispatcher = runtime.bindings[Dispatcher] = (ObservedDispatcher if observed else Dispatcher)(
+        self.dispatcher = runtime.bindings[CallDispatcher] = (
+            ObservedDispatcher if observed else CallDispatcher
+        )(
             runtime.name,
             services,
             instances,
@@ -233,7 +235,7 @@ class ServiceBlock(Extension):
         served = ServiceRoutes(self.runtime, gateway)
         return {path: Route(answer) for path, answer in served.handlers().items()}
 
-    def listeners(self, gateway: Gateway) -> Mapping[str, Listener]:
+    def listeners(self, gateway: Gateway) -> Mapping[str, HttpListener]:
         if self._settings.grpc == "off":
             return {}
         with needs_extra():

@@ -11,10 +11,10 @@ from .clients import ClientSpec
 from .resilience import Listener, Policy
 from .spec import Admission, ServiceSpec
 
-__all__ = ["Catalog", "services_of"]
+__all__ = ["ServiceCatalog", "services_of"]
 
 
-class Catalog:
+class ServiceCatalog:
     """The services and clients of one app."""
 
     def __init__(self) -> None:
@@ -40,6 +40,6 @@ class Catalog:
         )
 
 
-def services_of(app: Declarations) -> Catalog:
+def services_of(app: Declarations) -> ServiceCatalog:
     """Return the services and clients that `app` declares."""
-    return app.state(Catalog)
+    return app.state(ServiceCatalog)

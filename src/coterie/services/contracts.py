@@ -11,9 +11,9 @@ import msgspec
 from coterie.errors import InvalidConfiguration
 from coterie.lowlevel import checked_name
 
-from .directory import Endpoint
+from .directory import ServiceEndpoint
 
-__all__ = ["VERSION", "Export", "Provider", "Route"]
+__all__ = ["VERSION", "ClientRoute", "Export", "Provider"]
 
 VERSION = r"[0-9]{1,6}\.[0-9]{1,6}"
 
@@ -47,10 +47,10 @@ class Provider(msgspec.Struct, frozen=True):
         _parse(self.version)
 
 
-class Route(Protocol):
+class ClientRoute(Protocol):
     """Leads a client to another app, or from an edge node to the centre, and not to this app's members."""
 
-    def endpoints(self, service: str) -> Sequence[Endpoint]:
+    def endpoints(self, service: str) -> Sequence[ServiceEndpoint]:
         """Return where `service` is answered."""
         ...
 

@@ -8,7 +8,7 @@ import msgspec
 
 from coterie.lowlevel import Announcement, Member, Membership, MemberState
 
-__all__ = ["OFFER", "Endpoint", "Offer", "ServiceDirectory"]
+__all__ = ["OFFER", "Offer", "ServiceDirectory", "ServiceEndpoint"]
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -24,7 +24,7 @@ class Offer(msgspec.Struct, frozen=True):
 OFFER: Announcement[Offer] = Announcement("services", Offer, Offer())
 
 
-class Endpoint(msgspec.Struct, frozen=True):
+class ServiceEndpoint(msgspec.Struct, frozen=True):
     """A node that takes calls to a service."""
 
     node: str
@@ -45,15 +45,15 @@ class ServiceDirectory:
     def __init__(self, membership: Membership, suspected: Callable[[], Collection[str]] = tuple) -> None:
         self._membership = membership
         self._suspected = suspected
-        self._serving: Mapping[str, Sequence[Endpoint]] | None = None
+        self._serving: Mapping[str, Sequence[ServiceEndpoint]] | None = None
 
     @property
-    def serving(self) -> Mapping[str, Sequence[Endpoint]]:
+    def serving(self) -> Mapping[str, Sequence[ServiceEndpoint]]:
         """The nodes that take calls, by service: another object whenever anything changes."""
         if self._serving is None:
-            found: dict[str, list[Endpoint]] = {}
+            found: dict[str, list[ServiceEndpoint]] = {}
             for member, offer in self._offers():
-                endpoint = Endpoint(
+                endpoint = ServiceEndpoint(
                     member.id, member.address, member.zone, offer.weight, member.id in self._suspected()
                 )
                 for service in offer.services:
@@ -74,7 +74,7 @@ class ServiceDirectory:
         """Read the view of the cluster again at the next use: many changes may come before that."""
         self._serving = None
 
-    def endpoints(self, service: str) -> Sequence[Endpoint]:
+    def endpoints(self, service: str) -> Sequence[ServiceEndpoint]:
         """Return the nodes that take calls to `service`."""
         return self.serving.get(service, ())
 

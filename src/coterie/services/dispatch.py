@@ -66,7 +66,7 @@ from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import FAULTS, MethodStatistics, call_families
 from .tracing import server_span, traced_answer, traced_items
 
-__all__ = ["Dispatcher", "Hosted", "Receiver"]
+__all__ = ["CallDispatcher", "Hosted", "Receiver"]
 
 _COME_BACK_S = 0.01
 """After this time a caller that was refused may try again: another node may have room at once."""
@@ -85,7 +85,7 @@ class Receiver(NamedTuple):
     receive: Callable[..., Awaitable[bytes]]
     """Takes the arguments by position, and returns the encoded reply."""
     forward: Callable[[MethodSpec, tuple[Any, ...], Call], Coroutine[Any, Any, Any]]
-    """Makes the calls of `Dispatcher.invoke`, which may belong on another node."""
+    """Makes the calls of `CallDispatcher.invoke`, which may belong on another node."""
 
 
 class Hosted:
@@ -119,7 +119,7 @@ Accepted = tuple[Hosted, Callable[[Buffer], tuple[Any, ...]]]
 """A method, and what reads the arguments of a call to it."""
 
 
-class Dispatcher:
+class CallDispatcher:
     """Answers calls to the services that a node hosts, wherever they come from.
 
     All calls run in `run`, whether they come over the wire, over HTTP or from code on the node itself, and
@@ -260,7 +260,7 @@ class Dispatcher:
             self._report(hosted, error, here)
             raise
         try:
-            return await Dispatcher.run(self, hosted, arguments, here, finish, limited=False)
+            return await CallDispatcher.run(self, hosted, arguments, here, finish, limited=False)
         finally:
             for limiter in hosted.limiters:
                 limiter.leave()

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from coterie.lowlevel import ENGINE_DOWN, DoctorCheck, DoctorChecks, Facts, Finding, Question, Runtime, listed
+from coterie.lowlevel import (
+    ENGINE_DOWN,
+    DoctorCheck,
+    DoctorChecks,
+    Facts,
+    Finding,
+    NodeRequest,
+    Runtime,
+    listed,
+)
 
 from .outcomes import OUTAGE_LOGGER
 from .resilience.events import PolicyEvent, PolicyEventKind
@@ -12,7 +21,7 @@ from .resilience.events import PolicyEvent, PolicyEventKind
 __all__ = ["CHECKS", "TROUBLE", "policy_findings"]
 
 
-TROUBLE = Question[None, list[PolicyEvent]]("policy trouble")
+TROUBLE = NodeRequest[None, list[PolicyEvent]]("policy trouble")
 
 _OF_CALLS = (
     *ENGINE_DOWN, "engine_was_away", "engine_slow", "node_silent", "partition", "node_flapping",

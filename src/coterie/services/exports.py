@@ -43,9 +43,9 @@ from coterie.lowlevel import (
 )
 
 from .catalog import services_of
-from .contracts import VERSION, Export, Provider, Route
-from .directory import Endpoint, ServiceDirectory
-from .dispatch import Dispatcher
+from .contracts import VERSION, ClientRoute, Export, Provider
+from .directory import ServiceDirectory, ServiceEndpoint
+from .dispatch import CallDispatcher
 from .settings import ServiceSettings
 
 __all__ = ["ExportBlock"]
@@ -71,7 +71,7 @@ class ExportBlock(Extension):
         for client in services_of(runtime.app).tuned:
             if client.provider is not None:
                 route = _Route(runtime, client.service.name, client.provider)
-                runtime.bindings[Route, client] = route
+                runtime.bindings[ClientRoute, client] = route
                 self._routes.append(route)
 
     async def open(self) -> None:
@@ -198,7 +198,7 @@ class _Guard:
         authorizer = self._runtime.app.authorizer
         if reason := authorizer.admit(who, "call", method):
             raise authorizer.denial(self._runtime.audit, who, "call", method, reason)
-        if (dispatcher := self._runtime.bindings.get(Dispatcher)) is not None and (
+        if (dispatcher := self._runtime.bindings.get(CallDispatcher)) is not None and (
             spec := dispatcher.method(method)
         ):
             try:
@@ -229,8 +229,8 @@ class _Route(Channels):
         ports = runtime.ports
         super().__init__(ports.wire)
         self.provider = provider
-        self.serving: Mapping[str, Sequence[Endpoint]] = {
-            service: tuple(Endpoint(each, each) for each in provider.addresses)
+        self.serving: Mapping[str, Sequence[ServiceEndpoint]] = {
+            service: tuple(ServiceEndpoint(each, each) for each in provider.addresses)
         }
         self._prefix = f"{runtime.app.name}>{provider.app}@{provider.version}/"
         self._members = Membership(

@@ -3,30 +3,30 @@
 from .binding import ServiceBinding, callee
 from .catalog import services_of
 from .clients import with_key
-from .contracts import Route
+from .contracts import ClientRoute
 from .declarations import check_class
-from .directory import Endpoint
+from .directory import ServiceEndpoint
 from .dispatch import Receiver
 from .exports import ExportBlock
 from .methods import method_of, typevars_of
 from .outcomes import Redirect, too_late
 from .plans import MethodPlan
-from .remote import Pending, Remote, stored_call
+from .remote import PendingCall, Remote, stored_call
 from .routing import Peer
 from .spec import MethodSpec, ServiceSpec, describe_method, names_in
 
 __all__ = [
-    "Endpoint",
+    "ClientRoute",
     "ExportBlock",
     "MethodPlan",
     "MethodSpec",
     "Peer",
-    "Pending",
+    "PendingCall",
     "Receiver",
     "Redirect",
     "Remote",
-    "Route",
     "ServiceBinding",
+    "ServiceEndpoint",
     "ServiceSpec",
     "callee",
     "check_class",

@@ -9,7 +9,7 @@ from typing import Any
 from coterie.lowlevel import CURRENT, Call, Operations
 
 from .binding import ServiceBinding
-from .dispatch import Dispatcher, Hosted
+from .dispatch import CallDispatcher, Hosted
 from .quorums import Quorum
 from .spec import MethodSpec
 
@@ -47,7 +47,7 @@ class ObservedBinding(ServiceBinding):
                     yield item
 
 
-class ObservedDispatcher(Dispatcher):
+class ObservedDispatcher(CallDispatcher):
     """Authorizes and reports each call that this node answers (`serve`), wherever it comes from."""
 
     def _authorize(self, method: MethodSpec, arguments: tuple[Any, ...], here: Call) -> None:

@@ -23,7 +23,7 @@ from coterie.errors import (
 )
 from coterie.lowlevel import Failure, cancel_and_wait, canonical
 
-from .remote import Pending, Remote, is_answer
+from .remote import PendingCall, Remote, is_answer
 from .routing import Peer
 from .spec import MethodSpec
 
@@ -93,7 +93,7 @@ class _Vote(NamedTuple):
         return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."
 
 
-async def ask_quorum(remote: Remote, call: Pending, quorum: Quorum) -> Any:
+async def ask_quorum(remote: Remote, call: PendingCall, quorum: Quorum) -> Any:
     """Ask `quorum.of` nodes, each once; return or raise the first answer that `quorum.agreeing` of them give.
 
     The nodes that have not answered by then are cancelled. Otherwise raises, with the answer of each node:
@@ -128,7 +128,7 @@ async def ask_quorum(remote: Remote, call: Pending, quorum: Quorum) -> Any:
     raise _undecided(call.plan.method, quorum, votes, peers)
 
 
-async def _vote(remote: Remote, call: Pending, peer: Peer) -> _Vote:
+async def _vote(remote: Remote, call: PendingCall, peer: Peer) -> _Vote:
     method = call.plan.method
     try:
         value = method.decode_result(await remote.attempt(call, peer))

@@ -32,7 +32,7 @@ from coterie.lowlevel import (
     fields_with_defaults,
 )
 
-from .directory import Endpoint
+from .directory import ServiceEndpoint
 from .plans import MethodPlan
 from .rescue import with_rescue
 from .resilience.events import PolicyEventKind
@@ -40,7 +40,7 @@ from .resilience.retry import next_attempt
 from .routing import Peer, Router
 from .spec import MethodSpec, names_in, with_names
 
-__all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer", "stored_call"]
+__all__ = ["FAIR_S", "Directory", "PendingCall", "Remote", "is_answer", "stored_call"]
 
 FAIR_S = 0.1
 """If an attempt with a timeout below this is not answered in time, the endpoint is not to blame."""
@@ -54,7 +54,7 @@ class Directory(Protocol):
     """The live endpoints of each service."""
 
     @property
-    def serving(self) -> Mapping[str, Sequence[Endpoint]]:
+    def serving(self) -> Mapping[str, Sequence[ServiceEndpoint]]:
         """The endpoints that take calls now, by service: another object whenever any of them changes.
 
         This must be quick, since every call reads it.
@@ -66,7 +66,7 @@ class Directory(Protocol):
         ...
 
 
-class Pending(msgspec.Struct, eq=False):
+class PendingCall(msgspec.Struct, eq=False):
     """A call under way, with the state of its attempts."""
 
     plan: MethodPlan
@@ -147,7 +147,7 @@ class Remote:
         self._entropy = entropy
         self._time = asyncio.get_running_loop().time
 
-    async def run(self, call: Pending) -> Any:
+    async def run(self, call: PendingCall) -> Any:
         """Make attempts until one succeeds or the call has failed; return its result or raise its error.
 
         The outcome of the error is `not_applied` only if that is true of all attempts.
@@ -159,7 +159,7 @@ class Remote:
                 error.outcome = Outcome.UNKNOWN
             raise
 
-    async def _run(self, call: Pending) -> Any:
+    async def _run(self, call: PendingCall) -> Any:
         plan = call.plan
         while True:
             peer = await self.find(call)
@@ -172,7 +172,7 @@ class Remote:
             if pause_s:
                 await asyncio.sleep(pause_s)
 
-    async def attempt(self, call: Pending, peer: Peer) -> Any:
+    async def attempt(self, call: PendingCall, peer: Peer) -> Any:
         """Make one attempt, count its end for the endpoint, and return the body of the reply."""
         plan, load, began = call.plan, peer.load, self._time()
         timeout_s, metadata = min(call.deadline - began, plan.attempt_timeout_s), call.metadata
@@ -192,7 +192,7 @@ class Remote:
         return reply
 
     def rescued(
-        self, attempt: Awaitable[Any], plan: MethodPlan, peer: Peer, call: Callable[[], Pending]
+        self, attempt: Awaitable[Any], plan: MethodPlan, peer: Peer, call: Callable[[], PendingCall]
     ) -> Awaitable[Any]:
         """Return `attempt`, which goes to another endpoint too if `peer` falls silent and that is safe."""
         if not plan.idempotent or len(plan.router.endpoints) < 2:
@@ -201,7 +201,7 @@ class Remote:
             attempt, lambda: self._rescue(call(), peer), self._channels.alarms, peer.address, is_answer
         )
 
-    async def _rescue(self, call: Pending, silent: Peer) -> Any:
+    async def _rescue(self, call: PendingCall, silent: Peer) -> Any:
         plan, now = call.plan, self._time()
         self.refresh(plan.router, now)
         other = plan.router.choose((silent.address,), now=now, chance=self._entropy.random(), key=call.key)
@@ -231,7 +231,7 @@ class Remote:
         else:
             plan.router.abandoned(peer, now, took_s)
 
-    def after(self, call: Pending, peer: Peer, error: Exception) -> float:
+    def after(self, call: PendingCall, peer: Peer, error: Exception) -> float:
         """Return how long to wait before the next attempt after one that failed; or raise its error."""
         idempotent = call.plan.idempotent
         if isinstance(error, Failure):
@@ -253,7 +253,7 @@ class Remote:
             raise error
         return pause_s
 
-    def _ask_another(self, call: Pending, peer: Peer, refusal: Failure) -> bool:
+    def _ask_another(self, call: PendingCall, peer: Peer, refusal: Failure) -> bool:
         """Return whether there is an endpoint left to ask, after one did not know the method or an argument.
 
         While a program is upgraded, its nodes are of two versions. If all are of an old one, the call is made
@@ -266,7 +266,7 @@ class Remote:
         return call.allow_unknown_defaults(refusal)
 
     @staticmethod
-    def give_up_or_retry(call: Pending, peer: Peer, error: Unavailable) -> None:
+    def give_up_or_retry(call: PendingCall, peer: Peer, error: Unavailable) -> None:
         """Let the call go to another endpoint if it certainly reached no node; else raise `error`.
 
         The policy does not count that as a retry, since the call has not cost any node work yet.
@@ -277,12 +277,12 @@ class Remote:
         call.tried.append(peer.address)
         call.count_attempt()
 
-    def after_refusal(self, call: Pending, peer: Peer, failure: Failure) -> None:
+    def after_refusal(self, call: PendingCall, peer: Peer, failure: Failure) -> None:
         """Let a stream that `peer` has refused go to another endpoint; raise any other failure."""
         if not failure.refused or not self._ask_another(call, peer, failure):
             raise self._errors.from_failure(failure) from None
 
-    def _retry_after_s(self, call: Pending, peer: Peer, error: Exception) -> float | None:
+    def _retry_after_s(self, call: PendingCall, peer: Peer, error: Exception) -> float | None:
         """Return the pause before the next attempt, or None if the policy allows none."""
         plan = call.plan
         if plan.retry is None:
@@ -315,7 +315,7 @@ class Remote:
             router.directory = serving
             router.update(serving.get(self._service, ()), now)
 
-    async def find(self, call: Pending) -> Peer:
+    async def find(self, call: PendingCall) -> Peer:
         """Return the endpoint for the next attempt.
 
         Waits for one until `call.until`, then raises `Unavailable` (not applied).
@@ -333,7 +333,7 @@ class Remote:
             call.wait_s = min(call.wait_s * 2, _POLL_AGAIN_S)
             await self._wait_changed(min(call.wait_s * (0.5 + self._entropy.random() / 2), call.until - now))
 
-    async def several(self, call: Pending, count: int) -> list[Peer]:
+    async def several(self, call: PendingCall, count: int) -> list[Peer]:
         """Return `count` different endpoints, the best first.
 
         Waits for them until `call.until`, then raises `Unavailable` (not applied).
@@ -371,7 +371,7 @@ class Remote:
         """Return the error that the other node has sent."""
         return self._errors.from_failure(failure)
 
-    def _no_endpoint(self, endpoints: Sequence[Endpoint], why: str) -> Unavailable:
+    def _no_endpoint(self, endpoints: Sequence[ServiceEndpoint], why: str) -> Unavailable:
         if endpoints:
             return Unavailable(
                 f"none of the {len(endpoints)} nodes that offer {self._service} can be reached"

@@ -13,16 +13,16 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 from coterie.lowlevel import Reading
 
-from .directory import Endpoint
+from .directory import ServiceEndpoint
 from .resilience import (
     Balancer,
+    BalancerTarget,
     Breaker,
     BreakerConfig,
     BreakerState,
     Loads,
     PolicyEventKind,
     PowerOfTwo,
-    Target,
 )
 from .resilience.balance import Load
 
@@ -83,22 +83,22 @@ class Router:
         self._breaker = breaker
         self._loads = Loads()
         self._tell = tell
-        self._targets: tuple[Target, ...] = ()
+        self._targets: tuple[BalancerTarget, ...] = ()
         self._peers: dict[str, Peer] = {}
         self._tripped: dict[str, Breaker] = {}
         """The breakers that are not closed, by address."""
         self._suspected: frozenset[str] = frozenset()
-        self.endpoints: Sequence[Endpoint] = ()
+        self.endpoints: Sequence[ServiceEndpoint] = ()
         """The endpoints of the last `update`."""
         self.directory: object = None
         """What the directory said of all services at the last `update`: another object once that changes."""
         self.only: Peer | None = None
         """The only endpoint, if there is just one: then there is nothing to choose."""
 
-    def update(self, endpoints: Sequence[Endpoint], now: float) -> None:
+    def update(self, endpoints: Sequence[ServiceEndpoint], now: float) -> None:
         """Set the endpoints of the service."""
         self.endpoints = endpoints
-        self._targets = tuple(Target(each.address, each.zone, each.weight) for each in endpoints)
+        self._targets = tuple(BalancerTarget(each.address, each.zone, each.weight) for each in endpoints)
         addresses = [each.address for each in endpoints]
         # A new node may have the address of a dead one.
         self._suspected = frozenset(each.address for each in endpoints if each.suspected).difference(
@@ -134,7 +134,7 @@ class Router:
         self, tried: Collection[str], *, now: float, chance: float, key: str | None = None
     ) -> Peer | None:
         """Return the endpoint to call, or None if all are in `tried`. `chance` is uniform in [0, 1)."""
-        targets: Sequence[Target] = self._targets
+        targets: Sequence[BalancerTarget] = self._targets
         if self._tripped:
             refusing = {address for address, breaker in self._tripped.items() if not breaker.would_admit(now)}
             # If all breakers are open, the fault is probably elsewhere, so no endpoint is avoided.

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 
 from coterie import Principal
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie.lowlevel import MembershipBlock, MemberState, Question, Runtime, fingerprint
+from coterie.lowlevel import MembershipBlock, MemberState, NodeRequest, Runtime, fingerprint
 
 from .directory import OFFER, Offer
 from .spec import ServiceSpec
 
 __all__ = ["offer_methods", "refer_to_other_versions"]
 
-_READS = Question[tuple[str, bytes | None, bool], bool]("reads")
+_READS = NodeRequest[tuple[str, bytes | None, bool], bool]("reads")
 """Whether a node has the method with a path such as `/Shop/buy`, and can read these arguments in JSON.
 
 For an anonymous caller, only the methods count that anyone may call.

@@ -19,7 +19,7 @@ from coterie._core.ports.annotations import signature_of
 from coterie._core.ports.ranges import Range
 from coterie.errors import InvalidConfiguration, NotRunning
 
-__all__ = ["Declared", "OutsideSystem", "Promise", "Simulation", "Workload"]
+__all__ = ["OutsideSystem", "Promise", "Simulation", "SimulationDeclarations", "Workload"]
 
 W = TypeVar("W", bound=Callable[..., object])
 A = TypeVar("A", bound=ASGIApp | Callable[[], ASGIApp])
@@ -61,7 +61,7 @@ class OutsideSystem(msgspec.Struct, frozen=True, kw_only=True):
     ports: tuple[int, ...]
 
 
-class Declared:
+class SimulationDeclarations:
     """All that `Simulation` has declared for one app. It is `app.state(Declared)`."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ class Simulation:
     """
 
     def __init__(self, app: Declarations) -> None:
-        self._declared = app.state(Declared)
+        self._declared = app.state(SimulationDeclarations)
 
     def simulated_database(self, function: S) -> S:
         """Declare what creates the program's tables and first rows for `coterie sim`.

@@ -14,9 +14,9 @@ import msgspec
 
 from coterie._core.kernel import StepRecord
 from coterie._core.node import App
-from coterie._core.work.workflows import Head, Runs, Status, Workflow
+from coterie._core.work.workflows import RunHead, Runs, Status, Workflow
 from coterie._core.work.workflows.history import read_run
-from coterie._core.work.workflows.records import Cause, Detail, encode, read_detail
+from coterie._core.work.workflows.records import Cause, StepDetail, encode, read_detail
 from coterie._core.work.workflows.replay import replay
 from coterie.errors import InvalidArgument, Outcome
 
@@ -39,7 +39,7 @@ class RecordedError(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     after_effect: bool = False
 
 
-class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ReplayedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A step, a sleep, a wait or an undo."""
 
     position: str
@@ -67,7 +67,7 @@ class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     began: float
     patches: tuple[str, ...] = ()
     arguments: Any
-    steps: tuple[RecordedStep, ...]
+    steps: tuple[ReplayedStep, ...]
     error: RecordedError | None = None
     """Why it is being undone, or was."""
 
@@ -100,9 +100,9 @@ async def record_run(runs: Runs, path: str) -> RecordedRun:
     )
 
 
-def _step(position: str, record: StepRecord) -> RecordedStep:
+def _step(position: str, record: StepRecord) -> ReplayedStep:
     detail = read_detail(record.detail)
-    return RecordedStep(
+    return ReplayedStep(
         position=position,
         name=record.name,
         at=detail.at,
@@ -175,7 +175,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
             step.name,
             _encoded(step.result),
             encode(
-                Detail(
+                StepDetail(
                     step.at,
                     bytes.fromhex(step.arguments),
                     _cause(step.error),
@@ -188,7 +188,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
         )
         for step in run.steps
     }
-    head = Head(
+    head = RunHead(
         workflow=run.workflow,
         id=id_,
         status=run.status,

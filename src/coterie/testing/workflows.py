@@ -20,7 +20,7 @@ from coterie._core.ports.system import SystemClock
 from coterie._core.state.strong.deadlines import without_deadline
 from coterie._core.work.workflows import Runner, Runs, Signal, Status, Workflow
 from coterie._core.work.workflows.history import Filter, find_runs
-from coterie._core.work.workflows.options import Options
+from coterie._core.work.workflows.options import RunOptions
 from coterie._core.work.workflows.updates import Update
 from coterie.errors import Conflict, CoterieError, InvalidArgument
 
@@ -197,7 +197,7 @@ class _Trial(Cluster):
     async def _run(self) -> Any:
         """Start the run unless it has started, and return its result."""
         workflow = self._workflow
-        start = workflow.to_start(self._args, {}, Options(id=_ID, queue=workflow.queue), None, _ID)
+        start = workflow.to_start(self._args, {}, RunOptions(id=_ID, queue=workflow.queue), None, _ID)
         # Each trial has an empty engine. So the id is new, and `step_key()` is the same in all of them.
         await workflow.runs().start(msgspec.structs.replace(start, is_unique=True))
         return await workflow.handle(_ID).result()

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
-from coterie.lowlevel import OutputRow, Program, command, echo, pick, print_json, print_rows
+from coterie.lowlevel import CliProgram, OutputRow, command, echo, pick, print_json, print_rows
 
 from .coordinator import Coordinator, GlobalTransaction
 
@@ -19,12 +19,12 @@ T = TypeVar("T")
 GROUPS = {"data in-doubt": "Show the transactions over several databases that have yet to end."}
 
 
-def _run(program: Program, body: Callable[[Coordinator], Awaitable[T]]) -> T:
+def _run(program: CliProgram, body: Callable[[Coordinator], Awaitable[T]]) -> T:
     return program.run(lambda runtime: body(runtime.bindings[Coordinator]))
 
 
 @command("data in-doubt list")
-def list_transactions(program: Program) -> None:
+def list_transactions(program: CliProgram) -> None:
     """List the transactions in doubt, and what keeps them. Times are UTC.
 
     It also asks the databases for transactions of this app that nobody here knows.
@@ -64,7 +64,7 @@ def _row(id_: str, record: GlobalTransaction) -> OutputRow:
 
 
 @command("data in-doubt forget", acts=True)
-def forget(program: Program, id: str) -> None:  # noqa: A002 - the log line names it so
+def forget(program: CliProgram, id: str) -> None:  # noqa: A002 - the log line names it so
     """Forget the transaction ID, which somebody had ended by hand in one database. Repair the data first.
 
     Examples:

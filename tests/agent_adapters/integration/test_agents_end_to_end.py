@@ -23,7 +23,7 @@ from pydantic_ai.mcp import MCPToolset
 
 from coterie import App, receive
 from coterie.agents.openai import durable
-from coterie.agents.pydantic_ai import Durability
+from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.testing import Cluster
 
 pytestmark = pytest.mark.slow
@@ -46,7 +46,9 @@ async def test_a_replay_does_not_call_an_mcp_tool_again(tmp_path: Path, framewor
     server = agents.mcp.MCPServerStdio(
         {"command": sys.executable, "args": arguments}, client_session_timeout_seconds=60
     )
-    one = pydantic_ai.Agent(pydantic_model(script), name="a", toolsets=[toolset], capabilities=[Durability()])
+    one = pydantic_ai.Agent(
+        pydantic_model(script), name="a", toolsets=[toolset], capabilities=[CoterieDurability()]
+    )
     other = durable(agents.Agent("a", model=openai_model(script), mcp_servers=[server]))
 
     @app.workflow

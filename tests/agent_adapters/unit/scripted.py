@@ -12,7 +12,7 @@ from agents.testing import ModelCall, ModelStep, ScriptedModel, assistant_messag
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from coterie.agents.openai import durable
-from coterie.agents.pydantic_ai import Durability
+from coterie.agents.pydantic_ai import CoterieDurability
 
 Turn = tuple[str, Sequence[tuple[str, dict[str, Any]]]]
 Script = Callable[[list[str]], Turn]
@@ -59,7 +59,7 @@ def on_pydantic_ai(script: Script, functions: Sequence[Any], prompt: str = "", /
         name="support",
         tools=functions,
         instructions=lambda: prompt,
-        capabilities=[Durability(**options)],
+        capabilities=[CoterieDurability(**options)],
     )
 
     async def ask() -> str:

@@ -23,7 +23,7 @@ from coterie import App, Retry, receive
 from coterie._core.kernel import read_all
 from coterie.agents import ToolOptions
 from coterie.agents.openai import durable
-from coterie.agents.pydantic_ai import Durability
+from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import Cancelled, InvalidConfiguration, Parked, RemoteError
 from coterie.testing import Cluster, run_workflow
 
@@ -323,7 +323,7 @@ async def test_the_run_fails_if_all_fallback_models_do() -> None:
         raise ModelHTTPError(500, "model")
 
     model = FallbackModel(pydantic_model(script), pydantic_model(script))
-    agent = pydantic_ai.Agent(model, name="support", capabilities=[Durability(retry=QUICKLY)])
+    agent = pydantic_ai.Agent(model, name="support", capabilities=[CoterieDurability(retry=QUICKLY)])
     chat = in_a_workflow(app := App("agent"), lambda: agent.run("Hello"))
     async with Cluster(app, nodes=1):
         with pytest.raises(RemoteError, match="All models"):

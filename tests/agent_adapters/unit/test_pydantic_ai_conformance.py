@@ -13,7 +13,7 @@ from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 from coterie import App, Retry, receive
 from coterie._core.work.workflows.history import read_run
 from coterie._core.work.workflows.records import read_detail, step_numbers
-from coterie.agents.pydantic_ai import Durability
+from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import CoterieError
 from coterie.testing import Cluster
 
@@ -36,8 +36,8 @@ class Engine:
 
     name = "Coterie"
 
-    def durability(self) -> Durability[None]:
-        return Durability(retry=Retry(attempts=1))
+    def durability(self) -> CoterieDurability[None]:
+        return CoterieDurability(retry=Retry(attempts=1))
 
     async def run(self, agent: Agent[None, str], prompt: str) -> EngineRun:
         agents.append(agent)

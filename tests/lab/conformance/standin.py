@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from coterie._core.engines.memory.log import MemoryLog
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.ports import Durability, Log, LogGuarantees, Scope, Store, StoreGuarantees
+from coterie._core.ports import Durability, Log, LogGuarantees, SharingScope, Store, StoreGuarantees
 from coterie._core.ports.system import SystemClock
 
 
@@ -49,7 +49,7 @@ class DiskStore(MemoryStore):
 
     @property
     def guarantees(self) -> StoreGuarantees:
-        return replace(super().guarantees, durability=Durability.PROCESS_CRASH, scope=Scope.MACHINE)
+        return replace(super().guarantees, durability=Durability.PROCESS_CRASH, scope=SharingScope.MACHINE)
 
     async def close(self) -> None:
         self._closed = True
@@ -70,7 +70,7 @@ class DiskLog(MemoryLog):
 
     @property
     def guarantees(self) -> LogGuarantees:
-        return replace(super().guarantees, durability=Durability.PROCESS_CRASH, scope=Scope.MACHINE)
+        return replace(super().guarantees, durability=Durability.PROCESS_CRASH, scope=SharingScope.MACHINE)
 
 
 class DiskStores:

@@ -11,7 +11,7 @@ import pytest
 from coterie import App, CoterieError, deadline
 from coterie._core.gateway.admin.diagnosis import Finding
 from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.node_requests import TIMEOUT_S
 from coterie._core.node import NodeConfig, connect
 from coterie.actors import Actor, actor
 from coterie.services import client, service

@@ -17,7 +17,7 @@ from coterie import App, Transaction, step
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.tcp import TcpWire, WireConfig
 from coterie._core.kernel.members import Member, members_of
-from coterie._core.kernel.questions import PING
+from coterie._core.kernel.node_requests import PING
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import current
 from coterie._core.ports.store import Commit, Put

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.testing.simulation import Request, Target, Verdict, run_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, run_pinned
 
 FILE = Path(__file__).parent / "library_scenarios.py"
 
@@ -24,6 +24,6 @@ FILE = Path(__file__).parent / "library_scenarios.py"
 )
 def test_libraries(scenario: str, library: str) -> None:
     import_module(library)
-    first, second = (run_pinned(Target(f"{FILE}:{scenario}"), Request(seed=1)) for _ in range(2))
+    first, second = (run_pinned(Target(f"{FILE}:{scenario}"), UniverseRequest(seed=1)) for _ in range(2))
     assert first.verdict is Verdict.OK, f"{first.message}\n{first.detail}\n{first.output}"
     assert first.digest == second.digest

@@ -11,7 +11,7 @@ import pytest
 
 from coterie.testing.simulation.errors import BudgetExhausted, Deadlock
 from coterie.testing.simulation.loop.loop import VirtualLoop
-from coterie.testing.simulation.loop.scope import Scope, drop, hold
+from coterie.testing.simulation.loop.scope import ProcessScope, drop, hold
 from coterie.testing.simulation.tape import Tape
 from coterie.testing.simulation.trace import Trace
 
@@ -143,7 +143,7 @@ def test_exceptions_of_callbacks_harm_no_other_and_are_kept() -> None:
 def test_an_exception_handler_belongs_to_its_scope() -> None:
     loop = VirtualLoop()
     seen: list[str] = []
-    scope = Scope("a")
+    scope = ProcessScope("a")
 
     async def main() -> None:
         with loop.within(scope):
@@ -158,7 +158,7 @@ def test_an_exception_handler_belongs_to_its_scope() -> None:
 
 
 def in_scope(
-    loop: VirtualLoop, scope: Scope, function: Callable[[], Coroutine[Any, Any, Any]]
+    loop: VirtualLoop, scope: ProcessScope, function: Callable[[], Coroutine[Any, Any, Any]]
 ) -> asyncio.Task[Any]:
     with loop.within(scope):
         return loop.create_task(function())
@@ -166,7 +166,7 @@ def in_scope(
 
 def test_scopes_are_inherited_by_tasks_timers_and_futures() -> None:
     loop = VirtualLoop()
-    scope = Scope("a")
+    scope = ProcessScope("a")
     seen: list[str] = []
 
     async def child() -> None:
@@ -190,7 +190,7 @@ def test_scopes_are_inherited_by_tasks_timers_and_futures() -> None:
 
 def test_a_killed_scope_runs_no_finally_and_a_paused_one_goes_on_where_it_was() -> None:
     loop = VirtualLoop()
-    killed, paused = Scope("killed"), Scope("paused")
+    killed, paused = ProcessScope("killed"), ProcessScope("paused")
     seen: list[str] = []
     tasks: list[asyncio.Task[Any]] = []
 
@@ -230,7 +230,7 @@ def interleaving(seed: int) -> tuple[list[str], str]:
             await asyncio.sleep(0)
 
     async def main() -> None:
-        await asyncio.gather(*(in_scope(loop, Scope(name), work) for name in "abc"))
+        await asyncio.gather(*(in_scope(loop, ProcessScope(name), work) for name in "abc"))
 
     run(main(), loop)
     return seen, loop.digest()
@@ -283,7 +283,7 @@ def test_marks_enter_the_trace_and_are_kept_on_demand() -> None:
 
 def test_a_dropped_async_generator_is_closed_in_its_own_scope() -> None:
     loop = VirtualLoop()
-    scope = Scope("a")
+    scope = ProcessScope("a")
     closed: list[str] = []
 
     async def generate() -> Any:

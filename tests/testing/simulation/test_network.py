@@ -11,7 +11,7 @@ import pytest
 
 from coterie.errors import InvalidArgument
 from coterie.testing.simulation import Conditions, World, run
-from coterie.testing.simulation.network.links import Link
+from coterie.testing.simulation.network.links import NetworkLink
 from coterie.testing.simulation.network.tcp import GIVE_UP_S, WINDOW
 from coterie.testing.simulation.tape import Tape
 
@@ -455,7 +455,7 @@ def test_a_connect_that_is_cancelled_leaves_no_connection_at_either_end(after_s:
 def test_a_datagram_that_is_sent_into_a_cut_is_lost_even_if_the_cut_is_mended_before_it_would_arrive() -> (
     None
 ):
-    link = Link("a", "b", Conditions(latency_s=(1.0, 1.0)), Tape(1).stream("link"))
+    link = NetworkLink("a", "b", Conditions(latency_s=(1.0, 1.0)), Tape(1).stream("link"))
     assert link.datagram(5.0, 100) == (6.0,)
     link.cut = True
     assert link.datagram(5.0, 100) == ()

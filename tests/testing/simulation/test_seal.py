@@ -22,7 +22,7 @@ import psycopg
 import psycopg2
 import pytest
 
-from coterie.testing.simulation import Refused, Request, Result, Verdict, World, run
+from coterie.testing.simulation import Refused, Result, UniverseRequest, Verdict, World, run
 from coterie.testing.simulation.host.patches import outside
 from coterie.testing.simulation.host.seal import connect_own
 from coterie.testing.simulation.universes.forks import run_forked, run_sealed
@@ -72,7 +72,7 @@ def attempt(function: Callable[[], object]) -> Callable[[World], object]:
 
 
 def forked(function: Callable[[], object]) -> Result:
-    return run_forked(attempt(function), Request(seed=0))  # type: ignore[arg-type]
+    return run_forked(attempt(function), UniverseRequest(seed=0))  # type: ignore[arg-type]
 
 
 def assert_refused(result: Result, what: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from coterie.testing.simulation import Edits, Request, Result, Shrunk, Verdict, shrink
+from coterie.testing.simulation import Edits, Result, Shrunk, UniverseRequest, Verdict, shrink
 from coterie.testing.simulation.storms import Fired
 from coterie.testing.simulation.tape import Edit, Tape
 from coterie.testing.simulation.universes.shrink import runs_of
@@ -16,7 +16,7 @@ NOISE = ("link/a>b", "link/b>a", "disk/a")
 def shrunk_by(breaks: Callable[[frozenset[str]], bool], budget: int = 200) -> Shrunk:
     """Shrink a universe that is violated if `breaks` says so of the streams that are not calm."""
 
-    def run(request: Request) -> Result:
+    def run(request: UniverseRequest) -> Result:
         active = frozenset(label for label in (*FAULTS, *NOISE) if request.edits.find(label) is None)
         # A fault of which some draws are calm happens all the same.
         happens = [
@@ -31,7 +31,7 @@ def shrunk_by(breaks: Callable[[frozenset[str]], bool], budget: int = 200) -> Sh
             labels=(*FAULTS, *NOISE),
         )
 
-    return shrink(run, run(Request(seed=1, edits=Edits())), budget=budget)
+    return shrink(run, run(UniverseRequest(seed=1, edits=Edits())), budget=budget)
 
 
 def labels(shrunk: Shrunk) -> set[str]:
@@ -57,7 +57,7 @@ def test_the_budget_holds_to_the_end() -> None:
 
 
 def test_an_aimed_fault_moves_up_when_the_runs_before_it_are_removed() -> None:
-    def run(request: Request) -> Result:
+    def run(request: UniverseRequest) -> Result:
         """Each run visits one site. It breaks if a long fault hits the run 20."""
         tape, visits, fired = Tape(request.seed, request.edits), 0, list[Fired]()
         for number in range(30):
@@ -69,5 +69,5 @@ def test_an_aimed_fault_moves_up_when_the_runs_before_it_are_removed() -> None:
         verdict = Verdict.VIOLATED if fired else Verdict.OK
         return Result(seed=1, edits=request.edits, verdict=verdict, fired=tuple(fired), labels=tape.labels)
 
-    failing = run(Request(seed=1, edits=Edits({"aim/commit/21": Edit(None, {0: 0.0, 1: 0.999})})))
+    failing = run(UniverseRequest(seed=1, edits=Edits({"aim/commit/21": Edit(None, {0: 0.0, 1: 0.999})})))
     assert runs_of(shrink(run, failing).result) == ["run/clerk/20"]

@@ -22,7 +22,16 @@ from typing import Any
 import pytest
 
 from coterie import App
-from coterie.testing.simulation import Refused, Request, Settings, Target, Verdict, World, run, run_pinned
+from coterie.testing.simulation import (
+    Refused,
+    Target,
+    UniverseRequest,
+    UniverseSettings,
+    Verdict,
+    World,
+    run,
+    run_pinned,
+)
 
 FILE = str(Path(__file__).resolve())
 
@@ -268,7 +277,7 @@ def test_sets_of_any_objects_have_one_order_everywhere(
         (tmp_path / name).mkdir()
         monkeypatch.chdir(tmp_path / name)
         monkeypatch.setenv("SOME_VARIABLE", name * 20)
-        result = run_pinned(Target(f"{FILE}:sets"), Request(seed=1))
+        result = run_pinned(Target(f"{FILE}:sets"), UniverseRequest(seed=1))
         assert result.verdict is Verdict.OK, result.detail
         orders.append(result.value)
     assert orders[0] == orders[1]
@@ -290,7 +299,7 @@ async def spins(world: World) -> None:
 
 @pytest.mark.slow
 def test_a_universe_that_hangs_says_where_each_task_is() -> None:
-    result = run_pinned(Target(f"{FILE}:spins"), Request(seed=1), Settings(timeout_s=0.5))
+    result = run_pinned(Target(f"{FILE}:spins"), UniverseRequest(seed=1), UniverseSettings(timeout_s=0.5))
     assert (result.verdict, result.promise) == (Verdict.CRASHED, "hung")
     assert "computes_for_ever" in result.message
     assert "on busy" in result.message

@@ -18,7 +18,16 @@ import httpx
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
-from coterie.testing.simulation import Request, Settings, Target, Verdict, World, run, run_forked, run_pinned
+from coterie.testing.simulation import (
+    Target,
+    UniverseRequest,
+    UniverseSettings,
+    Verdict,
+    World,
+    run,
+    run_forked,
+    run_pinned,
+)
 from coterie.testing.simulation.host.patches import outside
 
 SHARED_POOL = ThreadPoolExecutor(1)
@@ -169,7 +178,9 @@ async def spinning(world: World) -> None:
 @pytest.mark.slow
 def test_a_thread_that_never_yields_is_reported_with_its_line() -> None:
     result = run_pinned(
-        Target(f"{Path(__file__).resolve()}:spinning"), Request(seed=0), Settings(timeout_s=0.3)
+        Target(f"{Path(__file__).resolve()}:spinning"),
+        UniverseRequest(seed=0),
+        UniverseSettings(timeout_s=0.3),
     )
     assert result.verdict is Verdict.CRASHED
     assert "on a: " in result.message
@@ -188,4 +199,4 @@ def test_a_fork_does_not_take_its_threads_for_the_frozen_ones_of_an_earlier_univ
         await world.wait("a")
 
     run(scenario)
-    assert run_forked(scenario, Request(seed=0), Settings(timeout_s=5)).verdict is Verdict.OK
+    assert run_forked(scenario, UniverseRequest(seed=0), UniverseSettings(timeout_s=5)).verdict is Verdict.OK

@@ -16,7 +16,13 @@ from coterie.testing.simulation.universes.finding import investigate
 from coterie.testing.simulation.universes.fork_server import Target, explore_pinned, run_pinned
 from coterie.testing.simulation.universes.forks import explore, run_forked
 from coterie.testing.simulation.universes.shrink import shrink
-from coterie.testing.simulation.universes.universe import Request, Result, Settings, Verdict, run_universe
+from coterie.testing.simulation.universes.universe import (
+    Result,
+    UniverseRequest,
+    UniverseSettings,
+    Verdict,
+    run_universe,
+)
 from coterie.testing.simulation.world import CLASSES, swarm
 
 from . import scenarios
@@ -29,13 +35,13 @@ def target(name: str, *arguments: Any) -> Target:
 
 
 def pinned(name: str, count: int, **options: Any) -> dict[int, Result]:
-    requests = [Request(seed=seed) for seed in range(count)]
+    requests = [UniverseRequest(seed=seed) for seed in range(count)]
     return {each.seed: each for each in explore_pinned(target(name), requests, jobs=2, **options)}
 
 
 def test_results_say_what_came_of_a_universe() -> None:
     ok, violated, crashed, unknown = (
-        run_universe(each, Request(seed=1))
+        run_universe(each, UniverseRequest(seed=1))
         for each in (
             scenarios.all_is_well,
             scenarios.fails_an_assertion,
@@ -51,7 +57,7 @@ def test_results_say_what_came_of_a_universe() -> None:
     assert (crashed.verdict, crashed.message) == (Verdict.CRASHED, "KeyError: 'missing'")
     assert "scenarios.py" in crashed.detail
     assert unknown.verdict is Verdict.INCONCLUSIVE
-    there = run_universe(scenarios.fails_an_assertion_on_a_host, Request(seed=1))
+    there = run_universe(scenarios.fails_an_assertion_on_a_host, UniverseRequest(seed=1))
     assert (there.verdict, there.message) == (Verdict.VIOLATED, "this is another host")
 
 
@@ -62,15 +68,15 @@ def test_a_universe_that_never_ends_in_virtual_time_is_ended() -> None:
         while True:
             await asyncio.sleep(1)
 
-    result = run_universe(waits, Request(seed=1), Settings(max_time_s=100))
+    result = run_universe(waits, UniverseRequest(seed=1), UniverseSettings(max_time_s=100))
     assert (result.verdict, result.promise) == (Verdict.CRASHED, "BudgetExhausted")
 
 
 @pytest.mark.slow
 def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() -> None:
-    requests = [Request(seed=1)]
+    requests = [UniverseRequest(seed=1)]
     assert run_forked(scenarios.dies, requests[0]).promise == "died"
-    hung = run_forked(scenarios.hangs, requests[0], Settings(timeout_s=0.5))
+    hung = run_forked(scenarios.hangs, requests[0], UniverseSettings(timeout_s=0.5))
     assert (hung.verdict, hung.promise) == (Verdict.CRASHED, "hung")
     ok = run_forked(scenarios.all_is_well, requests[0])
     assert (ok.verdict, ok.value, ok.output) == (Verdict.OK, "value", "printed\n")
@@ -80,20 +86,23 @@ def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() ->
 
 @pytest.mark.slow
 def test_a_universe_that_hangs_is_not_run_again() -> None:
-    runs: list[Request] = []
+    runs: list[UniverseRequest] = []
 
-    def run(request: Request) -> Result:
+    def run(request: UniverseRequest) -> Result:
         runs.append(request)
-        return run_forked(scenarios.hangs, request, Settings(timeout_s=0.2))
+        return run_forked(scenarios.hangs, request, UniverseSettings(timeout_s=0.2))
 
-    finding = investigate(run, run(Request(seed=1)), budget=200)
+    finding = investigate(run, run(UniverseRequest(seed=1)), budget=200)
     assert (finding.result.promise, len(runs)) == ("hung", 1)
 
 
 @pytest.mark.slow
 def test_leaving_the_iterator_ends_what_is_under_way() -> None:
     results: Iterator[Result] = explore(
-        scenarios.hangs, [Request(seed=seed) for seed in range(4)], Settings(timeout_s=0.3), jobs=2
+        scenarios.hangs,
+        [UniverseRequest(seed=seed) for seed in range(4)],
+        UniverseSettings(timeout_s=0.3),
+        jobs=2,
     )
     assert next(results).promise == "hung"
     results.close()  # type: ignore[attr-defined]
@@ -112,26 +121,28 @@ def test_universes_are_the_same_in_every_interpreter() -> None:
 
 @pytest.mark.slow
 def test_the_hash_seed_is_pinned_in_a_fork_server() -> None:
-    first, second = (run_pinned(target("depends_on_the_hash_seed"), Request(seed=1)) for _ in range(2))
+    first, second = (
+        run_pinned(target("depends_on_the_hash_seed"), UniverseRequest(seed=1)) for _ in range(2)
+    )
     assert first.value == second.value
     assert first.digest == second.digest
 
 
 @pytest.mark.slow
 def test_a_target_may_be_made_by_a_function() -> None:
-    assert run_pinned(target("made", "an answer"), Request(seed=1)).value == "an answer"
+    assert run_pinned(target("made", "an answer"), UniverseRequest(seed=1)).value == "an answer"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["nothing", f"{FILE}:nothing", "no_such_module:x", "no_such_file.py:x"])
 def test_a_target_that_is_not_there_is_named(name: str) -> None:
     with pytest.raises(InvalidArgument, match=r"nothing|no_such"):
-        run_pinned(Target(name), Request(seed=1))
+        run_pinned(Target(name), UniverseRequest(seed=1))
 
 
 @pytest.fixture(scope="module")
 def failing() -> Result:
-    for result in explore(scenarios.forgetful, (Request(seed=seed) for seed in range(500)), jobs=2):
+    for result in explore(scenarios.forgetful, (UniverseRequest(seed=seed) for seed in range(500)), jobs=2):
         if result.verdict is Verdict.VIOLATED and len(result.fired) > 3:
             return result
     raise AssertionError("no universe has failed")
@@ -147,16 +158,16 @@ def test_a_failure_is_shrunk_to_the_one_fault_that_matters(failing: Result) -> N
     assert "db" in shrunk.result.fired[0].what
     again = run_forked(
         scenarios.forgetful,
-        Request(seed=failing.seed, edits=Edits.from_json(shrunk.result.edits.to_json())),
+        UniverseRequest(seed=failing.seed, edits=Edits.from_json(shrunk.result.edits.to_json())),
     )
     assert again.digest == shrunk.result.digest
     assert again.fired == shrunk.result.fired
 
 
 def test_shrinking_keeps_to_its_budget_and_to_the_promise(failing: Result) -> None:
-    runs: list[Request] = []
+    runs: list[UniverseRequest] = []
 
-    def never(request: Request) -> Result:
+    def never(request: UniverseRequest) -> Result:
         runs.append(request)
         return run_universe(scenarios.fails_an_assertion, request)
 
@@ -166,13 +177,13 @@ def test_shrinking_keeps_to_its_budget_and_to_the_promise(failing: Result) -> No
 
 
 def test_a_good_universe_is_not_shrunk() -> None:
-    result = run_universe(scenarios.all_is_well, Request(seed=1))
+    result = run_universe(scenarios.all_is_well, UniverseRequest(seed=1))
     assert shrink(lambda request: result, result).runs == 0
 
 
 @pytest.mark.slow
 def test_a_recording_does_not_change_what_happens(failing: Result) -> None:
-    request = Request(seed=failing.seed, record=10_000)
+    request = UniverseRequest(seed=failing.seed, record=10_000)
     recorded = run_forked(scenarios.forgetful, request)
     assert recorded.digest == failing.digest
     kinds = {event.kind for event in recorded.record}

@@ -15,7 +15,7 @@ from ..kernel.membership import MembershipBlock
 from ..node import App
 from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
-from .generator import Program, command
+from .generator import CliProgram, command
 from .options import no_node
 from .output import pick, print_json, print_rows
 
@@ -38,7 +38,7 @@ def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
 
 @command("security api-keys create", acts=True)
 def create(
-    program: Program,
+    program: CliProgram,
     name: str,
     *,
     roles: Roles = (),
@@ -58,7 +58,7 @@ def create(
 
 
 @command("security api-keys list")
-def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
+def list_keys(program: CliProgram, *, sessions: _Sessions = False) -> None:
     """List the keys. Times are UTC; the last use may be an hour behind.
 
     Examples:
@@ -81,7 +81,7 @@ def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
 
 
 @command("security api-keys revoke", acts=True)
-def revoke(program: Program, id: _KeyId, *, sessions: _Sessions = False) -> None:  # noqa: A002
+def revoke(program: CliProgram, id: _KeyId, *, sessions: _Sessions = False) -> None:  # noqa: A002
     """Revoke a key. All nodes refuse it from the next request on.
 
     Examples:
@@ -92,7 +92,7 @@ def revoke(program: Program, id: _KeyId, *, sessions: _Sessions = False) -> None
 
 
 @command("security login", acts=True)
-def login(program: Program, name: str, *, roles: Roles = (), url: str = "") -> None:
+def login(program: CliProgram, name: str, *, roles: Roles = (), url: str = "") -> None:
     """Print a link that logs a browser in as user:NAME. It works once, within ten minutes.
 
     Nodes accept it if coterie.toml has login = true in [gateway]. The user may see the gateway's pages.

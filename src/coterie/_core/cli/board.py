@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from .output import console, echo, json_line, on_terminal
-from .supervisor import Child
+from .supervisor import NodeProcess
 
 __all__ = ["Board"]
 
@@ -24,7 +24,7 @@ _COLORS = {"ready": "green", "dead": "red", "given up": "red", "draining": "yell
 class Board:
     """Tells a person or a machine what happens to the nodes; raises `OSError` once nobody reads it."""
 
-    def __init__(self, title: str, children: Sequence[Child], *, as_json: bool) -> None:
+    def __init__(self, title: str, children: Sequence[NodeProcess], *, as_json: bool) -> None:
         self._children = children
         self._as_json = as_json
         self._live: Live | None = None
@@ -36,7 +36,7 @@ class Board:
             self._live = Live(self._table(running=True), console=console(), refresh_per_second=8)
             self._live.start()
 
-    def show(self, child: Child, event: str, **facts: Any) -> None:
+    def show(self, child: NodeProcess, event: str, **facts: Any) -> None:
         """Tell that `event` happened to a node."""
         if self._as_json:
             echo(json_line({"event": event.replace(" ", "_"), "node": child.name, "pid": child.pid, **facts}))
@@ -51,7 +51,7 @@ class Board:
             self._console_shown = True
             self.tell("console", f"console: {self._children[0].url}/console/")
 
-    def note(self, child: Child, text: str) -> None:
+    def note(self, child: NodeProcess, text: str) -> None:
         """Pass on what the program printed."""
         # Log lines name their node, and JSON has to stay JSON.
         named = re.match(rf'\S+Z {re.escape(child.name)} |{{"time":"', click.unstyle(text))

@@ -6,7 +6,7 @@ import dataclasses
 
 from ..gateway.admin.config import masked
 from ..kernel.settings.config import CONFIG_FILE, options_of
-from .generator import Program, command
+from .generator import CliProgram, command
 from .options import as_json, name_option, node_options, note_unknown_variables
 from .output import print_json, print_table
 
@@ -14,7 +14,7 @@ __all__ = ["list_settings"]
 
 
 @command("config list", (name_option, node_options, as_json))
-def list_settings(program: Program) -> None:
+def list_settings(program: CliProgram) -> None:
     """Show each setting of a node of TARGET and where it came from.
 
     First the command line counts, then the environment, then coterie.toml, then the default.

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from ..gateway.admin.registry import Cli
 from ..node.data import Copied, copy_data
-from .generator import Program, command
+from .generator import CliProgram, command
 from .options import COPY_VARIABLE, run_async
 from .output import echo, pick
 
@@ -18,7 +18,7 @@ _PROGRESS_S = 2.0
 
 @command("data copy", acts=True)
 def copy(
-    program: Program,
+    program: CliProgram,
     to: Annotated[str, Cli(metavar="URL", variable=COPY_VARIABLE)],
     *,
     events_to: str = "",

@@ -23,11 +23,11 @@ from ..gateway.admin.doctor import Diagnosis, doctor, gather_from_nodes
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
 from ..kernel.members import members_of
-from ..kernel.questions import TIMEOUT_S
+from ..kernel.node_requests import TIMEOUT_S
 from ..node import App
 from ..node.connection import connect_without_engine
 from ..ports.ranges import check_known
-from .generator import Program, Via, command
+from .generator import CliProgram, Via, command
 from .options import with_nodes
 from .output import echo, print_json, visible
 
@@ -39,7 +39,7 @@ _MARGIN = " " * 10
 
 @command("doctor")
 def diagnose(
-    program: Program,
+    program: CliProgram,
     *,
     ignore: tuple[str, ...] = (),
     fail_on: Literal["warning", "critical"] = "warning",

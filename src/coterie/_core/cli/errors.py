@@ -13,7 +13,7 @@ from ..errors import InvalidArgument, NotFound
 from ..gateway.admin.logs import For, errors, log_levels, set_log_level
 from ..gateway.admin.registry import Cli
 from ..kernel.telemetry.logs import ErrorGroup
-from .generator import Program, Via, command
+from .generator import CliProgram, Via, command
 from .output import OutputRow, echo, moment, note, pick, print_json, print_rows, span, visible
 
 __all__ = ["log_level", "recent_errors"]
@@ -21,7 +21,7 @@ __all__ = ["log_level", "recent_errors"]
 
 @command("logs errors")
 def recent_errors(
-    program: Program,
+    program: CliProgram,
     id_: str = "",
     *,
     since: Annotated[float, Cli(time=("1s", "366d"))] = 3600,
@@ -83,7 +83,7 @@ def _show(group: ErrorGroup) -> None:
 
 
 @command("logs level")
-def log_level(program: Program, levels: str = "", *, for_s: For = 900, node: str = "") -> None:
+def log_level(program: CliProgram, levels: str = "", *, for_s: For = 900, node: str = "") -> None:
     """Show the log levels of the running nodes, or change them to LEVELS for a while.
 
     The configured levels return when the time is up, when a node restarts, or with the LEVELS `reset`.

@@ -43,14 +43,14 @@ from ..node.settings import Setting
 from . import options
 from .audit import audited
 from .extensions import installed_extensions
-from .options import Command, load, no_node, read_json, seconds, with_nodes, with_runtime
+from .options import CommandWithExamples, load, no_node, read_json, seconds, with_nodes, with_runtime
 from .output import echo, note, pick, print_json, print_rows, visible
 
 __all__ = [
+    "CliProgram",
     "File",
     "Generated",
     "Length",
-    "Program",
     "Terminal",
     "Via",
     "comma_separated",
@@ -100,7 +100,7 @@ class Terminal:
 
 
 @dataclass(frozen=True)
-class Program(Terminal):
+class CliProgram(Terminal):
     """A terminal, with the program that was named there as TARGET."""
 
     target: str
@@ -128,7 +128,7 @@ class Program(Terminal):
         return self.run(if_any) if via is None else with_nodes(self.app, self.config, via, if_any)
 
 
-class Generated(Command):
+class Generated(CommandWithExamples):
     """A command that was made of a function."""
 
     def __init__(self, name: str, **settings: Any) -> None:
@@ -145,7 +145,7 @@ def command(
 ) -> Callable[[Callable[..., None]], Generated]:
     """Make a command of a function, and add the `shared` options.
 
-    If its first parameter is a `Program`, the command takes a TARGET and loads it with the shared options.
+    If its first parameter is a `CliProgram`, the command takes a TARGET and loads it with the shared options.
     Otherwise that is a `Terminal`, and the function gets them by name. A command that `acts` is an
     operator's action, and gets a line in the audit log.
     """
@@ -169,7 +169,7 @@ def generate(
 ) -> Generated:
     """Return the command of a query or an action."""
 
-    def run(program: Program, *, yes: bool = False, force: bool = False, **arguments: Any) -> None:
+    def run(program: CliProgram, *, yes: bool = False, force: bool = False, **arguments: Any) -> None:
         given, question = SimpleNamespace(target=program.target, **arguments), endpoint.question
         if endpoint.danger and not force:
             raise InvalidArgument(endpoint.danger.format_map(arguments), hint="if you are sure, add --force")
@@ -214,7 +214,7 @@ def print_result(table: Columns, result: Any) -> None:
         echo(visible(f"No answer from {', '.join(silent)}."))
 
 
-def confirm(program: Program, consequence: str) -> None:
+def confirm(program: CliProgram, consequence: str) -> None:
     """Return if a person accepts `consequence`. A script gets an error that names it."""
     if program.json or not sys.stdin.isatty():
         raise InvalidArgument(f"this needs confirmation: {consequence}", hint="add --yes")
@@ -256,14 +256,14 @@ def _build(
     own += extra
 
     shown = [each.name for each in parameters_of(declaration) if each.cli.audited]
-    loads = next(iter(get_type_hints(run).values())) is Program
+    loads = next(iter(get_type_hints(run).values())) is CliProgram
 
     def callback(*, json_: bool = False, **given: Any) -> None:
         if not loads:
             run(Terminal(json_), **given)
             return
         target, arguments = given.pop("target"), {str(each.name): given.pop(str(each.name)) for each in own}
-        program = Program(json_, target, *load(target, given))
+        program = CliProgram(json_, target, *load(target, given))
         with (
             audited(words, program.app.name, arguments, program.config.log_format, shown)
             if acts

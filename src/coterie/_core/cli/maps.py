@@ -19,7 +19,7 @@ from ..gateway.admin.values import json_of
 from ..kernel import Runtime
 from ..ports.codec import codec_for
 from ..state.strong import Item
-from .generator import Program, command, view
+from .generator import CliProgram, command, view
 from .output import echo, json_line, print_json, print_table, visible
 
 __all__ = ["get", "put", "scan", "watch"]
@@ -30,7 +30,7 @@ _Limit = Annotated[int, Meta(ge=1)] | None
 
 
 @command("maps get")
-def get(program: Program, name: str, key: str) -> None:
+def get(program: CliProgram, name: str, key: str) -> None:
     """Print the value of KEY in the map NAME; exit with 1 if a strong map does not have it.
 
     Examples:
@@ -65,7 +65,7 @@ def put(version: int, _: SimpleNamespace) -> None:
 
 
 @command("maps scan")
-def scan(program: Program, name: str, *, prefix: _Prefix = "", limit: _Limit = None) -> None:
+def scan(program: CliProgram, name: str, *, prefix: _Prefix = "", limit: _Limit = None) -> None:
     """List the entries of the map NAME in the order of their keys; with --json one object a line.
 
     Options:
@@ -95,7 +95,7 @@ def scan(program: Program, name: str, *, prefix: _Prefix = "", limit: _Limit = N
 
 @command("maps watch")
 def watch(
-    program: Program, name: str, *, prefix: _Prefix = "", new: bool = False, limit: _Limit = None
+    program: CliProgram, name: str, *, prefix: _Prefix = "", new: bool = False, limit: _Limit = None
 ) -> None:
     """Print the entries of the map NAME, and then each change until Ctrl-C.
 

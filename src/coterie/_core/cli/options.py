@@ -30,7 +30,7 @@ from .target import is_target, named_program, omitted_target
 
 __all__ = [
     "COPY_VARIABLE",
-    "Command",
+    "CommandWithExamples",
     "Group",
     "ListGroup",
     "as_json",
@@ -122,7 +122,7 @@ def epilog(*examples: str) -> str:
     return "Examples:\n" + "\n".join(f"  {example}" for example in examples)
 
 
-class Command(click.Command):
+class CommandWithExamples(click.Command):
     """A command whose examples are shown as they were written, neither indented nor wrapped.
 
     Its TARGET may be left out if the program is named in a file, and must be if `ctx.obj` names it.
@@ -165,7 +165,7 @@ class Command(click.Command):
             formatter.write(f"\n{self.epilog}\n")
 
 
-class Group(click.Group, Command):
+class Group(click.Group, CommandWithExamples):
     """A group of commands that suggests the nearest name for a mistyped one."""
 
     def resolve_command(

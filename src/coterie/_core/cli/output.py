@@ -247,7 +247,7 @@ def _print_plain(lines: list[list[str]]) -> None:
         _print("  ".join(padded).rstrip())
 
 
-class Declared(CoterieError):
+class DeclaredFailure(CoterieError):
     """An exception of the program, which it declared with `@app.error`."""
 
     name = ""
@@ -279,7 +279,7 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
     message = error.message
     if isinstance(error, RemoteError) and error.type_name:
         message = f"{error.type_name}: {message}"
-    elif isinstance(error, Declared):
+    elif isinstance(error, DeclaredFailure):
         message = f"{error.name}: {message}" if message else error.name
     echo(click.style("error: ", fg="red", bold=True) + _visible_lines(message), err=True)
     for line in getattr(error, "__notes__", ()):
@@ -289,7 +289,7 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
     trace = _visible_lines(_trace(error))
     if trace:
         echo(click.style(trace, dim=True), err=True)
-    silent = (Declared, RemoteError, ProgramError)
+    silent = (DeclaredFailure, RemoteError, ProgramError)
     if error.outcome is Outcome.UNKNOWN and not isinstance(error, silent):
         echo(click.style("It may or may not have had an effect.", dim=True), err=True)
 
@@ -297,7 +297,7 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
 def _error_facts(error: CoterieError) -> dict[str, Any]:
     """Return an error as machines read it."""
     facts: dict[str, Any] = {
-        "code": error.name if isinstance(error, Declared) else error.code,
+        "code": error.name if isinstance(error, DeclaredFailure) else error.code,
         "message": error.message,
         "hint": error.hint,
         "outcome": error.outcome.value,

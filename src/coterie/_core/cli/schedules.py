@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from ..gateway.admin.schedules import ScheduleSummary, TickSummary, find_schedule, schedules
 from ..kernel import Runtime
-from .generator import Program, command
+from .generator import CliProgram, command
 from .output import OutputRow, echo, moment, pick, print_json, print_rows, span
 
 __all__ = ["backfill", "list_schedules"]
@@ -19,7 +19,7 @@ __all__ = ["backfill", "list_schedules"]
 
 @command("schedules list")
 def list_schedules(
-    program: Program, name: str | None = None, *, history: Annotated[int, Meta(ge=1)] | None = None
+    program: CliProgram, name: str | None = None, *, history: Annotated[int, Meta(ge=1)] | None = None
 ) -> None:
     """Show what TARGET runs by `@app.every` and `@app.cron`: when, who runs it now, and how it went.
 
@@ -55,7 +55,7 @@ def list_schedules(
 
 
 @command("schedules backfill", acts=True)
-def backfill(program: Program, name: str, *, since: datetime, until: datetime) -> None:
+def backfill(program: CliProgram, name: str, *, since: datetime, until: datetime) -> None:
     """Start the runs of the task or workflow NAME for all past ticks that have none.
 
     Runs that ended more than a week ago are forgotten, so they start again.

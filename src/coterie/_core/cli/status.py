@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from ..node import App, NodeConfig, NodeStatus
-from .generator import Program, command
+from .generator import CliProgram, command
 from .options import connected, no_node, run_async
 from .output import OutputRow, advise, echo, print_json, print_rows, span
 
@@ -17,7 +17,7 @@ _IN_TABLE = frozenset({"membership", "detection"})
 
 
 @command("status")
-def show_status(program: Program) -> None:
+def show_status(program: CliProgram) -> None:
     """Show which nodes run: where they are, what they do, whether they answer.
 
     Examples:

@@ -15,7 +15,7 @@ from typing import Any
 
 from ..ports.background import cancel_and_wait, wait_at_most
 
-__all__ = ["Child", "Restarts", "Supervisor", "node_arguments"]
+__all__ = ["NodeProcess", "ProcessSupervisor", "Restarts", "node_arguments"]
 
 _MAX_LINE = 64 * 1024
 _LAST_LINES_S = 1.0
@@ -53,7 +53,7 @@ class Restarts:
 
 
 @dataclass(kw_only=True)
-class Child:
+class NodeProcess:
     """One node process, as far as its parent knows."""
 
     name: str
@@ -84,11 +84,11 @@ _HURRY = 2
 
 Show = Callable[..., None]
 """`show(child, event, **facts)`: something happened to a node."""
-Note = Callable[[Child, str], None]
+Note = Callable[[NodeProcess, str], None]
 """`note(child, text)`: the program printed a line."""
 
 
-class Supervisor:
+class ProcessSupervisor:
     """Keeps `children` running until `stop`.
 
     One that has not ended when its `drain_s` and another `grace_s` are over is killed: it may be stopped, or
@@ -98,7 +98,7 @@ class Supervisor:
 
     def __init__(
         self,
-        children: Sequence[Child],
+        children: Sequence[NodeProcess],
         *,
         restart: bool,
         show: Show,
@@ -142,7 +142,7 @@ class Supervisor:
         for child in self._children:
             child.send(signal.SIGKILL)
 
-    async def run(self) -> list[Child]:
+    async def run(self) -> list[NodeProcess]:
         """Run until all have ended, and return those that were given up."""
         await self._keep_all()
         while self._reloads:
@@ -175,7 +175,7 @@ class Supervisor:
 
         return told
 
-    async def _keep(self, child: Child) -> None:
+    async def _keep(self, child: NodeProcess) -> None:
         loop = asyncio.get_running_loop()
         while not self._stopping.is_set():
             code = await self._run_once(child)
@@ -195,7 +195,7 @@ class Supervisor:
             await wait_at_most(self._stopping, wait_s)
         child.state = "stopped"
 
-    async def _run_once(self, child: Child) -> int:
+    async def _run_once(self, child: NodeProcess) -> int:
         child.state, child.url, child.problem = "starting", "", ""
         child.starts += 1
         with ExitStack() as read_ends:
@@ -223,7 +223,7 @@ class Supervisor:
                 read_ends.close()
         return code
 
-    async def _listen(self, child: Child, stream: asyncio.StreamReader) -> None:
+    async def _listen(self, child: NodeProcess, stream: asyncio.StreamReader) -> None:
         async for line in _lines(stream):
             event = _event(child, line)
             if event is None:
@@ -270,7 +270,7 @@ async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
         yield rest
 
 
-def _event(child: Child, line: bytes) -> dict[str, Any] | None:
+def _event(child: NodeProcess, line: bytes) -> dict[str, Any] | None:
     """Return what `coterie run --json` tells, or None when the line is the program's own.
 
     Programs print JSON as well, and many a logger calls its message `event`.

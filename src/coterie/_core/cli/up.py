@@ -17,7 +17,7 @@ from ..kernel.settings.addresses import is_loopback, parse_advertise
 from ..kernel.settings.config import OPTIONS, options_of
 from ..node import App, NodeConfig, check_guarantees, open_engine
 from ..node.settings import all_options
-from ..ports import Scope, mask_url
+from ..ports import SharingScope, mask_url
 from ..ports.system import SystemClock, SystemEntropy
 from . import generator
 from .board import Board
@@ -25,7 +25,7 @@ from .generator import Terminal
 from .options import as_json, load, node_options, note_exposed, run_async
 from .output import on_terminal
 from .sources import Sources
-from .supervisor import Child, Supervisor, node_arguments
+from .supervisor import NodeProcess, ProcessSupervisor, node_arguments
 
 __all__ = ["command"]
 
@@ -80,7 +80,7 @@ def command(
         known[name].environment: str(value) for name, value in options.items() if value is not None
     }
     children = [
-        Child(
+        NodeProcess(
             name=each.name,
             arguments=node_arguments(target, each.name, each.http, each.listen, *flags),
             environment=environment | _own_environment(each, index),
@@ -143,7 +143,7 @@ class Up:
         self,
         app: App,
         config: NodeConfig,
-        children: list[Child],
+        children: list[NodeProcess],
         *,
         restart: bool,
         as_json: bool,
@@ -156,7 +156,7 @@ class Up:
         self._restart = restart
         self._as_json = as_json
 
-    async def run(self) -> list[Child]:
+    async def run(self) -> list[NodeProcess]:
         """Run until told to stop; return the nodes that did not stay up."""
         children, config = self._children, self._config
         url = config.store or config.engine_url(self._app.name)
@@ -166,7 +166,7 @@ class Up:
             title += f"\nthey restart when a Python file in {self._sources.folder} changes"
         board = Board(title, children, as_json=self._as_json)
         try:
-            supervisor = Supervisor(
+            supervisor = ProcessSupervisor(
                 children,
                 restart=self._restart,
                 show=board.show,
@@ -181,7 +181,7 @@ class Up:
         finally:
             board.close()
 
-    async def _supervise(self, supervisor: Supervisor, board: Board) -> list[Child]:
+    async def _supervise(self, supervisor: ProcessSupervisor, board: Board) -> list[NodeProcess]:
         def tell(event: str, text: str, **facts: Any) -> None:
             with suppress(OSError):  # Nobody reads it any more; the nodes have more to say soon.
                 board.tell(event, text, **facts)
@@ -207,7 +207,7 @@ async def _check_engine(app: App, url: str, nodes: int) -> None:
     engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
     try:
         store = engine.store
-        if nodes > 1 and store is not None and store.guarantees.scope < Scope.MACHINE:
+        if nodes > 1 and store is not None and store.guarantees.scope < SharingScope.MACHINE:
             raise InvalidConfiguration(
                 f"the engine {engine.name!r} lives within one process, so {nodes} nodes cannot share it",
                 hint="leave --engine out for SQLite, or use --nodes 1",

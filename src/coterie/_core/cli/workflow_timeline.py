@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from ..gateway.admin.timeline import Step
+from ..gateway.admin.timeline import TimelineStep
 from .output import moment, prints_unicode, span, visible
 
 __all__ = ["lines"]
@@ -32,7 +32,7 @@ _LOOKS = {
 """How a step is drawn: its character, the one for consoles without Unicode, and its colour."""
 
 
-def lines(steps: Sequence[Step], width: int) -> Iterator[str]:
+def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
     """Yield the timeline as lines for a terminal with `width` columns. Names are never cut off."""
     if len(steps) > _MAX_LINES:
         yield f"(the last {_MAX_LINES} of {len(steps)} steps; --json prints all)"
@@ -61,7 +61,7 @@ def lines(steps: Sequence[Step], width: int) -> Iterator[str]:
             yield click.style(f"{'':{numbers}}  {visible(step.error)}", fg=colour)
 
 
-def _bar(step: Step, first: float, scale_s: float) -> str:
+def _bar(step: TimelineStep, first: float, scale_s: float) -> str:
     """Return a step to scale: a character for each `scale_s` seconds since `first`, and at least one."""
     if step.began is None:
         return ""

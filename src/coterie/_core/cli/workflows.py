@@ -33,7 +33,7 @@ from ..gateway.admin.workflows import (
 from ..kernel import Runtime
 from ..work.workflows import Status
 from ..work.workflows.workflow import Workflow
-from .generator import Generated, Program, command, view
+from .generator import CliProgram, Generated, command, view
 from .output import OutputRow, advise, echo, json_line, moment, pick, print_json, print_rows, visible
 from .workflow_timeline import lines
 
@@ -57,7 +57,7 @@ _MAX_NAMED = 20
 
 @command("workflows list")
 def list_workflow_runs(
-    program: Program,
+    program: CliProgram,
     *,
     statuses: Statuses = (),
     workflow: WorkflowName = "",
@@ -143,7 +143,7 @@ def _row(run: RunSummary, *, with_arguments: bool) -> OutputRow:
 
 
 @command("workflows show")
-def show(program: Program, run: str) -> None:
+def show(program: CliProgram, run: str) -> None:
     """Show a run: what it waits for, what to do, its values, and its steps as a timeline. Times are UTC.
 
     What comes next is found by the code of TARGET: it plays the body from the records, and does no step.

@@ -15,7 +15,7 @@ from .config import GatewayConfig
 from .floods import SilentConnections, host_of
 from .request import ASGIApp
 
-__all__ = ["Accepted", "Connections", "too_many_connections"]
+__all__ = ["Accepted", "AcceptedConnections", "too_many_connections"]
 
 _log = logging.getLogger("coterie.gateway")
 _READ_BYTES = 16 * 1024
@@ -29,7 +29,7 @@ def too_many_connections() -> Overloaded:
     )
 
 
-class Connections:
+class AcceptedConnections:
     """What all connections of a server share: limits, counters, and the app."""
 
     def __init__(
@@ -58,8 +58,8 @@ class Accepted(asyncio.BufferedProtocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, shared: Connections) -> None:
-        self.shared: Connections = shared
+    def __init__(self, shared: AcceptedConnections) -> None:
+        self.shared: AcceptedConnections = shared
         self.peer: object = None
         """The verified certificate of the client, if it has shown one."""
         self.writable: asyncio.Event = asyncio.Event()

@@ -13,11 +13,11 @@ import msgspec
 from aiohttp import web
 
 from ..errors import Overloaded
-from .accepted import Accepted, Connections, too_many_connections
+from .accepted import Accepted, AcceptedConnections, too_many_connections
 from .access import OPEN_PATHS
 from .asgi import HttpCall
 from .exchange import PEER
-from .handler import SENT, Handler, head_too_large, invalid
+from .handler import SENT, RequestHandler, head_too_large, invalid
 from .problems import PROBLEM_HEADERS, HttpError, ResponseHeaders, coterie_problem, http_problem
 from .websocket import WebSocketCall, wants_websocket
 
@@ -29,9 +29,9 @@ _log = logging.getLogger("coterie.gateway")
 class HttpConnection(Accepted):
     """One connection. Its time limits are checked by `sweep`, about once a second."""
 
-    def __init__(self, shared: Connections) -> None:
+    def __init__(self, shared: AcceptedConnections) -> None:
         super().__init__(shared)
-        self._handler = Handler(self._answer, self._refuse, shared.config.max_head_bytes)
+        self._handler = RequestHandler(self._answer, self._refuse, shared.config.max_head_bytes)
         self._call: HttpCall | None = None
         """The request that is being answered, or whose body is still arriving."""
         self._answered = 0

@@ -18,7 +18,7 @@ from ..ports.store import Store
 from .admin.checks import DoctorCheck, Finding
 from .admin.diagnosis import Facts
 from .app import Gateway, Route
-from .server import Listener
+from .server import HttpListener
 
 __all__ = ["Extension", "OpenEngines", "Opened", "extensions_of"]
 
@@ -83,7 +83,7 @@ class Extension(Block):
         """Return what the block serves over HTTP, by path. A path that ends with `/*` is a prefix."""
         return {}
 
-    def listeners(self, gateway: Gateway) -> Mapping[str, Listener]:
+    def listeners(self, gateway: Gateway) -> Mapping[str, HttpListener]:
         """Return further ports for the node's own gateway, by protocol. The node starts and drains them."""
         return {}
 

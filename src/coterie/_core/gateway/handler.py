@@ -18,7 +18,7 @@ from aiohttp.streams import EMPTY_PAYLOAD
 from ..ports.ranges import DAY_S
 from .problems import HttpError
 
-__all__ = ["SENT", "Handler", "head_too_large", "invalid"]
+__all__ = ["SENT", "RequestHandler", "head_too_large", "invalid"]
 
 _BUFFERED_BYTES = 32 * 1024
 """Up to twice this much of a body is buffered for the app. Then the client has to wait."""
@@ -45,7 +45,7 @@ class _Sent(web.StreamResponse):
 SENT: web.StreamResponse = _Sent()
 
 
-class Handler(web.RequestHandler):
+class RequestHandler(web.RequestHandler):
     """Reads requests, and passes one after the other to `answer`. What it cannot read goes to `refuse`."""
 
     def __init__(

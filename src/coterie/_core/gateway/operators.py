@@ -29,7 +29,7 @@ from ..errors import (
 )
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
-from ..kernel.questions import TIMEOUT_S
+from ..kernel.node_requests import TIMEOUT_S
 from ..kernel.telemetry.audit import outcome_of
 from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call

@@ -22,12 +22,12 @@ from ..kernel.settings.addresses import is_loopback
 from ..kernel.telemetry import Family, counters, gauge
 from ..ports.forks import keep_from_children, return_to_children
 from ..ports.usage import Usage
-from .accepted import Accepted, Connections
+from .accepted import Accepted, AcceptedConnections
 from .app import Gateway
 from .config import GatewayConfig
 from .https import Https
 
-__all__ = ["HttpServer", "Listener"]
+__all__ = ["HttpListener", "HttpServer"]
 
 _TICK_S = 1.0
 _SO_ATTACH_FILTER = 26
@@ -38,7 +38,7 @@ _BACKLOG_ROUNDS = 100
 _QUIET_ROUNDS = 5
 
 
-class Listener(ABC):
+class HttpListener(ABC):
     """A port of the gateway, at the address of `config`.
 
     `start` it once, then `drain` and `close` it. `close` alone cuts off the requests under way.
@@ -50,7 +50,7 @@ class Listener(ABC):
     def __init__(self, gateway: Gateway, config: GatewayConfig) -> None:
         self.gateway: Gateway = gateway
         self._config = config
-        self._shared = Connections(config, gateway, gateway.takes_websocket)
+        self._shared = AcceptedConnections(config, gateway, gateway.takes_websocket)
         self._bound: tuple[str, int] | None = None
         self._server: asyncio.Server | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -224,7 +224,7 @@ class Listener(ABC):
         return listening
 
 
-class HttpServer(Listener):
+class HttpServer(HttpListener):
     """Serves a gateway over HTTP/1.1."""
 
     protocol: ClassVar[str] = "HTTP"

@@ -10,12 +10,12 @@ from statistics import median_high, median_low
 from ..errors import CoterieError
 from ..ports.background import cancel_and_wait
 from .members import Member, members_of
-from .questions import Question
+from .node_requests import NodeRequest
 from .runtime import Runtime
 
 __all__ = ["ClusterClock"]
 
-_TIME = Question[None, float]("time")
+_TIME = NodeRequest[None, float]("time")
 _VOTERS = 5
 _MAX_STEP_S = 1.0
 """Clocks that differ by more than this contradict each other."""

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from .questions import Question
+from .node_requests import NodeRequest
 from .runtime import Block, Runtime
 from .settings.config import NodeConfig, Settings, options_of
 from .telemetry import Family, counter
@@ -45,9 +45,9 @@ class NodeErrors(msgspec.Struct, frozen=True):
     dropped: int
 
 
-ERRORS = Question[float, NodeErrors]("errors")
-LEVELS = Question[None, NodeLevels]("log_levels")
-SET_LEVELS = Question[LevelChange, NodeLevels]("set_log_levels")
+ERRORS = NodeRequest[float, NodeErrors]("errors")
+LEVELS = NodeRequest[None, NodeLevels]("log_levels")
+SET_LEVELS = NodeRequest[LevelChange, NodeLevels]("set_log_levels")
 
 
 class LogBlock(Block):

@@ -10,7 +10,7 @@ import msgspec
 from ..ports.store import Change, ChangeBatch
 from .runtime import Runtime
 
-__all__ = ["Announcement", "Event", "EventKind", "Member", "MemberState", "View", "members_of"]
+__all__ = ["Announcement", "EventKind", "Member", "MemberEvent", "MemberState", "MemberView", "members_of"]
 
 T = TypeVar("T")
 
@@ -94,22 +94,22 @@ class EventKind(enum.StrEnum):
     LEFT = "left"
 
 
-class Event(msgspec.Struct, frozen=True):
+class MemberEvent(msgspec.Struct, frozen=True):
     """A change of the view."""
 
     kind: EventKind
     member: Member
 
 
-class View(msgspec.Struct):
+class MemberView(msgspec.Struct):
     """The members by id, kept up to date from a watch of the records under `prefix`."""
 
     prefix: str
     members: dict[str, Member] = msgspec.field(default_factory=dict)
 
-    def apply(self, batch: ChangeBatch) -> list[Event]:
+    def apply(self, batch: ChangeBatch) -> list[MemberEvent]:
         """Update the view from `batch`, and return what has changed."""
-        events: list[Event] = []
+        events: list[MemberEvent] = []
         if batch.snapshot:
             present = {change.key[len(self.prefix) :] for change in batch.changes}
             events += [self._remove(id_) for id_ in sorted(self.members) if id_ not in present]
@@ -121,16 +121,16 @@ class View(msgspec.Struct):
                     events.append(self._remove(id_))
             elif member != before:
                 self.members[id_] = member
-                events.append(Event(EventKind.JOINED if before is None else EventKind.CHANGED, member))
+                events.append(MemberEvent(EventKind.JOINED if before is None else EventKind.CHANGED, member))
         return events
 
-    def _remove(self, id_: str) -> Event:
-        return Event(EventKind.LEFT, self.members.pop(id_))
+    def _remove(self, id_: str) -> MemberEvent:
+        return MemberEvent(EventKind.LEFT, self.members.pop(id_))
 
 
 def members_of(runtime: Runtime) -> list[Member]:
     """Return the nodes that hold a lease, in the order of their names."""
-    members = (each for each in runtime.bindings[View].members.values() if each.address)
+    members = (each for each in runtime.bindings[MemberView].members.values() if each.address)
     return sorted(members, key=lambda member: (member.name, member.id))
 
 

@@ -15,14 +15,14 @@ from contextlib import contextmanager
 from functools import partial
 
 from ..errors import CoterieError
-from .questions import Question
+from .node_requests import NodeRequest
 from .runtime import Block, Runtime
 
 __all__ = ["StallBlock", "ask_unless_silent"]
 
 _log = logging.getLogger("coterie.executions")
 
-_HAS_STALLED = Question[str, bool]("has stalled")
+_HAS_STALLED = NodeRequest[str, bool]("has stalled")
 _ANSWER_S = 1.0
 _PATIENCE_S = 60.0
 """How long work waits for the answer of a node that is silent."""
@@ -31,7 +31,7 @@ _WAKES_PER_S = 40
 
 
 async def ask_unless_silent(
-    runtime: Runtime, question: Question[str, bool], address: str, body: str
+    runtime: Runtime, question: NodeRequest[str, bool], address: str, body: str
 ) -> bool | None:
     """Return the answer of the node at an address: False if that has ended, and None if it is silent."""
     time = runtime.ports.clock.monotonic

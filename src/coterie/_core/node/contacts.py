@@ -16,13 +16,13 @@ import msgspec
 from ..errors import CoterieError, Unavailable
 from ..kernel import NodeConfig, Runtime
 from ..kernel.members import Member, members_of
-from ..kernel.questions import TIMEOUT_S, Question
-from ..ports import Scope, Wire, mask_url
+from ..kernel.node_requests import TIMEOUT_S, NodeRequest
+from ..ports import SharingScope, Wire, mask_url
 
 __all__ = ["find_members", "leave_contacts", "tell_members"]
 
 _log = logging.getLogger("coterie.node")
-_MEMBERS = Question[None, list[Member]]("members")
+_MEMBERS = NodeRequest[None, list[Member]]("members")
 _MAX_CONTACTS = 8
 
 
@@ -40,7 +40,7 @@ def tell_members(runtime: Runtime) -> None:
 def leave_contacts(runtime: Runtime) -> None:
     """Write down the addresses of this node and of some others, if the data directory can be written."""
     app, config = runtime.app.name, runtime.config
-    is_alone = runtime.ports.store.guarantees.scope is Scope.PROCESS
+    is_alone = runtime.ports.store.guarantees.scope is SharingScope.PROCESS
     if is_alone or getattr(asyncio.get_running_loop(), "virtual_time", False):
         return
     newest = sorted(members_of(runtime), key=lambda each: -each.started)[:_MAX_CONTACTS]

@@ -13,10 +13,10 @@ from ..gateway.admin.facts import FACTS, NodeFacts
 from ..gateway.app import Gateway
 from ..gateway.extension import extensions_of
 from ..gateway.operators import ConsoleParts
-from ..gateway.server import Listener
+from ..gateway.server import HttpListener
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.settings.addresses import advertised_http
-from ..ports import Clock, Scope
+from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..version import __version__
 from .contacts import leave_contacts, tell_members
@@ -61,7 +61,7 @@ class Node:
         self._observers = tuple(observers)
         self._stack = AsyncExitStack()
         self._http: HttpServer | None = None
-        self._listeners: list[Listener] = []
+        self._listeners: list[HttpListener] = []
         self._started = False
         self._draining = False
         self._closed = False
@@ -109,7 +109,7 @@ class Node:
 
     def _check_without_membership(self) -> None:
         guarantees = self.runtime.ports.store.guarantees
-        if guarantees.scope is not Scope.NETWORK:
+        if guarantees.scope is not SharingScope.NETWORK:
             raise InvalidConfiguration(
                 f"with member=False, each sandbox would have its own {guarantees.engine}, and lose its data",
                 hint="set COTERIE_ENGINE to an engine on a server",
@@ -140,7 +140,7 @@ class Node:
             for protocol, listener in extension.listeners(gateway).items():
                 self.runtime.addresses[protocol] = await self._listen(listener)
 
-    async def _listen(self, listener: Listener) -> str:
+    async def _listen(self, listener: HttpListener) -> str:
         await listener.start()
         self._listeners.append(listener)
         self._stack.push_async_callback(listener.close)

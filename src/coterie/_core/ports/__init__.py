@@ -6,7 +6,7 @@ Each port lies in a file of its own with everything that belongs to it.
 from .clock import Clock
 from .engine import Engine, EngineDescriptor, OpenEngine, OpenTopic, mask_url
 from .entropy import Entropy
-from .guarantees import Consistency, Durability, Scope
+from .guarantees import Consistency, Durability, SharingScope
 from .log import Log, LogGuarantees
 from .participant import OpenParticipant, Participant, SqlConnection
 from .queue import ExternalQueue
@@ -27,7 +27,7 @@ __all__ = [
     "OpenParticipant",
     "OpenTopic",
     "Participant",
-    "Scope",
+    "SharingScope",
     "SqlConnection",
     "Store",
     "StoreGuarantees",

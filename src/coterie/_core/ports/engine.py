@@ -13,7 +13,7 @@ from .external import ExternalTopic
 from .log import Log, LogGuarantees
 from .queue import ExternalQueue
 from .store import Store, StoreGuarantees
-from .usage import Connections
+from .usage import ConnectionUsage
 from .wire import WireGuarantees
 
 __all__ = [
@@ -83,7 +83,7 @@ class OpenEngine(Protocol):
 class DescribeEngine(Protocol):
     """The function that asks a server about itself, and changes nothing there."""
 
-    async def __call__(self, url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Connections | None]:
+    async def __call__(self, url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, ConnectionUsage | None]:
         """Return what its Store guarantees, and its limit if it has one. Raises as `OpenEngine` does."""
         ...
 

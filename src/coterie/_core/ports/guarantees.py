@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 
-__all__ = ["Consistency", "Durability", "Scope"]
+__all__ = ["Consistency", "Durability", "SharingScope"]
 
 
 class _Ordered(enum.IntEnum):
@@ -45,7 +45,7 @@ class Durability(_Ordered):
     """The loss of any minority of the machines: a majority synced the write before it was acknowledged."""
 
 
-class Scope(_Ordered):
+class SharingScope(_Ordered):
     """How far apart the clients of one engine may be."""
 
     PROCESS = 1

@@ -21,7 +21,7 @@ from typing import Protocol
 import msgspec
 
 from ..errors import InvalidArgument, NotFound, TooLarge
-from .guarantees import Durability, Scope
+from .guarantees import Durability, SharingScope
 from .store import validate_key
 
 __all__ = [
@@ -75,7 +75,7 @@ class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
 
     engine: str
     durability: Durability
-    scope: Scope
+    scope: SharingScope
     max_record_bytes: int = 1024 * 1024
     """The limit for the value, key and headers of one record together."""
     max_append_records: int = 1000

@@ -2,7 +2,7 @@
 
 The terms are those of X/Open XA. A *branch* is the part of a transaction in one database. Once it is
 prepared, the database can commit it whatever happens, and keeps its locks until it is told how to end it.
-A branch in the Store's own database need not prepare: see `Host`.
+A branch in the Store's own database need not prepare: see `HostingStore`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,15 @@ from typing import Any, Protocol, runtime_checkable
 from .entropy import Entropy
 from .store import Commit, Store
 
-__all__ = ["Branch", "Host", "HostedCommit", "OpenParticipant", "Participant", "SqlConnection", "is_host"]
+__all__ = [
+    "Branch",
+    "HostedCommit",
+    "HostingStore",
+    "OpenParticipant",
+    "Participant",
+    "SqlConnection",
+    "is_host",
+]
 
 
 class SqlConnection(Protocol):
@@ -84,7 +92,7 @@ class HostedCommit(Commit, frozen=True, kw_only=True):
 
 
 @runtime_checkable
-class Host(Protocol):
+class HostingStore(Protocol):
     """A Store whose database may also hold the tables of the program."""
 
     async def hosts(self, branch: Branch) -> bool:
@@ -93,8 +101,8 @@ class Host(Protocol):
 
 
 async def is_host(store: Store, branch: Branch) -> bool:
-    """Return whether `store` is a `Host`, and hosts `branch`."""
-    return isinstance(store, Host) and await store.hosts(branch)
+    """Return whether `store` is a `HostingStore`, and hosts `branch`."""
+    return isinstance(store, HostingStore) and await store.hosts(branch)
 
 
 class Participant(Protocol):

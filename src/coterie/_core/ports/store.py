@@ -34,7 +34,7 @@ from typing import Protocol, Self, runtime_checkable
 import msgspec
 
 from ..errors import InvalidArgument, TooLarge
-from .guarantees import Consistency, Durability, Scope
+from .guarantees import Consistency, Durability, SharingScope
 
 __all__ = [
     "ABSENT",
@@ -172,7 +172,7 @@ class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     engine: str
     consistency: Consistency
     durability: Durability
-    scope: Scope
+    scope: SharingScope
     multi_key_commit: bool = True
     """Commits of several keys are atomic; otherwise a commit with more than one key is refused."""
     max_key_bytes: int = 1024

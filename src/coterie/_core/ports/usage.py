@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
-__all__ = ["Connections", "HasQueues", "Usage", "queues_of"]
+__all__ = ["ConnectionUsage", "HasQueues", "Usage", "queues_of"]
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -34,7 +34,7 @@ class HasQueues(Protocol):
         ...
 
 
-class Connections(NamedTuple):
+class ConnectionUsage(NamedTuple):
     """How many connections a server allows, and how many of them one node needs."""
 
     allowed: int

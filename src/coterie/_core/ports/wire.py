@@ -24,7 +24,7 @@ import msgspec
 
 from ..errors import CoterieError, Outcome, RemoteError
 from .context import Metadata
-from .guarantees import Scope
+from .guarantees import SharingScope
 
 __all__ = [
     "Channel",
@@ -112,7 +112,7 @@ class WireGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     """What a wire guarantees."""
 
     engine: str
-    scope: Scope
+    scope: SharingScope
     max_body_bytes: int = 16 * 1024 * 1024
     encrypted: bool = False
     authenticated: bool = False

@@ -17,7 +17,7 @@ from coterie.errors import CoterieError, InvalidConfiguration, Outcome, TooLarge
 from coterie.lowlevel import Repeats, Row, aside
 
 from .config import CassandraConfig
-from .session import Session, open_session
+from .session import CassandraSession, open_session
 
 __all__ = ["CassandraRows"]
 
@@ -41,7 +41,7 @@ class CassandraRows:
         self._config = CassandraConfig.from_url(url)
         self._config.tls_context()
         self.place: str = f"the keyspace {self._config.keyspace} of Cassandra"
-        self._opening: asyncio.Future[Session] | None = None
+        self._opening: asyncio.Future[CassandraSession] | None = None
         self._opened_at = 0.0
         self._is_closed = False
         self._room = asyncio.Semaphore(_MAX_IN_FLIGHT)
@@ -66,7 +66,7 @@ class CassandraRows:
                 request.add(statement)
         await self._execute(session, request, key, quorum, Outcome.UNKNOWN)
 
-    async def _session(self) -> Session:
+    async def _session(self) -> CassandraSession:
         if self._is_closed:
             raise Unavailable("the client of Cassandra is closed", outcome=Outcome.NOT_APPLIED)
         has_failed = self._opening is not None and self._opening.done() and self._opening.exception()
@@ -77,7 +77,9 @@ class CassandraRows:
         except Exception as error:
             raise self._translated(error, "", Outcome.NOT_APPLIED) from error
 
-    async def _execute(self, session: Session, request: Any, key: str, quorum: bool, outcome: Outcome) -> Any:
+    async def _execute(
+        self, session: CassandraSession, request: Any, key: str, quorum: bool, outcome: Outcome
+    ) -> Any:
         request.consistency_level = ConsistencyLevel.QUORUM if quorum else ConsistencyLevel.ONE
         request.is_idempotent = True
         loop = asyncio.get_running_loop()

@@ -12,7 +12,7 @@ from cassandra.query import tuple_factory
 
 from .config import CassandraConfig
 
-__all__ = ["Session", "cluster_of", "open_session"]
+__all__ = ["CassandraSession", "cluster_of", "open_session"]
 
 _SPECULATE_S = 0.5
 """After this time, a request also goes to the next member. The first may hang."""
@@ -25,7 +25,7 @@ CREATE TABLE IF NOT EXISTS {table} (
 """With a fixed id, nodes that create it at the same moment create the same table."""
 
 
-class Session(NamedTuple):
+class CassandraSession(NamedTuple):
     """A session of the driver, and its prepared statements."""
 
     driver: Any
@@ -55,7 +55,7 @@ def cluster_of(config: CassandraConfig) -> Any:
     )
 
 
-def open_session(config: CassandraConfig) -> Session:
+def open_session(config: CassandraConfig) -> CassandraSession:
     """Raises what the driver raises, and then leaves nothing open."""
     cluster = cluster_of(config)
     try:
@@ -75,7 +75,9 @@ def open_session(config: CassandraConfig) -> Session:
         select = f"SELECT path, writer, number, content FROM {table} WHERE key = ?"  # noqa: S608 - it is checked
         insert = f"INSERT INTO {table} (key, path, writer, number, content) VALUES (?, ?, ?, ?, ?)"  # noqa: S608
         delete = f"DELETE FROM {table} USING TIMESTAMP ? WHERE key = ? AND path = ? AND writer = ?"  # noqa: S608
-        return Session(session, *map(session.prepare, (select, f"{insert} USING TIMESTAMP ?", delete)))
+        return CassandraSession(
+            session, *map(session.prepare, (select, f"{insert} USING TIMESTAMP ?", delete))
+        )
     except BaseException:
         cluster.shutdown()
         raise

@@ -14,7 +14,7 @@ from coterie.lowlevel import Entropy
 
 from ..records.small import MembersConfig
 
-__all__ = ["Client", "ConsulConfig", "denied"]
+__all__ = ["ConsulClient", "ConsulConfig", "denied"]
 
 _MAX_REQUEST_BYTES = 512 * 1024
 """An agent hangs up in the middle of a much larger one, and the outcome would seem unknown."""
@@ -37,7 +37,7 @@ class ConsulConfig(MembersConfig):
             raise InvalidConfiguration("a colon belongs before the token", hint="write consul://:TOKEN@HOST")
 
 
-class Answer(NamedTuple):
+class ConsulResponse(NamedTuple):
     status: int
     body: bytes
     revision: int
@@ -51,7 +51,7 @@ def denied(config: ConsulConfig) -> PermissionDenied:
     )
 
 
-class Client:
+class ConsulClient:
     """An HTTP client for the agents of Consul. It sends each request once."""
 
     def __init__(self, config: ConsulConfig, entropy: Entropy) -> None:
@@ -68,7 +68,7 @@ class Client:
             timeout=aiohttp.ClientTimeout(connect=config.attempt_timeout_s / 2),
         )
 
-    async def ask(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> Answer:
+    async def ask(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> ConsulResponse:
         """GET a path, or PUT a body. The status of the answer is 200, 404 or 409."""
         if body and len(body) > _MAX_REQUEST_BYTES:
             raise TooLarge(
@@ -96,7 +96,7 @@ class Client:
     async def close(self) -> None:
         await self._http.close()
 
-    def _checked(self, answer: Answer) -> Answer:
+    def _checked(self, answer: ConsulResponse) -> ConsulResponse:
         if (status := answer.status) in {HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
             return answer
         text = answer.body[:200].decode(errors="replace").strip()
@@ -118,13 +118,13 @@ class Client:
                     limit.reschedule(0)
 
 
-async def _read(response: aiohttp.ClientResponse) -> Answer:
+async def _read(response: aiohttp.ClientResponse) -> ConsulResponse:
     body, index = bytearray(), response.headers.get("x-consul-index", "")
     async for piece in response.content.iter_any():
         body += piece
         if len(body) > _MAX_ANSWER_BYTES:
             raise Unavailable(f"an answer has more than {_MAX_ANSWER_BYTES:,} bytes")
-    return Answer(response.status, bytes(body), int(index) if index.isdecimal() else 0)
+    return ConsulResponse(response.status, bytes(body), int(index) if index.isdecimal() else 0)
 
 
 async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:

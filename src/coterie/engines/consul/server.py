@@ -11,9 +11,9 @@ import msgspec
 from coterie.errors import CorruptData, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
 from coterie.lowlevel import Entropy
 
-from ..records import END, KEY, Plan, Record, Refused
+from ..records import END, KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.small import escaped, shared_start, unescaped
-from .client import Client, ConsulConfig, denied
+from .client import ConsulClient, ConsulConfig, denied
 
 __all__ = ["Consul"]
 
@@ -63,7 +63,7 @@ class Consul:
     def __init__(self, config: ConsulConfig, entropy: Entropy) -> None:
         self._config = config
         self._entropy = entropy
-        self._client = Client(config, entropy)
+        self._client = ConsulClient(config, entropy)
 
     async def describe(self) -> tuple[int, bool]:
         """Return how many servers vote, and whether they keep all in memory."""
@@ -87,21 +87,21 @@ class Consul:
                 _record(pair)
             await self._txn([self._write(_LAST, (b"", 0))])
 
-    async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
+    async def get(self, keys: Sequence[bytes]) -> list[StoredRecord | None]:
         # The verb `get` fails for an absent key. A name ends with a dot, and so is the only one in its tree.
         pairs, _ = await self._read([self._name(key) for key in keys])
         found = {each.key: each for each in map(_record, pairs)}
         return [found.get(key) for key in keys]
 
-    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
+    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[StoredRecord], int]:
         pairs, revision = await self._read([self._name(shared_start(start, end))[:-1]])  # It cannot page.
         return sorted(each for each in map(_record, pairs) if start <= each.key < end)[:limit], revision
 
-    async def owned(self, lease: int) -> list[Record]:
+    async def owned(self, lease: int) -> list[StoredRecord]:
         pairs, _ = await self._read([self._name(KEY)[:-1]])
         return [_record(each) for each in pairs if each.flags == lease]
 
-    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
+    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
         """Yield a scan whenever the prefix may have changed.
 
         For a prefix without keys, Consul's index is that of the latest write by any program. So a scan that
@@ -116,7 +116,7 @@ class Consul:
             before, query = records, f"keys&separator=:&index={max(revision, index)}&wait={_WAIT_S}s"
             index = (await self._client.ask(f"kv/{self._name(prefix)[:-1]}?{query}", wait_s=_WAIT_S)).revision
 
-    async def apply(self, plan: Plan) -> int:
+    async def apply(self, plan: TransactionPlan) -> int:
         steps = [
             _Step("check-index" if version else "check-not-exists", self._name(key), version)
             for key, version in plan.guards.items()
@@ -152,7 +152,7 @@ class Consul:
             if any("Permission denied" in each.what for each in errors):
                 raise denied(self._config)
             if errors[0].op_index < len(conditions):
-                raise Refused(conditions[errors[0].op_index])
+                raise ConditionFailed(conditions[errors[0].op_index])
             raise Unavailable(errors[0].what, outcome=Outcome.NOT_APPLIED)
         return [each["KV"] for each in answer.results or ()]
 
@@ -165,8 +165,8 @@ class Consul:
         return f"{self._config.prefix}/{escaped(key)}."
 
 
-def _record(pair: _Pair) -> Record:
+def _record(pair: _Pair) -> StoredRecord:
     if not pair.key.endswith("."):
         raise CorruptData(f"{pair.key!r:.100} in Consul is not Coterie's", hint="use another prefix")
     key = unescaped(pair.key.partition("/")[2][:-1])
-    return Record(key, (pair.value or b"")[_NONCE:], pair.modify_index, pair.flags)
+    return StoredRecord(key, (pair.value or b"")[_NONCE:], pair.modify_index, pair.flags)

@@ -18,7 +18,7 @@ from .messages import RANGE, credentials, first_text, range_request
 from .refusals import FailedCall, failed_call
 from .watchdog import Watchdog
 
-__all__ = ["Client"]
+__all__ = ["EtcdClient"]
 
 _BACK_OFF_S = (0.02, 0.5)
 _CLOSE_S = 2.0
@@ -55,7 +55,7 @@ _FAILURES = (
 )
 
 
-class Client:
+class EtcdClient:
     """Calls one member until that fails, then the next."""
 
     def __init__(self, config: EtcdConfig, entropy: Entropy) -> None:

@@ -12,7 +12,7 @@ from collections import deque
 
 from coterie.errors import CoterieError
 
-from .client import Client
+from .client import EtcdClient
 from .messages import RANGE, compact_request, range_request, read_range
 from .refusals import Compacted
 
@@ -30,7 +30,7 @@ class Compactor:
     every_s: float = 60.0
     keep: int = 5
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: EtcdClient) -> None:
         self.compacted: int = 0
         """The last revision whose history this client has deleted."""
         self._client = client

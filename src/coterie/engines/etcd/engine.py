@@ -14,7 +14,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 from coterie.errors import PermissionDenied
 from coterie.lowlevel import Clock, Entropy
 
-from .client import Client
+from .client import EtcdClient
 from .compaction import Compactor
 from .config import EtcdConfig
 from .guarantees import guarantees
@@ -33,8 +33,8 @@ class EtcdEngine:
     name = "etcd"
     log = None
 
-    def __init__(self, client: Client, store: EtcdStore) -> None:
-        self.client: Client = client
+    def __init__(self, client: EtcdClient, store: EtcdStore) -> None:
+        self.client: EtcdClient = client
         self.store: EtcdStore = store
         self.compactor: Compactor = Compactor(client)
         self._ending: asyncio.Task[None] | None = None
@@ -42,7 +42,7 @@ class EtcdEngine:
     @classmethod
     async def open(cls, config: EtcdConfig, entropy: Entropy) -> EtcdEngine:
         """Connect, and find out what the cluster guarantees. Raises as `open_engine` does."""
-        client = Client(config, entropy)
+        client = EtcdClient(config, entropy)
         try:
             # A read needs a leader and the login: if it succeeds, other calls will.
             request = range_request(f"{config.prefix}/k/".encode(), keys_only=True)
@@ -76,7 +76,7 @@ class EtcdEngine:
         await self.client.close()
 
 
-async def _ask(client: Client, method: str) -> bytes:
+async def _ask(client: EtcdClient, method: str) -> bytes:
     """Return the response, or nothing if this user may not call the method."""
     try:
         return await client.call(method, b"", once=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie import Durability
-from coterie.lowlevel import Consistency, Guarantees, Scope, StoreGuarantees
+from coterie.lowlevel import Consistency, Guarantees, SharingScope, StoreGuarantees
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 
@@ -34,7 +34,7 @@ def guarantees(members: int, version: str = "3.6.16") -> StoreGuarantees:
         engine="etcd",
         consistency=Consistency.LINEARIZABLE,
         durability=Durability.MACHINE_LOSS if members >= 3 else Durability.POWER_LOSS,
-        scope=Scope.NETWORK,
+        scope=SharingScope.NETWORK,
         max_commit_keys=128,
         min_lease_s=2.0,
         notes=("Lease times are whole seconds. A commit holds about 1.5 MiB.", *notes),

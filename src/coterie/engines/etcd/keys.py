@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-__all__ = ["Keys"]
+__all__ = ["EtcdKeys"]
 
 
-class Keys:
+class EtcdKeys:
     """Translates between the store's keys and etcd's, which begin with the prefix of the URL."""
 
     def __init__(self, prefix: str) -> None:

@@ -52,7 +52,7 @@ class KeyValue:
 
 
 @dataclass(slots=True)
-class Range:
+class RangeResponse:
     """What a range request found."""
 
     revision: int = 0
@@ -66,7 +66,7 @@ class Txn:
 
     revision: int = 0
     succeeded: bool = False
-    ranges: list[Range] = field(default_factory=list)
+    ranges: list[RangeResponse] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -219,9 +219,9 @@ def _key_value(data: bytes) -> KeyValue:
     return found
 
 
-def read_range(data: bytes) -> Range:
+def read_range(data: bytes) -> RangeResponse:
     """Read a RangeResponse."""
-    found = Range()
+    found = RangeResponse()
     for name, value, text in fields(data):
         if name == 2:
             found.kvs.append(_key_value(text))

@@ -19,9 +19,9 @@ from coterie.lowlevel import (
     lease_lost,
 )
 
-from .client import Client
+from .client import EtcdClient
 from .fences import Fences
-from .keys import Keys
+from .keys import EtcdKeys
 from .messages import (
     RANGE,
     KeyValue,
@@ -54,11 +54,11 @@ _MAX_OPS = 128
 class EtcdStore(BaseStore):
     """Linearizable: for every read, the member asks the leader how far the log has come."""
 
-    def __init__(self, client: Client, guarantees: StoreGuarantees) -> None:
+    def __init__(self, client: EtcdClient, guarantees: StoreGuarantees) -> None:
         super().__init__(guarantees)
-        self.client: Client = client
+        self.client: EtcdClient = client
         self.watches: set[EtcdWatch] = set()
-        self._keys = Keys(client.config.prefix)
+        self._keys = EtcdKeys(client.config.prefix)
         self._fences = Fences(f"{client.config.prefix}/f/".encode())
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, client.config, max_batch=_MAX_OPS, merge_equal=True

@@ -13,8 +13,8 @@ import grpc.aio
 from coterie.errors import CoterieError, Unavailable
 from coterie.lowlevel import Change, ChangeBatch, Watch, cancel_and_wait
 
-from .client import Client
-from .keys import Keys
+from .client import EtcdClient
+from .keys import EtcdKeys
 from .messages import RANGE, KeyValue, Watched, range_request, read_range, read_watch, watch_request
 from .refusals import Compacted, failed_call
 
@@ -34,7 +34,13 @@ class EtcdWatch(Watch):
     """
 
     def __init__(
-        self, client: Client, keys: Keys, prefix: str, *, running: set[EtcdWatch], check: Callable[[], None]
+        self,
+        client: EtcdClient,
+        keys: EtcdKeys,
+        prefix: str,
+        *,
+        running: set[EtcdWatch],
+        check: Callable[[], None],
     ) -> None:
         self._client = client
         self._keys = keys

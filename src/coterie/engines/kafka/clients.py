@@ -16,7 +16,7 @@ from coterie.lowlevel import TOMBSTONE, Bounds, Record, Segment, Stored, as_byte
 from .config import KafkaConfig, Options
 from .errors import END_OF_PARTITION, translated
 
-__all__ = ["MAX_BATCH_BYTES", "Appender", "Place", "Reader", "new_consumer", "stored_of"]
+__all__ = ["MAX_BATCH_BYTES", "KafkaAppender", "KafkaReader", "Place", "new_consumer", "stored_of"]
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """The limit of what is appended together, as Kafka counts it."""
@@ -29,7 +29,7 @@ Place = tuple[str, int]
 """A topic, as Kafka calls it, and the number of a partition."""
 
 
-class Appender:
+class KafkaAppender:
     """A producer for one append at a time, which Kafka stores as a whole or not at all.
 
     What Kafka stores and replicates are *batches* of records. librdkafka holds records back for `linger.ms`,
@@ -107,7 +107,7 @@ class Appender:
         self._producer.close()
 
 
-class Reader:
+class KafkaReader:
     """A consumer that reads from any offset. It belongs to no group and commits nothing."""
 
     def __init__(self, config: KafkaConfig) -> None:

@@ -7,7 +7,7 @@ from coterie.lowlevel import Clock, Entropy
 from .config import KafkaConfig
 from .guarantees import guarantees
 from .log import KafkaLog
-from .topics import Topics
+from .topics import TopicAdmin
 
 __all__ = ["KafkaEngine", "open_engine"]
 
@@ -18,7 +18,7 @@ class KafkaEngine:
     name = "kafka"
     store = None
 
-    def __init__(self, config: KafkaConfig, topics: Topics) -> None:
+    def __init__(self, config: KafkaConfig, topics: TopicAdmin) -> None:
         promised = guarantees(replicas=topics.replicas, synced=config.sync)
         self.log: KafkaLog = KafkaLog(config, topics, promised)
 
@@ -38,6 +38,6 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> KafkaEngin
         Unavailable: no broker can be reached.
     """
     config = KafkaConfig.from_url(url)
-    topics = Topics(config)
+    topics = TopicAdmin(config)
     await topics.open()
     return KafkaEngine(config, topics)

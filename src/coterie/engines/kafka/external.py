@@ -14,7 +14,7 @@ from .config import KafkaConfig
 from .group import KafkaMember
 from .guarantees import guarantees
 from .log import KafkaLog
-from .topics import Topics
+from .topics import TopicAdmin
 
 __all__ = ["KafkaTopic", "open_topic"]
 
@@ -27,7 +27,7 @@ class KafkaTopic:
         self.guarantees: LogGuarantees = guarantees(replicas=1, synced=False)
         self._config = config
         self._name = name
-        self._topics = Topics(config)
+        self._topics = TopicAdmin(config)
         self._log = KafkaLog(config, self._topics, self.guarantees)
 
     async def partitions(self) -> int:

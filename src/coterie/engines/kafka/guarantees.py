@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie import Durability
-from coterie.lowlevel import Guarantees, LogGuarantees, Scope
+from coterie.lowlevel import Guarantees, LogGuarantees, SharingScope
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 
@@ -21,7 +21,7 @@ def guarantees(*, replicas: int, synced: bool) -> LogGuarantees:
     return LogGuarantees(
         engine="kafka",
         durability=durability,
-        scope=Scope.NETWORK,
+        scope=SharingScope.NETWORK,
         notes=() if synced else (_NOT_SYNCED,),
     )
 

@@ -25,11 +25,11 @@ from coterie.lowlevel import (
     validate_records,
 )
 
-from .clients import MAX_BATCH_BYTES, Appender, Place, Reader
+from .clients import MAX_BATCH_BYTES, KafkaAppender, KafkaReader, Place
 from .config import KafkaConfig
-from .pool import Pool
-from .prefetch import Prefetcher, Window
-from .topics import Description, Topics, kafka_name
+from .pool import ClientPool
+from .prefetch import Prefetcher, PrefetchWindow
+from .topics import Description, TopicAdmin, kafka_name
 
 __all__ = ["KafkaLog"]
 
@@ -66,7 +66,7 @@ class _PartitionFacts(NamedTuple):
 class KafkaLog(BaseLog):
     """Reads and appends with clients of librdkafka, in threads."""
 
-    def __init__(self, config: KafkaConfig, topics: Topics, guarantees: LogGuarantees) -> None:
+    def __init__(self, config: KafkaConfig, topics: TopicAdmin, guarantees: LogGuarantees) -> None:
         super().__init__(guarantees)
         self._config = config
         self._topics = topics
@@ -74,8 +74,8 @@ class KafkaLog(BaseLog):
         self._known: dict[str, int] = {}
         """The partitions of topics that this client has seen. Some may have been deleted since."""
         limits = {"most": _MAX_CLIENTS, "max_waiting": config.max_waiting}
-        self.appenders: Pool[Appender] = Pool(lambda: Appender(config), **limits)
-        self.readers: Pool[Reader] = Pool(lambda: Reader(config), **limits)
+        self.appenders: ClientPool[KafkaAppender] = ClientPool(lambda: KafkaAppender(config), **limits)
+        self.readers: ClientPool[KafkaReader] = ClientPool(lambda: KafkaReader(config), **limits)
         self._appends: dict[Place, Batcher[Sequence[Record], int]] = {}
         self._prefetcher = Prefetcher(config)
         self._leases: dict[Place, _PartitionFacts] = {}
@@ -160,7 +160,7 @@ class KafkaLog(BaseLog):
             if offset > bounds.next or not self._prefetcher.follow(place, offset):
                 await asyncio.sleep(_PAUSE_S)
 
-    async def _prefetched(self, place: Place, offset: int, timeout_s: float) -> Window | None:
+    async def _prefetched(self, place: Place, offset: int, timeout_s: float) -> PrefetchWindow | None:
         """Return a window that extends beyond `offset`. Wait up to `timeout_s` for one that ends there."""
         if window := self._prefetcher.find(place, offset):
             await window.wait(offset, timeout_s)

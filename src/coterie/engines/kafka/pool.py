@@ -10,7 +10,7 @@ from typing import Generic, Protocol, TypeVar
 from coterie.errors import Overloaded
 from coterie.lowlevel import Usage, aside, engine_closed
 
-__all__ = ["Pool"]
+__all__ = ["ClientPool"]
 
 
 class _Client(Protocol):
@@ -26,7 +26,7 @@ C = TypeVar("C", bound=_Client)
 R = TypeVar("R")
 
 
-class Pool(Generic[C]):
+class ClientPool(Generic[C]):
     """Clients, made when they are needed. One thread at a time uses each, and none after an error."""
 
     def __init__(self, make: Callable[[], C], *, most: int, max_waiting: int) -> None:

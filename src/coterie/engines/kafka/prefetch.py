@@ -25,7 +25,7 @@ from .clients import Place, new_consumer, stored_of
 from .config import KafkaConfig
 from .errors import END_OF_PARTITION
 
-__all__ = ["Prefetcher", "Window"]
+__all__ = ["PrefetchWindow", "Prefetcher"]
 
 _MAX_CONSUMERS = 4
 _CONSUMER_BYTES = 64 * 1024 * 1024
@@ -43,7 +43,7 @@ _IDLE_S = 30.0
 _offset = attrgetter("offset")
 
 
-class Window:
+class PrefetchWindow:
     """All records of a partition with offsets from `start` up to, but not including, `end`."""
 
     def __init__(self, offset: int) -> None:
@@ -91,15 +91,15 @@ class _Fetcher:
     """A thread with one consumer, which fills `windows`. Only the event loop adds and removes them."""
 
     def __init__(self, config: KafkaConfig) -> None:
-        self.windows: dict[Place, Window] = {}
+        self.windows: dict[Place, PrefetchWindow] = {}
         self.stopped = False
         self._config = config
         self._post = asyncio.get_running_loop().call_soon_threadsafe
-        self._assigned: dict[Place, Window] = {}
+        self._assigned: dict[Place, PrefetchWindow] = {}
         self.thread = threading.Thread(target=self._run, name="kafka-prefetch", daemon=True)
         self.thread.start()
 
-    def drop(self, place: Place, window: Window) -> None:
+    def drop(self, place: Place, window: PrefetchWindow) -> None:
         if self.windows.get(place) is window:
             del self.windows[place]
             window.wake()
@@ -156,7 +156,7 @@ class Prefetcher:
         self._config = config
         self._fetchers: list[_Fetcher] = []
 
-    def find(self, place: Place, offset: int) -> Window | None:
+    def find(self, place: Place, offset: int) -> PrefetchWindow | None:
         """Return a window that holds `offset`, or will get it next."""
         for fetcher in self._fetchers:
             window = fetcher.windows.get(place)
@@ -173,7 +173,7 @@ class Prefetcher:
                 if len(self._fetchers) == _MAX_CONSUMERS:
                     return False
                 self._fetchers.append(free := _Fetcher(self._config))
-            free.windows[place] = Window(offset)
+            free.windows[place] = PrefetchWindow(offset)
         return True
 
     def forget(self, place: Place) -> None:

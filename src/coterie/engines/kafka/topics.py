@@ -28,7 +28,7 @@ from .clients import MAX_BATCH_BYTES, Place
 from .config import KafkaConfig
 from .errors import GONE, translated
 
-__all__ = ["Description", "Topics", "kafka_name", "log_name"]
+__all__ = ["Description", "TopicAdmin", "kafka_name", "log_name"]
 
 _MAX_NAME = 249
 _ANSWER_S = 5.0
@@ -67,7 +67,7 @@ class Description(NamedTuple):
     """It changes when a topic is deleted and created again."""
 
 
-class Topics:
+class TopicAdmin:
     """Creates, describes, trims and deletes topics."""
 
     def __init__(self, config: KafkaConfig) -> None:

@@ -7,7 +7,17 @@ compares a record that commits on other keys write, so they do not take turns.
 from __future__ import annotations
 
 from .engine import RecordEngine
-from .server import END, KEY, Plan, Record, RecordConfig, Refused, Server
+from .server import END, KEY, ConditionFailed, RecordConfig, RecordServer, StoredRecord, TransactionPlan
 from .store import RecordStore
 
-__all__ = ["END", "KEY", "Plan", "Record", "RecordConfig", "RecordEngine", "RecordStore", "Refused", "Server"]
+__all__ = [
+    "END",
+    "KEY",
+    "ConditionFailed",
+    "RecordConfig",
+    "RecordEngine",
+    "RecordServer",
+    "RecordStore",
+    "StoredRecord",
+    "TransactionPlan",
+]

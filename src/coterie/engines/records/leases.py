@@ -20,9 +20,9 @@ from coterie.errors import CorruptData, CoterieError, Outcome, Overloaded, Unava
 from coterie.lowlevel import Entropy, lease_lost
 
 from .requests import Requests
-from .server import ALIVE, END, LONG, SHORT, Plan, Record, Refused
+from .server import ALIVE, END, LONG, SHORT, ConditionFailed, StoredRecord, TransactionPlan
 
-__all__ = ["Leases", "alive_key"]
+__all__ = ["RecordLeases", "alive_key"]
 
 _POLL_S = 2.0
 _STEP_S = 10.0
@@ -39,7 +39,7 @@ def alive_key(lease: int) -> bytes:
     return ALIVE + b"%d" % lease
 
 
-class Leases:
+class RecordLeases:
     """The leases of all clients. `at_once` is how many entries one transaction may delete."""
 
     def __init__(self, requests: Requests, entropy: Entropy, at_once: int) -> None:
@@ -63,7 +63,7 @@ class Leases:
     async def _set_timer(self, lease: int, ttl_s: float, *, is_new: bool) -> None:
         name, alive, time = b"%d" % lease, alive_key(lease), (b"%r" % float(ttl_s), 0)
         while True:
-            plan = Plan({alive: time}) if is_new else Plan(present=[alive])
+            plan = TransactionPlan({alive: time}) if is_new else TransactionPlan(present=[alive])
             if ttl_s <= _LONGEST_SHORT_S:
                 plan.writes[SHORT + name] = time
             else:  # The present step may be nearly over, and so does not count.
@@ -74,21 +74,23 @@ class Leases:
             try:
                 await self._requests.apply(plan, idempotent=not is_new, urgent=not is_new)
                 break
-            except Refused as refused:
+            except ConditionFailed as refused:
                 if refused.key == alive:
                     raise lease_lost(lease) from None
         if len(self._ttls_s) >= _MAX_REMEMBERED:
             self._ttls_s.clear()
         self._ttls_s[lease] = ttl_s
 
-    async def revoke(self, lease: int, timer: Record | None = None) -> None:
-        """End a lease. With its `timer`, raise `Refused` if it was renewed, or another client was faster."""
+    async def revoke(self, lease: int, timer: StoredRecord | None = None) -> None:
+        """End a lease. With its `timer`, raise `ConditionFailed` if it was renewed, or another client was faster."""
         name = b"%d" % lease
         ending = {alive_key(lease): None, LONG + name: None, SHORT + name: (b"%r" % _ENDING_S, 0)}
-        await self._requests.apply(Plan(ending, {timer.key: timer.version} if timer else {}), idempotent=True)
+        await self._requests.apply(
+            TransactionPlan(ending, {timer.key: timer.version} if timer else {}), idempotent=True
+        )
         try:
             await self._delete_entries(lease)
-            await self._requests.apply(Plan({SHORT + name: None}), idempotent=True)
+            await self._requests.apply(TransactionPlan({SHORT + name: None}), idempotent=True)
         except CoterieError as error:
             error.outcome = Outcome.UNKNOWN  # The lease is over, and another client will finish.
             raise
@@ -96,62 +98,62 @@ class Leases:
     async def _delete_entries(self, lease: int) -> None:
         requests = self._requests
         while entries := await requests.read(partial(requests.server.owned, lease)):
-            with suppress(Refused):  # A key was written again, and so has left the lease.
+            with suppress(ConditionFailed):  # A key was written again, and so has left the lease.
                 for start in range(0, len(entries), self._at_once):
                     versions = {each.key: each.version for each in entries[start : start + self._at_once]}
-                    await requests.apply(Plan(dict.fromkeys(versions), versions), idempotent=True)
+                    await requests.apply(TransactionPlan(dict.fromkeys(versions), versions), idempotent=True)
                 break
 
     async def expire(self) -> None:
         """Keep ending the leases whose time is over, until the task is cancelled."""
-        left_s: dict[Record, float] = {}
+        left_s: dict[StoredRecord, float] = {}
         pause_s = 0.0
         while True:
             try:
                 timers = await self._timers(SHORT)
                 if not timers or timers[0].key != _STEPS:
-                    timers.insert(0, Record(_STEPS, b"0", 0, 0))
+                    timers.insert(0, StoredRecord(_STEPS, b"0", 0, 0))
                 # Only the pause counts. While a request waited, perhaps nobody could renew.
                 left_s = {
                     each: left_s[each] - pause_s if each in left_s else _time_s(each) for each in timers
                 }
                 pause_s = max(0.0, min(_POLL_S, *left_s.values()))
                 for timer in (each for each in timers if left_s[each] <= 0):
-                    with suppress(Refused):
+                    with suppress(ConditionFailed):
                         await (self._step(*timers) if timer.key == _STEPS else self._end(timer))
             except (Unavailable, Overloaded):  # The callers of the Store are told of an outage.
                 pause_s = 0.0
                 await asyncio.sleep(_POLL_S)
             await asyncio.sleep(pause_s)
 
-    async def _step(self, steps: Record, *short: Record) -> None:
+    async def _step(self, steps: StoredRecord, *short: StoredRecord) -> None:
         count, *earlier = _numbers(steps)
         now, versions = count + 1, [steps.version, *earlier][: math.ceil(_LONGEST_SHORT_S / _STEP_S)]
         counter = b" ".join(b"%d" % each for each in (now, *versions))
-        await self._requests.apply(Plan({_STEPS: (counter, 0)}, {_STEPS: steps.version}))
+        await self._requests.apply(TransactionPlan({_STEPS: (counter, 0)}, {_STEPS: steps.version}))
         over = [each for each in short if _STEP_S * sum(each.version < v for v in versions) >= _number(each)]
         over += [each for each in await self._timers(LONG) if _number(each) <= now]
         for timer in over:
-            with suppress(Refused):
+            with suppress(ConditionFailed):
                 await self._end(timer)
 
-    async def _end(self, timer: Record) -> None:
+    async def _end(self, timer: StoredRecord) -> None:
         await self.revoke(int(timer.key[1:]), timer)
 
-    async def _timers(self, kind: bytes) -> list[Record]:
+    async def _timers(self, kind: bytes) -> list[StoredRecord]:
         scan = partial(self._requests.server.scan, kind, kind + END, None)
         return (await self._requests.read(scan, urgent=True))[0]
 
 
-def _time_s(timer: Record) -> float:
+def _time_s(timer: StoredRecord) -> float:
     return _STEP_S if timer.key == _STEPS else _number(timer)
 
 
-def _number(record: Record) -> float:
+def _number(record: StoredRecord) -> float:
     return _numbers(record)[0]
 
 
-def _numbers(record: Record) -> list[float]:
+def _numbers(record: StoredRecord) -> list[float]:
     try:
         return [float(each) for each in record.value.split(b" ")]
     except ValueError:

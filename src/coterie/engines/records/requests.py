@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from coterie.errors import Outcome, Unavailable
 from coterie.lowlevel import Batcher, Entropy, Usage, backoff_s
 
-from .server import BaseServer, Plan, Record, RecordConfig
+from .server import BaseServer, RecordConfig, StoredRecord, TransactionPlan
 
 __all__ = ["Requests"]
 
@@ -26,12 +26,14 @@ class Requests:
         self.retries: int = 0
         self._name = config.server_name
         self._random = entropy.random
-        self._gets = Batcher[bytes, Record | None](self._get_all, config, max_batch=32, merge_equal=True)
+        self._gets = Batcher[bytes, StoredRecord | None](
+            self._get_all, config, max_batch=32, merge_equal=True
+        )
         self._jobs = Batcher[_Job, Any](_run, config, max_batch=1, max_under_way=config.max_in_flight)
         # Renewals have their own queue. A burst of commits must not cost a node its lease.
         self._urgent = Batcher[_Job, Any](_run, config, max_batch=1, max_under_way=4)
 
-    async def get(self, key: bytes) -> Record | None:
+    async def get(self, key: bytes) -> StoredRecord | None:
         return await self._gets.ask(key)
 
     async def read(self, attempt: Callable[[], Awaitable[T]], *, urgent: bool = False) -> T:
@@ -39,7 +41,7 @@ class Requests:
         found: T = await (self._urgent if urgent else self._jobs).ask(partial(self._try, attempt))
         return found
 
-    async def apply(self, plan: Plan, *, idempotent: bool = False, urgent: bool = False) -> int:
+    async def apply(self, plan: TransactionPlan, *, idempotent: bool = False, urgent: bool = False) -> int:
         """Apply a plan. Only an `idempotent` one is sent again after its answer was lost."""
         attempt = partial(self.server.apply, plan)
         job = partial(self._try, attempt, writes=bool(plan.writes), idempotent=idempotent or not plan.writes)
@@ -55,7 +57,7 @@ class Requests:
             await each.close()
         await self.server.close()
 
-    async def _get_all(self, keys: list[bytes], deadline: float) -> list[Record | None]:
+    async def _get_all(self, keys: list[bytes], deadline: float) -> list[StoredRecord | None]:
         return await self._try(partial(self.server.get, keys), deadline)
 
     async def _try(

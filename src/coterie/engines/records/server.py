@@ -21,11 +21,11 @@ __all__ = [
     "SHORT",
     "STAMP",
     "BaseServer",
-    "Plan",
-    "Record",
+    "ConditionFailed",
     "RecordConfig",
-    "Refused",
-    "Server",
+    "RecordServer",
+    "StoredRecord",
+    "TransactionPlan",
 ]
 
 KINDS = KEY, FENCE, STAMP, ALIVE, SHORT, LONG, FORMAT = b"k", b"f", b"s", b"a", b"t", b"l", b"v"
@@ -50,7 +50,7 @@ class RecordConfig(ClientConfig):
     """How many requests may wait; more are refused."""
 
 
-class Record(NamedTuple):
+class StoredRecord(NamedTuple):
     """`version` is the revision of the transaction that wrote it last."""
 
     key: bytes
@@ -60,7 +60,7 @@ class Record(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Plan:
+class TransactionPlan:
     """One transaction."""
 
     writes: dict[bytes, tuple[bytes, int] | None] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Plan:
     """How many records there must be from one key up to another. Empty unless the server `checks_ranges`."""
 
 
-class Refused(Exception):
+class ConditionFailed(Exception):
     """The condition on the record `key` has failed, and nothing was applied. `KEY` alone is for a range."""
 
     def __init__(self, key: bytes) -> None:
@@ -90,34 +90,34 @@ class BaseServer(Protocol):
 
     checks_ranges: bool
 
-    async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
+    async def get(self, keys: Sequence[bytes]) -> list[StoredRecord | None]:
         """Return the record of each of up to 32 keys."""
         ...
 
-    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
+    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[StoredRecord], int]:
         """Return the first records from `start` up to `end` at one moment, in order, and its revision.
 
         That is at least the revision of each write and delete in the range so far, and below all later ones.
         """
         ...
 
-    async def owned(self, lease: int) -> list[Record]:
+    async def owned(self, lease: int) -> list[StoredRecord]:
         """Return the records that were written with a lease. Their values may be left out.
 
         No record joins a lease that is asked about, so they need not be read at one moment.
         """
         ...
 
-    async def apply(self, plan: Plan) -> int:
-        """Apply all of a plan and return its revision, or raise `Refused`."""
+    async def apply(self, plan: TransactionPlan) -> int:
+        """Apply all of a plan and return its revision, or raise `ConditionFailed`."""
         ...
 
     async def close(self) -> None: ...
 
 
-class Server(BaseServer, Protocol):
+class RecordServer(BaseServer, Protocol):
     """A server whose watches scan again after each change."""
 
-    def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
+    def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
         """Yield a scan of all records with a prefix: now, and whenever they may have changed."""
         ...

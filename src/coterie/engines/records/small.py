@@ -8,7 +8,15 @@ from typing import ClassVar, Self
 
 from coterie import Durability
 from coterie.errors import CorruptData, InvalidConfiguration
-from coterie.lowlevel import Consistency, Scope, StoreGuarantees, as_fields, mask_url, options_of, split_url
+from coterie.lowlevel import (
+    Consistency,
+    SharingScope,
+    StoreGuarantees,
+    as_fields,
+    mask_url,
+    options_of,
+    split_url,
+)
 
 from ..urls import CERTIFICATES, login_of, servers_of
 from .server import RecordConfig
@@ -67,7 +75,7 @@ def small_store(
         engine=engine,
         consistency=Consistency.LINEARIZABLE,
         durability=durability,
-        scope=Scope.NETWORK,
+        scope=SharingScope.NETWORK,
         max_value_bytes=max_value_bytes,
         max_commit_keys=max_commit_keys,
         lease_s=lease_s,

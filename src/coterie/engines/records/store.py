@@ -24,7 +24,7 @@ from coterie.lowlevel import (
     lease_lost,
 )
 
-from .leases import Leases, alive_key
+from .leases import RecordLeases, alive_key
 from .requests import Requests
 from .server import (
     ALIVE,
@@ -34,11 +34,11 @@ from .server import (
     KEY,
     STAMP,
     BaseServer,
-    Plan,
-    Record,
+    ConditionFailed,
     RecordConfig,
-    Refused,
-    Server,
+    RecordServer,
+    StoredRecord,
+    TransactionPlan,
 )
 from .watch import RescanWatch
 
@@ -61,15 +61,17 @@ class BaseRecordStore(BaseStore):
         self.background: Background = Background(entropy.random)
         self._server = server
         self._place = f"{config.prefix} in {config.server_name}"
-        self._leases = Leases(self.requests, entropy, guarantees.max_commit_keys // 2)
-        self._fences: dict[bytes, Record] = {}
+        self._leases = RecordLeases(self.requests, entropy, guarantees.max_commit_keys // 2)
+        self._fences: dict[bytes, StoredRecord] = {}
         """Guesses that save a read. The server checks each."""
 
     async def open(self) -> None:
         """Mark a new place as ours, or raise `CorruptData` if it has another format."""
         while (found := await self.requests.get(FORMAT)) is None:
-            with suppress(Refused):
-                await self.requests.apply(Plan({FORMAT: (_FORMAT, 0)}, {FORMAT: 0}), idempotent=True)
+            with suppress(ConditionFailed):
+                await self.requests.apply(
+                    TransactionPlan({FORMAT: (_FORMAT, 0)}, {FORMAT: 0}), idempotent=True
+                )
         if found.value != _FORMAT:
             raise CorruptData(
                 f"{self._place} has data of the format {found.value[:20]!r}, not {_FORMAT!r}",
@@ -107,7 +109,7 @@ class BaseRecordStore(BaseStore):
                 if not self._server.checks_ranges:
                     await self._use_stamps(plan)
                 return await self.requests.apply(plan)
-            except Refused as refused:
+            except ConditionFailed as refused:
                 kind, name = refused.key[:1], refused.key[1:].decode()
                 self._fences.pop(refused.key, None)
             if kind == ALIVE:
@@ -118,8 +120,10 @@ class BaseRecordStore(BaseStore):
             raise Conflict("other commits keep adding keys near a range that this one has read")
         raise Unavailable("other commits keep changing a fence of this one", outcome=Outcome.NOT_APPLIED)
 
-    def _plan(self, commit: Commit) -> Plan:
-        plan = Plan(present=list(dict.fromkeys(alive_key(put.lease) for put in commit.puts if put.lease)))
+    def _plan(self, commit: Commit) -> TransactionPlan:
+        plan = TransactionPlan(
+            present=list(dict.fromkeys(alive_key(put.lease) for put in commit.puts if put.lease))
+        )
         plan.writes.update((KEY + put.key.encode(), (put.value, put.lease)) for put in commit.puts)
         plan.writes.update((KEY + key.encode(), None) for key in commit.deletes)
         for check in commit.checks:
@@ -131,7 +135,7 @@ class BaseRecordStore(BaseStore):
             plan.ranges.append((start, max(start, end), read.count))
         return plan
 
-    async def _add_fence(self, plan: Plan, fence: Fence) -> None:
+    async def _add_fence(self, plan: TransactionPlan, fence: Fence) -> None:
         key = FENCE + fence.name.encode()
         record = self._fences.get(key)
         if record is None or int(record.value) != fence.token:
@@ -141,7 +145,7 @@ class BaseRecordStore(BaseStore):
                 f"the fence {fence.name!r} has seen the token {int(record.value)}, not {fence.token}"
             )
         if plan.guards.setdefault(key, version := record.version if record else 0) != version:
-            raise Refused(key)  # The commit names the fence twice, and it has changed in between.
+            raise ConditionFailed(key)  # The commit names the fence twice, and it has changed in between.
         if record is not None and int(record.value) == fence.token:
             if len(self._fences) >= _MAX_REMEMBERED:
                 self._fences.clear()
@@ -149,7 +153,7 @@ class BaseRecordStore(BaseStore):
         elif (written := plan.writes.get(key)) is None or int(written[0]) < fence.token:
             plan.writes[key] = (b"%d" % fence.token, 0)
 
-    async def _use_stamps(self, plan: Plan) -> None:
+    async def _use_stamps(self, plan: TransactionPlan) -> None:
         """Check the ranges now, and let the plan fail if a key may have entered one since."""
         for start, end, count in plan.ranges:
             if (key := _stamp(start)) not in plan.guards:  # Before the scan.
@@ -157,7 +161,7 @@ class BaseRecordStore(BaseStore):
                 plan.guards[key] = stamp.version if stamp else 0
             found, _ = await self.requests.read(partial(self._server.scan, start, end, count + 1))
             if len(found) != count:
-                raise Refused(KEY)
+                raise ConditionFailed(KEY)
         plan.ranges.clear()
         new = [
             key for key, write in plan.writes.items() if write and key[:1] == KEY and not plan.guards.get(key)
@@ -178,7 +182,7 @@ class RecordStore(BaseRecordStore):
     """A Store on records whose watches scan again after each change."""
 
     def __init__(
-        self, server: Server, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
+        self, server: RecordServer, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
     ) -> None:
         super().__init__(server, config, guarantees, entropy)
         self._states = server.states

@@ -8,15 +8,15 @@ from collections.abc import AsyncGenerator, Callable
 from coterie.errors import Unavailable
 from coterie.lowlevel import Change, ChangeBatch, Watch, cancel_and_wait, ignore_error
 
-from .server import Record
+from .server import StoredRecord
 
 __all__ = ["RescanWatch", "snapshot_of"]
 
-_States = AsyncGenerator[tuple[list[Record], int], None]
+_States = AsyncGenerator[tuple[list[StoredRecord], int], None]
 _RETRY_S = 0.25
 
 
-def snapshot_of(records: list[Record], revision: int) -> ChangeBatch:
+def snapshot_of(records: list[StoredRecord], revision: int) -> ChangeBatch:
     """Return the result of a scan as the snapshot of a watch."""
     changes = tuple(Change(each.key[1:].decode(), each.value, each.version) for each in records)
     return ChangeBatch(revision, changes, snapshot=True)

@@ -24,7 +24,7 @@ from .config import RedisConfig
 from .refusals import connection_error, demoted, refusal
 from .scripts import Script
 
-__all__ = ["Client", "Word", "connect", "disconnect", "execute"]
+__all__ = ["RedisClient", "Word", "connect", "disconnect", "execute"]
 
 _log = logging.getLogger("coterie.redis")
 
@@ -47,7 +47,7 @@ async def connect(config: RedisConfig, inspect: Inspect) -> Connection:
         "username": config.user or None,
         "password": config.password or None,
         "socket_connect_timeout": config.connect_timeout_s,
-        "socket_timeout": None,  # An idle connection has nothing to read; `Client` limits each operation.
+        "socket_timeout": None,  # An idle connection has nothing to read; `RedisClient` limits each operation.
         "retry": Retry(NoBackoff(), 0),
         "protocol": 2,
         "client_name": "coterie",
@@ -93,7 +93,7 @@ class _Call:
     since: float
 
 
-class Client:
+class RedisClient:
     """Runs scripts on one connection, and connects again when that ends.
 
     Commands are pipelined: none waits for the answers to earlier ones, and those of one turn of the event

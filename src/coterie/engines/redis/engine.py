@@ -9,13 +9,13 @@ from contextlib import suppress
 from coterie.errors import CoterieError
 from coterie.lowlevel import Background, Clock, Entropy, Usage
 
-from .client import Client
+from .client import RedisClient
 from .config import RedisConfig
-from .follower import Follower
+from .follower import RedisFollower
 from .guarantees import guarantees
 from .log import RedisLog
 from .scripts import SWEEP
-from .server import Inspector, Server
+from .server import ServerFacts, ServerInspector
 from .store import RedisStore
 
 __all__ = ["RedisEngine", "open_engine"]
@@ -29,12 +29,14 @@ class RedisEngine:
 
     name = "redis"
 
-    def __init__(self, config: RedisConfig, client: Client, server: Server, entropy: Entropy) -> None:
-        self.client: Client = client
+    def __init__(
+        self, config: RedisConfig, client: RedisClient, server: ServerFacts, entropy: Entropy
+    ) -> None:
+        self.client: RedisClient = client
         self._version = server.version
         self._max_waiting = config.max_waiting
         self._background = Background(entropy.random)
-        self._follower = Follower(config, self._background)
+        self._follower = RedisFollower(config, self._background)
         store, log = guarantees(server.durability, server.notes)
         self.store: RedisStore = RedisStore(client, self._follower, config, store)
         self.log: RedisLog = RedisLog(client, self._follower, log)
@@ -44,8 +46,8 @@ class RedisEngine:
     async def open(cls, config: RedisConfig, entropy: Entropy) -> RedisEngine:
         """Connect, look at the server's settings, and return the engine; raises as `open_engine` does."""
         config.tls_context()  # Raises if a certificate cannot be read.
-        inspector = Inspector(config)
-        client = Client(config, inspector.inspect, entropy)
+        inspector = ServerInspector(config)
+        client = RedisClient(config, inspector.inspect, entropy)
         try:
             await client.open()
         except BaseException:

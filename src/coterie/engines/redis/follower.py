@@ -19,9 +19,9 @@ from coterie.lowlevel import Background, Change, Feed, Waiters, engine_closed
 from .client import connect, disconnect, execute
 from .config import RedisConfig
 from .scripts import SWEEP
-from .server import Server, inspect
+from .server import ServerFacts, inspect
 
-__all__ = ["Follower"]
+__all__ = ["RedisFollower"]
 
 _BLOCK_S = 2.0
 """How long the server waits for something new before it answers that there is nothing."""
@@ -29,7 +29,7 @@ _MANY_APPENDS = 512
 """If the server returns this many appends at once, it may have trimmed earlier ones."""
 
 
-class Follower:
+class RedisFollower:
     """Begins with the first watch or waiting reader, and ends with the engine."""
 
     feed: Feed
@@ -91,7 +91,7 @@ class Follower:
         if not self._ready.done():
             self._ready.set_result(None)
 
-    async def _begin(self, connection: Connection, server: Server) -> None:
+    async def _begin(self, connection: Connection, server: ServerFacts) -> None:
         prefix, keep = self._config.key_prefix, self._config.max_kept_changes
         revision, *_ = await execute(connection, "EVAL", SWEEP.text, 1, prefix, keep)
         newest = await execute(connection, "XREVRANGE", f"{prefix}appended", "+", "-", "COUNT", 1)

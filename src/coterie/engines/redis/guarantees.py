@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie import Durability
-from coterie.lowlevel import Consistency, Guarantees, LogGuarantees, Scope, StoreGuarantees
+from coterie.lowlevel import Consistency, Guarantees, LogGuarantees, SharingScope, StoreGuarantees
 
 __all__ = ["CONFIGURATIONS", "durability_of", "guarantees"]
 
@@ -21,12 +21,12 @@ def guarantees(durability: Durability, notes: Notes = ()) -> tuple[StoreGuarante
         engine="redis",
         consistency=Consistency.LINEARIZABLE,
         durability=durability,
-        scope=Scope.NETWORK,
+        scope=SharingScope.NETWORK,
         min_lease_s=0.1,
         notes=(_PROMOTION, _CLOCK, *notes),
     )
     log = LogGuarantees(
-        engine="redis", durability=durability, scope=Scope.NETWORK, notes=(_PROMOTION, *notes)
+        engine="redis", durability=durability, scope=SharingScope.NETWORK, notes=(_PROMOTION, *notes)
     )
     return store, log
 

@@ -23,8 +23,8 @@ from coterie.lowlevel import (
 )
 
 from . import scripts
-from .client import Client, Word
-from .follower import Follower
+from .client import RedisClient, Word
+from .follower import RedisFollower
 
 __all__ = ["RedisLog"]
 
@@ -49,7 +49,7 @@ _decode = msgspec.msgpack.Decoder(list[_Row]).decode
 class RedisLog(BaseLog):
     """Each call is one script of the server."""
 
-    def __init__(self, client: Client, follower: Follower, guarantees: LogGuarantees) -> None:
+    def __init__(self, client: RedisClient, follower: RedisFollower, guarantees: LogGuarantees) -> None:
         super().__init__(guarantees)
         self._client = client
         self._follower = follower

@@ -15,14 +15,14 @@ from .config import RedisConfig
 from .guarantees import durability_of
 from .scripts import PROBE, RESUME
 
-__all__ = ["Inspector", "Server", "inspect"]
+__all__ = ["ServerFacts", "ServerInspector", "inspect"]
 
 _OLDEST = (7, 0)
 _SETTINGS = ("appendonly", "appendfsync", "no-appendfsync-on-rewrite", "maxmemory", "maxmemory-policy")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Server:
+class ServerFacts:
     """What a connection found."""
 
     identity: str
@@ -33,10 +33,10 @@ class Server:
     """Why the durability is not greater, and what was assumed."""
 
 
-class Inspector:
+class ServerInspector:
     """Inspects the server on each new connection, and refuses one that guarantees less than the first did."""
 
-    first: Server
+    first: ServerFacts
     """What the first connection found."""
 
     def __init__(self, config: RedisConfig) -> None:
@@ -54,7 +54,7 @@ class Inspector:
             )
 
 
-async def inspect(connection: Connection, config: RedisConfig) -> Server:
+async def inspect(connection: Connection, config: RedisConfig) -> ServerFacts:
     """Return what the server is and guarantees. If it was away, extend its leases before any is judged.
 
     Raises:
@@ -90,7 +90,7 @@ async def inspect(connection: Connection, config: RedisConfig) -> Server:
     durability, notes = durability_of(settings, aof=facts.get("aof_enabled") == "1")
     identity = f"{facts.get('run_id')} {facts.get('master_replid')}"
     await execute(connection, "EVAL", RESUME.text, 1, config.key_prefix, identity)
-    return Server(identity=identity, version=version, durability=durability, notes=notes)
+    return ServerFacts(identity=identity, version=version, durability=durability, notes=notes)
 
 
 async def _settings(connection: Connection) -> dict[str, str]:

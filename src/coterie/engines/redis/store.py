@@ -21,9 +21,9 @@ from coterie.lowlevel import (
 )
 
 from . import scripts
-from .client import Client, Word
+from .client import RedisClient, Word
 from .config import RedisConfig
-from .follower import Follower
+from .follower import RedisFollower
 
 __all__ = ["RedisStore"]
 
@@ -38,7 +38,7 @@ class RedisStore(BaseStore):
     """Each call is one script, and the server runs one script after the other."""
 
     def __init__(
-        self, client: Client, follower: Follower, config: RedisConfig, guarantees: StoreGuarantees
+        self, client: RedisClient, follower: RedisFollower, config: RedisConfig, guarantees: StoreGuarantees
     ) -> None:
         super().__init__(guarantees)
         self._run = client.run

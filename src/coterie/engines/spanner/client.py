@@ -27,10 +27,10 @@ from coterie.errors import (
     Unavailable,
 )
 
-from ..records import Refused
+from ..records import ConditionFailed
 from .config import SpannerConfig
 
-__all__ = ["Client", "MissingTable", "Row"]
+__all__ = ["MissingTable", "Row", "SpannerClient"]
 
 Row = list[str | None]
 """Spanner sends integers, bytes and timestamps as text."""
@@ -59,7 +59,7 @@ class _Aborted(Unavailable):
     """Spanner has ended the transaction in favour of another."""
 
 
-class Client:
+class SpannerClient:
     """A gRPC channel to one database, with a pool of sessions. Create it with `connect`."""
 
     def __init__(self, config: SpannerConfig, channel: Any) -> None:
@@ -93,7 +93,7 @@ class Client:
             name = self._idle.pop() if self._idle else await self._create_session()
             try:
                 yield name
-            except (Refused, _Aborted):
+            except (ConditionFailed, _Aborted):
                 self._idle.append(name)
                 raise
             self._idle.append(name)

@@ -9,7 +9,7 @@ from coterie.lowlevel import Clock, Entropy, StoreGuarantees
 
 from ..records import RecordEngine
 from ..records.requests import Requests
-from .client import Client
+from .client import SpannerClient
 from .config import SpannerConfig
 from .guarantees import EXPERIMENTAL, guarantees
 from .schema import create_tables
@@ -35,7 +35,7 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngi
     suffice, `CorruptData` if the prefix holds data of another format, and `Unavailable`.
     """
     config = SpannerConfig.from_url(url)
-    server = Spanner(await Client.connect(config), config, entropy)
+    server = Spanner(await SpannerClient.connect(config), config, entropy)
     store = SpannerStore(server, config, guarantees(emulator=bool(config.emulator)), entropy)
     try:
         if not await store.requests.read(server.has_tables):
@@ -50,14 +50,14 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngi
 async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, None]:
     """Return what the database guarantees if it can be read, and create nothing."""
     config = SpannerConfig.from_url(url)
-    server = Spanner(await Client.connect(config), config, entropy)
+    server = Spanner(await SpannerClient.connect(config), config, entropy)
     async with aclosing(Requests(server, config, entropy)) as requests:
         await requests.read(server.has_tables)
     return guarantees(emulator=bool(config.emulator)), None
 
 
 async def _create_tables(config: SpannerConfig, entropy: Entropy) -> None:
-    server = Spanner(await Client.connect(config), config, entropy)
+    server = Spanner(await SpannerClient.connect(config), config, entropy)
 
     async def attempt() -> None:
         if not await server.has_tables():

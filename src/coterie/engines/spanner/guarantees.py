@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie import Durability
-from coterie.lowlevel import Consistency, Guarantees, Scope, StoreGuarantees
+from coterie.lowlevel import Consistency, Guarantees, SharingScope, StoreGuarantees
 
 __all__ = ["CONFIGURATIONS", "EXPERIMENTAL", "MAX_COMMIT_BYTES", "guarantees"]
 
@@ -20,7 +20,7 @@ def guarantees(*, emulator: bool) -> StoreGuarantees:
         engine="spanner",
         consistency=Consistency.LINEARIZABLE,
         durability=Durability.NONE if emulator else Durability.MACHINE_LOSS,
-        scope=Scope.NETWORK,
+        scope=SharingScope.NETWORK,
         lease_s=10.0,
         notes=(EXPERIMENTAL, f"A commit holds {MAX_COMMIT_BYTES >> 20} MiB."),
     )

@@ -9,7 +9,7 @@ from google.longrunning.operations_pb2 import GetOperationRequest, Operation
 
 from coterie.errors import Outcome, Unavailable
 
-from .client import Client
+from .client import SpannerClient
 
 __all__ = ["ADMIN", "BY_LEASE", "CHANGES", "RECORDS", "SHARDS", "create_tables"]
 
@@ -34,7 +34,7 @@ _STATEMENTS = (
 """Spanner applies them in order. So whoever finds the last table has everything."""
 
 
-async def create_tables(client: Client, database: str) -> None:
+async def create_tables(client: SpannerClient, database: str) -> None:
     """Create what is missing. Raises `Unavailable` if that fails, as it may when two nodes do it at once."""
     request = types.UpdateDatabaseDdlRequest.pb()(database=database, statements=_STATEMENTS)
     operation = Operation.FromString(await client.call("UpdateDatabaseDdl", request, service=ADMIN))

@@ -15,9 +15,9 @@ from google.protobuf.struct_pb2 import NULL_VALUE, ListValue, Value
 from coterie.errors import TooLarge
 from coterie.lowlevel import Change, Entropy, ignore_error
 
-from ..records import KEY, Plan, Record, Refused
+from ..records import KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.server import FORMAT
-from .client import Client, MissingTable, Row
+from .client import MissingTable, Row, SpannerClient
 from .config import SpannerConfig
 from .guarantees import MAX_COMMIT_BYTES
 from .schema import BY_LEASE, CHANGES, RECORDS, SHARDS
@@ -40,8 +40,8 @@ class Spanner:
 
     checks_ranges = True
 
-    def __init__(self, client: Client, config: SpannerConfig, entropy: Entropy) -> None:
-        self.client: Client = client
+    def __init__(self, client: SpannerClient, config: SpannerConfig, entropy: Entropy) -> None:
+        self.client: SpannerClient = client
         self.wrote: asyncio.Event = asyncio.Event()
         """Set whenever this client has changed an entry."""
         self._prefix = config.prefix
@@ -58,20 +58,20 @@ class Spanner:
             return False
         return True
 
-    async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
+    async def get(self, keys: Sequence[bytes]) -> list[StoredRecord | None]:
         rows, _ = await self._read(RECORDS, _COLUMNS, key_set={"keys": [self._row(key) for key in keys]})
         found = {record.key: record for record in map(_record, rows)}
         return [found.get(key) for key in keys]
 
-    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
+    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[StoredRecord], int]:
         key_set = {"ranges": [self._range(start, end)]}
         rows, now = await self._read(RECORDS, _COLUMNS, key_set=key_set, limit=limit)
         return list(map(_record, rows)), now
 
-    async def owned(self, lease: int) -> list[Record]:
+    async def owned(self, lease: int) -> list[StoredRecord]:
         key_set = {"ranges": [self._range(lease, lease + 1)]}
         rows, _ = await self._read(RECORDS, ("Name", "Version"), index=BY_LEASE, key_set=key_set)
-        return [Record(_bytes(name), b"", _revision(version), lease) for name, version in rows]
+        return [StoredRecord(_bytes(name), b"", _revision(version), lease) for name, version in rows]
 
     async def changes(self, after: int, limit: int) -> tuple[list[Change], int]:
         """Return up to `limit` changes after a revision, in no order, and the revision of the read.
@@ -86,7 +86,7 @@ class Spanner:
             for version, name, value in rows
         ], now
 
-    async def apply(self, plan: Plan) -> int:
+    async def apply(self, plan: TransactionPlan) -> int:
         if (size := sum(len(write[0]) for write in plan.writes.values() if write)) > MAX_COMMIT_BYTES:
             raise TooLarge(f"the values of a commit have {size} bytes; the limit is {MAX_COMMIT_BYTES}")
         async with self._turn if plan.writes else nullcontext():
@@ -104,7 +104,7 @@ class Spanner:
         await asyncio.gather(*self._abandoned, return_exceptions=True)
         await self.client.close()
 
-    async def _transact(self, plan: Plan) -> int:
+    async def _transact(self, plan: TransactionPlan) -> int:
         async with self.client.session() as session:
             found, transaction = await self._check(session, plan)
             if not plan.writes:
@@ -118,8 +118,8 @@ class Spanner:
             self.wrote.set()
         return int(answer.commit_timestamp.ToMicroseconds())
 
-    async def _check(self, session: str, plan: Plan) -> tuple[dict[bytes, int], Any]:
-        """Begin a transaction, and return it with the versions that it has read. Raises `Refused`."""
+    async def _check(self, session: str, plan: TransactionPlan) -> tuple[dict[bytes, int], Any]:
+        """Begin a transaction, and return it with the versions that it has read. Raises `ConditionFailed`."""
         deleted = (key for key, write in plan.writes.items() if write is None)
         # Even with nothing to check it begins so: Spanner may apply a single-use transaction twice.
         keys = {*plan.guards, *plan.present, *deleted} or {FORMAT}
@@ -142,7 +142,7 @@ class Spanner:
         if plan.writes:
             request = types.RollbackRequest.pb()(session=session, transaction_id=transaction.id)
             await self.client.call("Rollback", request)
-        raise Refused(failed)
+        raise ConditionFailed(failed)
 
     def _mutations(self, writes: Mapping[bytes, tuple[bytes, int] | None]) -> list[dict[str, Any]]:
         shard = self._entropy.randbelow(SHARDS)
@@ -175,7 +175,7 @@ class Spanner:
         return ListValue(values=map(_value, (self._prefix, *cells)))
 
 
-def _failures(plan: Plan, found: Mapping[bytes, int]) -> Iterator[bytes]:
+def _failures(plan: TransactionPlan, found: Mapping[bytes, int]) -> Iterator[bytes]:
     yield from (key for key, version in plan.guards.items() if found.get(key, 0) != version)
     yield from (key for key in plan.present if key not in found)
     yield from (KEY for start, end, count in plan.ranges if sum(start <= key < end for key in found) != count)
@@ -187,9 +187,9 @@ def _value(cell: _Cell) -> Value:
     return Value(string_value=b64encode(cell).decode() if isinstance(cell, bytes) else str(cell))
 
 
-def _record(row: Row) -> Record:
+def _record(row: Row) -> StoredRecord:
     name, value, version, lease = row
-    return Record(_bytes(name), _bytes(value), _revision(version), int(lease or 0))
+    return StoredRecord(_bytes(name), _bytes(value), _revision(version), int(lease or 0))
 
 
 def _bytes(cell: str | None) -> bytes:

@@ -15,9 +15,9 @@ from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooL
 from coterie.lowlevel import Entropy, cancel_and_wait, fail
 
 from ..records.small import MembersConfig
-from .messages import Code, Op, sized
+from .messages import ErrorCode, Op, sized
 
-__all__ = ["MAX_REQUEST_BYTES", "Client", "Connection", "ZooKeeperConfig", "denied"]
+__all__ = ["MAX_REQUEST_BYTES", "ZooKeeperClient", "ZooKeeperConfig", "ZooKeeperConnection", "denied"]
 
 MAX_REQUEST_BYTES = 1_000_000
 """At about this size a server drops the connection without a word."""
@@ -50,7 +50,7 @@ def denied(config: ZooKeeperConfig) -> PermissionDenied:
     )
 
 
-class Connection:
+class ZooKeeperConnection:
     """Answers come in the order of requests. `notify` gets the path of each change, and None at the end."""
 
     def __init__(
@@ -106,9 +106,9 @@ class Connection:
             raise Unavailable("a member has not answered") from None
         if body or not code:
             return zxid, body
-        if code == Code.UNIMPLEMENTED:
+        if code == ErrorCode.UNIMPLEMENTED:
             raise InvalidConfiguration(f"{self._config.server_name} is older than 3.6", hint="upgrade it")
-        if code in {Code.NO_AUTH, Code.LOGIN_REQUIRED}:
+        if code in {ErrorCode.NO_AUTH, ErrorCode.LOGIN_REQUIRED}:
             raise denied(self._config)
         raise Unavailable(f"ZooKeeper has the error {code}")
 
@@ -150,7 +150,7 @@ class Connection:
             self.abort()
 
 
-class Client:
+class ZooKeeperClient:
     """Keeps a connection, and turns to the next member when it breaks."""
 
     def __init__(
@@ -159,10 +159,10 @@ class Client:
         self._config = config
         self._notify = notify
         self._member = entropy.randbelow(len(config.endpoints))
-        self._connection: Connection | None = None
+        self._connection: ZooKeeperConnection | None = None
         self._connecting = asyncio.Lock()
 
-    async def connection(self) -> Connection:
+    async def connection(self) -> ZooKeeperConnection:
         """Return the connection. If there is none, try one member, or raise `Unavailable`."""
         async with self._connecting:
             if self._connection is None or self._connection.is_broken:
@@ -171,12 +171,12 @@ class Client:
                 self._connection = await self._connect(self._config.endpoints[self._member])
             return self._connection
 
-    async def _connect(self, member: str) -> Connection:
+    async def _connect(self, member: str) -> ZooKeeperConnection:
         config, (host, _, port) = self._config, member.rpartition(":")
         try:
             async with asyncio.timeout(config.attempt_timeout_s / 2):
                 streams = await asyncio.open_connection(host.strip("[]"), port, ssl=config.tls_context())
-                made = Connection(config, streams, self._notify)
+                made = ZooKeeperConnection(config, streams, self._notify)
                 try:
                     await made.begin()
                 except BaseException:

@@ -13,11 +13,11 @@ from typing import NamedTuple
 __all__ = [
     "ANY",
     "OPEN",
-    "Code",
-    "Failed",
-    "Node",
+    "ErrorCode",
+    "FailedStep",
     "Op",
     "Step",
+    "ZNode",
     "check",
     "children",
     "create",
@@ -52,7 +52,7 @@ class Op(IntEnum):
     ADD_WATCH = 106
 
 
-class Code(IntEnum):
+class ErrorCode(IntEnum):
     UNIMPLEMENTED = -6
     NO_NODE = -101
     NO_AUTH = -102
@@ -66,7 +66,7 @@ class Code(IntEnum):
 Step = tuple[Op, bytes]
 
 
-class Node(NamedTuple):
+class ZNode(NamedTuple):
     data: bytes
     mzxid: int
     """The transaction that wrote it last."""
@@ -76,7 +76,7 @@ class Node(NamedTuple):
     """The transaction that last created or deleted a child."""
 
 
-class Failed(NamedTuple):
+class FailedStep(NamedTuple):
     """A step of a `multi` that failed. Those before the culprit have the code 0."""
 
     code: int
@@ -122,7 +122,7 @@ def multi(steps: Iterable[Step]) -> bytes:
     return b"".join(_HEAD.pack(op, False, -1) + body for op, body in steps) + _HEAD.pack(-1, True, -1)
 
 
-def results(body: bytes) -> Iterator[Node | list[str] | Failed | None]:
+def results(body: bytes) -> Iterator[ZNode | list[str] | FailedStep | None]:
     """Yield the result of each step of a `multi`."""
     at = 0
 
@@ -143,12 +143,12 @@ def results(body: bytes) -> Iterator[Node | list[str] | Failed | None]:
             return
         at += _HEAD.size
         if op in {Op.GET, Op.SET}:
-            yield Node(take() if op == Op.GET else b"", *_STAT.unpack_from(body, at))
+            yield ZNode(take() if op == Op.GET else b"", *_STAT.unpack_from(body, at))
             at += _STAT.size
         elif op == Op.CHILDREN:
             yield [take().decode() for _ in range(number())]
         elif op == Op.ERROR:
-            yield Failed(number())
+            yield FailedStep(number())
         else:
             if op == Op.CREATE:
                 take()

@@ -15,18 +15,18 @@ from typing import cast
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
 from coterie.lowlevel import Entropy
 
-from ..records import END, KEY, Plan, Record, Refused
+from ..records import END, KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.server import KINDS
 from ..records.small import escaped, shared_start, unescaped
-from .client import MAX_REQUEST_BYTES, Client, Connection, ZooKeeperConfig, denied
+from .client import MAX_REQUEST_BYTES, ZooKeeperClient, ZooKeeperConfig, ZooKeeperConnection, denied
 from .messages import (
     ANY,
     OPEN,
-    Code,
-    Failed,
-    Node,
+    ErrorCode,
+    FailedStep,
     Op,
     Step,
+    ZNode,
     check,
     children,
     create,
@@ -40,10 +40,10 @@ from .messages import (
 
 __all__ = ["ZooKeeper"]
 
-_Result = Node | list[str] | Failed | None
+_Result = ZNode | list[str] | FailedStep | None
 _MARK, _HEAD = 8, 16
 """The data of a znode is its mark, its lease, and the value."""
-_STALE = {Code.NO_NODE, Code.BAD_VERSION, Code.NODE_EXISTS, Code.NOT_EMPTY}
+_STALE = {ErrorCode.NO_NODE, ErrorCode.BAD_VERSION, ErrorCode.NODE_EXISTS, ErrorCode.NOT_EMPTY}
 _PERSISTENT_RECURSIVE = 1
 _MAX_REMEMBERED = 10_000
 _READ_AT_ONCE = 512
@@ -59,10 +59,10 @@ class ZooKeeper:
         self._entropy = entropy
         self._root = f"/{config.prefix}"
         self._create = partial(create, private=bool(config.user))
-        self._client = Client(config, entropy, self._notice)
-        self._watched: Connection | None = None
+        self._client = ZooKeeperClient(config, entropy, self._notice)
+        self._watched: ZooKeeperConnection | None = None
         self._watches: dict[asyncio.Event, str] = {}
-        self._guesses: dict[bytes, Node | None] = {}
+        self._guesses: dict[bytes, ZNode | None] = {}
         """Znodes as last seen, which save a read. The server checks them; only a new read refuses a plan."""
         self._listed: dict[bytes, list[bytes]] = {}
         """The keys that the latest scan from a start has found."""
@@ -72,14 +72,14 @@ class ZooKeeper:
         connection = await self._client.connection()
         _, body = await connection.answer(connection.send(Op.MULTI_READ, multi([get("/zookeeper/config")])))
         [found] = results(body)
-        return found.data.count(b":participant") if isinstance(found, Node) else 0
+        return found.data.count(b":participant") if isinstance(found, ZNode) else 0
 
     async def prepare(self) -> None:
         """Create the folders if they are missing. Raises `CorruptData` if the place is another program's."""
         paths = [self._root, *(f"{self._root}/{kind.decode()}" for kind in KINDS)]
-        if not isinstance((await self._read([get(self._root)], barrier=False))[0], Node):
+        if not isinstance((await self._read([get(self._root)], barrier=False))[0], ZNode):
             await self._multi([self._create(path) for path in paths])
-        if not all(isinstance(each, Node) for each in await self._read([get(path) for path in paths])):
+        if not all(isinstance(each, ZNode) for each in await self._read([get(path) for path in paths])):
             raise CorruptData(
                 f"{self._root} in {self._config.server_name} is not Coterie's", hint="use another prefix"
             )
@@ -100,32 +100,32 @@ class ZooKeeper:
                 hint="use another prefix, or take the login out of the URL",
             )
 
-    async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
+    async def get(self, keys: Sequence[bytes]) -> list[StoredRecord | None]:
         return [node and _record(key, node) for key, node in (await self._nodes(keys)).items()]
 
-    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
+    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[StoredRecord], int]:
         """Read the names and the values together, until the values are those that the names ask for."""
         kind, folder, keys = start[:1], self._path(start[:1])[:-2], self._listed.pop(start, [])
         shared = escaped(shared_start(start, end)[1:])
         while True:
             steps = [get(folder), children(folder), *(get(self._path(key)) for key in keys)]
             parent, names, *found = await self._read(steps)
-            if not isinstance(parent, Node) or not isinstance(names, list):
+            if not isinstance(parent, ZNode) or not isinstance(names, list):
                 raise CorruptData(f"{folder} is gone from {self._config.server_name}")
             nodes = dict(zip(keys, found, strict=True))
             near = (kind + unescaped(name[1:]) for name in names if name.startswith(shared, 1))
             keys = sorted(key for key in near if start <= key < end)[:limit]
-            if all(isinstance(nodes.get(key), Node) for key in keys):
+            if all(isinstance(nodes.get(key), ZNode) for key in keys):
                 break
         if len(self._listed) >= 64:
             del self._listed[next(iter(self._listed))]
         self._listed[start] = keys
-        records = [_record(key, cast("Node", nodes[key])) for key in keys]
+        records = [_record(key, cast("ZNode", nodes[key])) for key in keys]
         return records, max([parent.pzxid, *(each.version for each in records)])
 
-    async def owned(self, lease: int) -> list[Record]:
+    async def owned(self, lease: int) -> list[StoredRecord]:
         """Return the records of a lease. Unlike a scan, this does not start over when a key is added."""
-        folder, owned = self._path(KEY)[:-2], list[Record]()
+        folder, owned = self._path(KEY)[:-2], list[StoredRecord]()
         [names] = await self._read([children(folder)])
         if not isinstance(names, list):
             raise CorruptData(f"{folder} is gone from {self._config.server_name}")
@@ -135,11 +135,11 @@ class ZooKeeper:
             owned += [
                 _record(KEY + unescaped(name[1:]), node)
                 for name, node in zip(part, nodes, strict=True)
-                if isinstance(node, Node) and node.data[_MARK:_HEAD] == lease.to_bytes(8)
+                if isinstance(node, ZNode) and node.data[_MARK:_HEAD] == lease.to_bytes(8)
             ]
         return owned
 
-    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
+    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
         changed = asyncio.Event()
         self._watches[changed] = self._path(prefix)
         try:
@@ -155,7 +155,7 @@ class ZooKeeper:
         finally:
             del self._watches[changed]
 
-    async def apply(self, plan: Plan) -> int:
+    async def apply(self, plan: TransactionPlan) -> int:
         nodes = await self._guess(plan)
         steps = [check(self._path(key)) for key in plan.present]
         marks: dict[bytes, tuple[bytes, int]] = {}
@@ -166,26 +166,26 @@ class ZooKeeper:
         # The root's `mzxid` tells the revision, also of a plan that only deletes.
         zxid, found = await self._multi([*steps, put(self._root, b"") if plan.writes else check(self._root)])
         for at, each in enumerate(found):
-            if isinstance(each, Failed) and each.code:
-                if at < len(plan.present) and each.code == Code.NO_NODE:
-                    raise Refused(plan.present[at])
+            if isinstance(each, FailedStep) and each.code:
+                if at < len(plan.present) and each.code == ErrorCode.NO_NODE:
+                    raise ConditionFailed(plan.present[at])
                 for key in nodes:
                     self._guesses.pop(key, None)
                 if each.code in _STALE:
                     await self._guess(plan, afresh=True)
                 raise self._failure(each.code)
-        revision = last.mzxid if isinstance(last := found[-1], Node) else zxid
+        revision = last.mzxid if isinstance(last := found[-1], ZNode) else zxid
         for key, write in plan.writes.items():
             mark, at = marks[key]
-            writes = done.writes if isinstance(done := found[at], Node) else 0
-            self._remember({key: write and Node(mark, revision, writes, 0)})
+            writes = done.writes if isinstance(done := found[at], ZNode) else 0
+            self._remember({key: write and ZNode(mark, revision, writes, 0)})
         return revision
 
     async def close(self) -> None:
         await self._client.close()
 
-    async def _guess(self, plan: Plan, *, afresh: bool = False) -> dict[bytes, Node | None]:
-        """Return znodes that fit the guards, with their marks for data. Raises `Refused` if none do."""
+    async def _guess(self, plan: TransactionPlan, *, afresh: bool = False) -> dict[bytes, ZNode | None]:
+        """Return znodes that fit the guards, with their marks for data. Raises `ConditionFailed` if none do."""
         keys, guesses = list({**plan.guards, **plan.writes}), self._guesses
 
         def stale() -> list[bytes]:
@@ -200,10 +200,10 @@ class ZooKeeper:
                 error.outcome = Outcome.NOT_APPLIED
                 raise
             if failed := stale():
-                raise Refused(failed[0])
+                raise ConditionFailed(failed[0])
         return nodes
 
-    def _steps(self, plan: Plan, key: bytes, node: Node | None, mark: bytes) -> list[Step]:
+    def _steps(self, plan: TransactionPlan, key: bytes, node: ZNode | None, mark: bytes) -> list[Step]:
         path, write = self._path(key), plan.writes.get(key)
         marked, data = f"{path}/{mark.hex()}", mark + write[1].to_bytes(8) + write[0] if write else b""
         if node is None:  # There is no step that requires a znode to be absent.
@@ -217,9 +217,11 @@ class ZooKeeper:
             else [check(marked), check(path, writes)]
         )
 
-    async def _nodes(self, keys: Sequence[bytes]) -> dict[bytes, Node | None]:
+    async def _nodes(self, keys: Sequence[bytes]) -> dict[bytes, ZNode | None]:
         found = await self._read([get(self._path(key)) for key in keys])
-        nodes = {key: each if isinstance(each, Node) else None for key, each in zip(keys, found, strict=True)}
+        nodes = {
+            key: each if isinstance(each, ZNode) else None for key, each in zip(keys, found, strict=True)
+        }
         self._remember(_without_values(nodes))
         return nodes
 
@@ -238,7 +240,7 @@ class ZooKeeper:
             bodies = [(await connection.answer(each))[1] for each in sent]
             found = [each for body in bodies for each in results(body)]
             for each in found:
-                if isinstance(each, Failed) and each.code != Code.NO_NODE:
+                if isinstance(each, FailedStep) and each.code != ErrorCode.NO_NODE:
                     raise self._failure(each.code)
             if barrier and found[0] is not None:  # Without the root, all keys would seem absent.
                 raise CorruptData(f"{self._root} is gone from {self._config.server_name}")
@@ -250,19 +252,19 @@ class ZooKeeper:
         connection = await self._client.connection()
         zxid, body = await connection.answer(connection.send(Op.MULTI, multi(steps)))
         found = list(results(body))
-        if Failed(Code.NO_AUTH) in found:
+        if FailedStep(ErrorCode.NO_AUTH) in found:
             raise denied(self._config)
         return zxid, found
 
     def _failure(self, code: int) -> CoterieError:
-        if code == Code.NO_AUTH:
+        if code == ErrorCode.NO_AUTH:
             return denied(self._config)
         why = "other commits keep coming first" if code in _STALE else f"ZooKeeper has the error {code}"
         return Unavailable(
-            "a quota is used up" if code == Code.QUOTA_EXCEEDED else why, outcome=Outcome.NOT_APPLIED
+            "a quota is used up" if code == ErrorCode.QUOTA_EXCEEDED else why, outcome=Outcome.NOT_APPLIED
         )
 
-    def _remember(self, nodes: Mapping[bytes, Node | None]) -> None:
+    def _remember(self, nodes: Mapping[bytes, ZNode | None]) -> None:
         if len(self._guesses) > _MAX_REMEMBERED:
             self._guesses.clear()
         self._guesses.update(nodes)
@@ -279,11 +281,11 @@ class ZooKeeper:
         return f"{self._root}/{key[:1].decode()}/={escaped(key[1:])}"
 
 
-def _record(key: bytes, node: Node) -> Record:
+def _record(key: bytes, node: ZNode) -> StoredRecord:
     if len(node.data) < _HEAD:
         raise CorruptData(f"the znode of {key[1:]!r:.100} was written by another program")
-    return Record(key, node.data[_HEAD:], node.mzxid, int.from_bytes(node.data[_MARK:_HEAD]))
+    return StoredRecord(key, node.data[_HEAD:], node.mzxid, int.from_bytes(node.data[_MARK:_HEAD]))
 
 
-def _without_values(nodes: Mapping[bytes, Node | None]) -> dict[bytes, Node | None]:
+def _without_values(nodes: Mapping[bytes, ZNode | None]) -> dict[bytes, ZNode | None]:
     return {key: node and node._replace(data=node.data[:_MARK]) for key, node in nodes.items()}

@@ -4,7 +4,7 @@
 """
 
 from .coordinator import check_version, coordinator_unit
-from .operators import Source, fold_over, join_over
+from .operators import ViewSource, fold_over, join_over
 from .view import BaseView, Views, ViewStatus, is_group_of_view
 from .windows import Hopping, Latest, SessionWindow, Sliding, Tumbling
 
@@ -14,8 +14,8 @@ __all__ = [
     "Latest",
     "SessionWindow",
     "Sliding",
-    "Source",
     "Tumbling",
+    "ViewSource",
     "ViewStatus",
     "Views",
     "check_version",

@@ -1,4 +1,4 @@
-"""`Coordinator`: the part of a view that spans partitions. It fires timers and switches versions.
+"""`ViewCoordinator`: the part of a view that spans partitions. It fires timers and switches versions.
 
 One node runs it for each version. It needs no fence: each of its transactions checks what it relies on.
 
@@ -36,16 +36,16 @@ from coterie.lowlevel import (
 )
 from coterie.lowlevel import Call as NodeCall
 
+from ..dead_letter_format import CALL, letter_of
 from ..events import ONLY, encode
-from ..keys import RELAY, Keys
-from ..letters import CALL, letter_of
+from ..keys import RELAY, TopicKeys
 from ..positions import count_events
 from ..progress import read_cursor
 from ..topic import Subscription
-from .operators import Call
-from .tables import CONTROL, Control, Timer, due_of, earlier, versioned
+from .operators import UserCall
+from .tables import CONTROL, Control, ViewTimer, due_of, earlier, versioned
 from .view import CALL_KEYS, CELL_KEYS, BaseView, room_in
-from .windows import Activity, Aligned, Position, Window
+from .windows import Aligned, PartitionActivity, ViewPosition, Window
 
 __all__ = ["check_version", "coordinator_unit"]
 
@@ -63,12 +63,12 @@ _SAMPLE_S = 5.0
 _CALLS_S = 5.0
 """How often it looks for calls that events have queued, or whose dead letters have been replayed."""
 
-_Timers: TypeAlias = Sequence[tuple[str, Timer]]
+_Timers: TypeAlias = Sequence[tuple[str, ViewTimer]]
 
 
 def coordinator_unit(runtime: Runtime, view: BaseView) -> Unit:
     """Return the work that one of the nodes does for a version of a view."""
-    return Unit(f"{_unit_prefix(view)}{view.version}", 1, lambda _owner: Coordinator(runtime, view))
+    return Unit(f"{_unit_prefix(view)}{view.version}", 1, lambda _owner: ViewCoordinator(runtime, view))
 
 
 async def check_version(runtime: Runtime, view: BaseView) -> None:
@@ -113,7 +113,7 @@ def _unit_prefix(view: BaseView) -> str:
     return f"{RELAY}/view.{view.name}."
 
 
-class Coordinator:
+class ViewCoordinator:
     """Coordinates one version of a view."""
 
     def __init__(self, runtime: Runtime, view: BaseView) -> None:
@@ -123,10 +123,10 @@ class Coordinator:
         self._batch = room_in(runtime.ports.store) // (CELL_KEYS + 1 + CALL_KEYS * bool(view.operator.then))
         self._extra = 0
         """How many more timers than that it tries in one commit. Most need fewer keys than they may."""
-        self._keys = Keys(runtime.app.name)
+        self._keys = TopicKeys(runtime.app.name)
         self._view = view
         self._tables = view.tables
-        self._moved: dict[str, tuple[Position, float]] = {}
+        self._moved: dict[str, tuple[ViewPosition, float]] = {}
         """The position of each partition, and since when it has had it, by the monotonic clock."""
         self._calls_at = 0.0
         self._ends: dict[str, tuple[int, float]] = {}
@@ -165,11 +165,11 @@ class Coordinator:
     async def finish(self, within_s: float) -> None:
         """Do nothing: the next coordinator continues wherever this one stops."""
 
-    async def _positions(self, version: int) -> dict[str, Position]:
+    async def _positions(self, version: int) -> dict[str, ViewPosition]:
         for each in self._view.subscriptions:  # Another node may have added partitions.
             await each.topic.binding().routing.current()
         stored = {item.key: item.value async for item in self._tables.positions.scan(versioned(version))}
-        return {name: stored.get(versioned(version, name), Position()) for name in self._partitions}
+        return {name: stored.get(versioned(version, name), ViewPosition()) for name in self._partitions}
 
     async def _behind(self, name: str, end: int) -> int:
         """Return about how many events before the offset `end` are still to be applied; 0 only for none."""
@@ -291,10 +291,12 @@ class Coordinator:
                 return False
         return True
 
-    async def _drop(self, txn: Transaction, name: str, timer: Timer, error: str) -> bool:
+    async def _drop(self, txn: Transaction, name: str, timer: ViewTimer, error: str) -> bool:
         txn.delete(self._tables.timers, self._view.own(name))
         txn.put(
-            self._tables.calls, name, [Call(timer.key, (timer.event.value,) if timer.event else (), error)]
+            self._tables.calls,
+            name,
+            [UserCall(timer.key, (timer.event.value,) if timer.event else (), error)],
         )
         return True
 
@@ -329,7 +331,7 @@ class Coordinator:
                 txn.delete(table, name)
         return True
 
-    async def _give_up(self, txn: Transaction, call: Call, error: BaseException) -> None:
+    async def _give_up(self, txn: Transaction, call: UserCall, error: BaseException) -> None:
         group, now = self._view.subscriptions[0], self._clock.time()
         place = group.topic.name, group.group, 0, int(now * 1e6)  # It has no offset, and needs an id.
         # It holds no event, so it is for no subscriber of the dead letters.
@@ -350,16 +352,16 @@ class Coordinator:
                 self._moved[name] = position, now
                 self._ends.pop(name, None)
             if name not in paused and not await self._waits_for_parent(name, positions):
-                partitions[name] = Activity(position, now - self._moved[name][1])
+                partitions[name] = PartitionActivity(position, now - self._moved[name][1])
         if not partitions or window.watermark(partitions.values()) < due:
             return 0.0
         for name, each in partitions.items():
             if each.silent_s > window.idle_s and await self._has_backlog(name):
-                partitions[name] = Activity(each.position, 0.0)
+                partitions[name] = PartitionActivity(each.position, 0.0)
         real_time = await self._runtime.bindings[ClusterClock].now()
         return min(window.watermark(partitions.values()), real_time - window.late_s)
 
-    async def _paused(self, positions: Mapping[str, Position], idle_s: float) -> set[str]:
+    async def _paused(self, positions: Mapping[str, ViewPosition], idle_s: float) -> set[str]:
         """Return the partitions that were idle at the time that a standby has got to in the others.
 
         It cannot apply their newer events before the live version has, so they must not count as stalled.
@@ -371,7 +373,7 @@ class Coordinator:
         reached = min((positions[name].published for name in behind), default=0.0)
         return {name for name in positions.keys() - behind if positions[name].published + idle_s < reached}
 
-    async def _waits_for_parent(self, name: str, positions: Mapping[str, Position]) -> bool:
+    async def _waits_for_parent(self, name: str, positions: Mapping[str, ViewPosition]) -> bool:
         """Return whether a partition was added, and its parent has yet to get to the split."""
         subscription, partition = self._partitions[name]
         routing = subscription.topic.binding().routing
@@ -400,7 +402,7 @@ class Coordinator:
         if await self._behind(name, earlier):
             return True
         self._ends[name] = end, now
-        position = await self._tables.positions.get(self._view.own(name), Position())
+        position = await self._tables.positions.get(self._view.own(name), ViewPosition())
         return now - at > _SAMPLE_S or position.published != self._moved[name][0].published
 
     async def _advance(self, txn: Transaction, watermark: float) -> None:

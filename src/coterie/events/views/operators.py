@@ -23,12 +23,22 @@ from ..definition import check_plain_functions
 from ..topic import BaseTopic
 from .windows import Aligned, Buffering, Latest, SessionWindow, Sliding, Window, window_key
 
-__all__ = ["Call", "Cell", "Input", "Join", "Operator", "SlidingJoin", "Source", "fold_over", "join_over"]
+__all__ = [
+    "Cell",
+    "Input",
+    "JoinOperator",
+    "Operator",
+    "SlidingJoin",
+    "UserCall",
+    "ViewSource",
+    "fold_over",
+    "join_over",
+]
 
 Then: TypeAlias = Callable[..., Awaitable[None] | None]
 
 
-class Source(NamedTuple):
+class ViewSource(NamedTuple):
     """A topic that a view reads, and how to find the key and the time of an event, if not the topic's own."""
 
     topic: BaseTopic[Any]
@@ -46,7 +56,7 @@ class Input(msgspec.Struct, gc=False):
     value: Any
 
 
-class Call(msgspec.Struct, array_like=True):
+class UserCall(msgspec.Struct, array_like=True):
     """A call of one of the program's functions, with its encoded arguments. It can be stored."""
 
     key: str
@@ -83,7 +93,7 @@ class Cell(msgspec.Struct, omit_defaults=True):
 class Operator(abc.ABC):
     """The computation of a view. Times are event times, in seconds since 1970."""
 
-    sources: Sequence[Source]
+    sources: Sequence[ViewSource]
     then: Then | None
     window: Window | None
 
@@ -124,19 +134,19 @@ class Operator(abc.ABC):
         return self.window is not None and event.time < watermark
 
     @abc.abstractmethod
-    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         """Add events to a cell for which `cells` has returned `time`. A buffer gets one at a time."""
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         """Close and drop what has ended by `now`."""
         return []
 
-    def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
+    def meet(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
         """Take an event that has waited in a timer. They come in the order of their times."""
         return []
 
     @abc.abstractmethod
-    def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
+    def run(self, txn: Transaction, call: UserCall) -> Awaitable[None] | None:
         """Make a call."""
 
     def is_ahead(self, cell: Cell, event: Input, max_value_bytes: int, stop: float = math.inf) -> bool:
@@ -186,7 +196,7 @@ class Operator(abc.ABC):
 class Fold(Operator):
     """Folds all events of a key."""
 
-    sources: Sequence[Source]
+    sources: Sequence[ViewSource]
     into: StrongMap[Any]
     fold: Callable[[Any, Any], Any]
     initial: bytes
@@ -197,14 +207,14 @@ class Fold(Operator):
     def __post_init__(self) -> None:
         check_plain_functions(f"the view {self.into.name!r}", fold=self.fold)
 
-    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         cell.result = self._folded([each.value for each in events], cell.result)
         return self._announce(events[0].key, [cell.result])
 
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
         return ((event.key, event.time if self.window else 0.0),)
 
-    def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
+    def run(self, txn: Transaction, call: UserCall) -> Awaitable[None] | None:
         key, result = call.arguments
         return self.then(txn, key.decode(), self.into.codec.decode(result)) if self.then else None
 
@@ -213,8 +223,10 @@ class Fold(Operator):
             reduce(self.fold, events, self.into.codec.decode(before or self.initial))
         )
 
-    def _announce(self, key: str, results: Iterable[bytes], name: str = "") -> list[Call]:
-        return [] if self.then is None else [Call(key, ((name or key).encode(), each)) for each in results]
+    def _announce(self, key: str, results: Iterable[bytes], name: str = "") -> list[UserCall]:
+        return (
+            [] if self.then is None else [UserCall(key, ((name or key).encode(), each)) for each in results]
+        )
 
 
 class AlignedFold(Fold):
@@ -235,11 +247,11 @@ class AlignedFold(Fold):
     def is_late(self, event: Input, watermark: float) -> bool:
         return event.time < watermark and self.window.containing(event.time)[0][1] <= watermark
 
-    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         cell.result, cell.end = self._folded([each.value for each in events], cell.result), time
         return []
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         is_new = cell.result and not cell.closed
         calls = self._announce(key.rpartition("/")[0], [cell.result], key) if is_new else []
         cell.closed = True
@@ -260,7 +272,7 @@ class SlidingFold(Fold):
     def timers(self, time: float) -> tuple[float, ...]:
         return (time + self.window.seconds,)
 
-    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         (event,) = events
         if len(held := self._held(cell, event)) >= self.window.most:
             del cell.events[: len(held) - self.window.most + 1]
@@ -271,7 +283,7 @@ class SlidingFold(Fold):
         ends = {each.time for each in cell.events if 0 <= each.time - time < self.window.seconds}
         return self._announce(event.key, (self._until(cell, end) for end in sorted(ends)))
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         cell.events = [each for each in cell.events if each.time + self.window.seconds > now]
         cell.result = self._until(cell, max(cell.end, now))
         return []
@@ -296,13 +308,13 @@ class SessionFold(Fold):
     def closes(self, time: float) -> tuple[float, ...]:
         return (time + self.window.gap_s,)
 
-    def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
+    def meet(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
         calls = self.expire(cell, key, event.time)
         cell.start, cell.end = cell.start if cell.result else event.time, event.time + self.window.gap_s
         cell.result = self._folded([self._value(event)], cell.result)
         return calls
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         if not cell.result or now < cell.end:
             return []
         result, cell.result = cell.result, b""
@@ -310,10 +322,10 @@ class SessionFold(Fold):
 
 
 @dataclass
-class Join(Operator):
+class JoinOperator(Operator):
     """Calls `then` for pairs of a left and a right event, and `unmatched` for left ones that are in none."""
 
-    sources: Sequence[Source]
+    sources: Sequence[ViewSource]
     window: Window
     then: Then
     unmatched: Then | None
@@ -329,18 +341,18 @@ class Join(Operator):
     def kind(self) -> str:
         return f"a join with a {type(self.window).__name__} window"
 
-    def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
+    def run(self, txn: Transaction, call: UserCall) -> Awaitable[None] | None:
         values = [
             each.topic.codec.decode(value) for each, value in zip(self.sources, call.arguments, strict=False)
         ]
         function = self.then if len(values) == 2 else self.unmatched
         return function(txn, *values) if function else None
 
-    def _alone(self, key: str, events: Iterable[Buffered]) -> list[Call]:
-        return [] if self.unmatched is None else [Call(key, (each.value,)) for each in events]
+    def _alone(self, key: str, events: Iterable[Buffered]) -> list[UserCall]:
+        return [] if self.unmatched is None else [UserCall(key, (each.value,)) for each in events]
 
 
-class SlidingJoin(Join):
+class SlidingJoin(JoinOperator):
     """Pairs events that have the same key and are less than a window apart."""
 
     window: Sliding
@@ -356,17 +368,17 @@ class SlidingJoin(Join):
     def timers(self, time: float) -> tuple[float, ...]:
         return (time + self.delay_s,)  # So all versions have the same events in one timer.
 
-    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         (event,) = events
         added, calls = self._buffer(cell, event, self.window.most), []
         for other in cell.events:
             if other.source != event.source and abs(other.time - time) < self.window.seconds:
                 added.matched = other.matched = True
                 pair = added.value, other.value
-                calls.append(Call(event.key, pair[::-1] if event.source else pair))
+                calls.append(UserCall(event.key, pair[::-1] if event.source else pair))
         return calls
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         expired = [each for each in cell.events if each.time + self.delay_s <= now]
         del cell.events[: len(expired)]
         return self._alone(key, (each for each in expired if each.source == 0 and not each.matched))
@@ -378,7 +390,7 @@ class SlidingJoin(Join):
             each.matched = called.get((each.source, each.time, each.value), each.matched)
 
 
-class TableJoin(Join):
+class TableJoin(JoinOperator):
     """Pairs each left event with the right one that was the latest of its key then.
 
     A cell has only the right events. A left one waits in a timer, so a busy key needs no buffer.
@@ -395,24 +407,24 @@ class TableJoin(Join):
     def is_late(self, event: Input, watermark: float) -> bool:
         return not event.source and event.time < watermark  # A late change of the table holds from now on.
 
-    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         if cell.settled is None or cell.settled.time <= time:
             self._buffer(cell, events[0], self.window.most)
         return []
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         if passed := [each for each in cell.events if each.time < now - 1]:
             del cell.events[: len(passed)]
             last = passed[-1]
             cell.settled = None if self._value(last) is None else last
         return []
 
-    def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
+    def meet(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
         rows = [cell.settled] if cell.settled else []
         rows += [each for each in cell.events if each.time <= event.time]
         if not rows or self._value(rows[-1]) is None:
             return self._alone(key, [event])
-        return [Call(key, (event.value, rows[-1].value))]
+        return [UserCall(key, (event.value, rows[-1].value))]
 
 
 def fold_over(window: object) -> type[Fold]:
@@ -431,7 +443,7 @@ def fold_over(window: object) -> type[Fold]:
     )
 
 
-def join_over(window: object) -> type[Join]:
+def join_over(window: object) -> type[JoinOperator]:
     """Return the operator that joins in such a window."""
     match window:
         case Sliding():

@@ -7,17 +7,17 @@ import math
 import msgspec
 
 from coterie import StrongMap
-from coterie.lowlevel import Catalog, PayloadHook, Runtime, record_decoder
+from coterie.lowlevel import MapCatalog, PayloadHook, Runtime, record_decoder
 
-from .operators import Buffered, Call, Cell
-from .windows import Position
+from .operators import Buffered, Cell, UserCall
+from .windows import ViewPosition
 
 __all__ = [
     "CONTROL",
     "QUEUE",
     "Control",
-    "Tables",
-    "Timer",
+    "ViewTables",
+    "ViewTimer",
     "due_of",
     "earlier",
     "read_cell",
@@ -27,10 +27,10 @@ __all__ = [
 ]
 
 CONTROL = "control"
-"""The only key of `Tables.control` and of `Tables.fired`."""
+"""The only key of `ViewTables.control` and of `ViewTables.fired`."""
 
 QUEUE = "-"
-"""In `Tables.calls`, this and a key name the calls of its events that wait for an outage to end."""
+"""In `ViewTables.calls`, this and a key name the calls of its events that wait for an outage to end."""
 
 _decode_cell = record_decoder(Cell, "the state of a view")
 
@@ -50,38 +50,40 @@ class Control(msgspec.Struct, frozen=True):
     """Counts the changes, so that a paused coordinator cannot mistake a later takeover for its own."""
 
 
-class Timer(msgspec.Struct, array_like=True, omit_defaults=True):
+class ViewTimer(msgspec.Struct, array_like=True, omit_defaults=True):
     """When it fires, the cell `key` meets `event`. Without one, the cell expires."""
 
     key: str
     event: Buffered | None = None
 
 
-class Tables:
+class ViewTables:
     """The private maps of the view `name`. No map of a program can have a dot in its name."""
 
     def __init__(self, name: str, payload_hook: PayloadHook) -> None:
         self.control: StrongMap[Control] = StrongMap(f"{name}.control", Control)
         self.fired: StrongMap[str] = StrongMap(f"{name}.fired", str)
         """The last timer whose calls any version has made, moved `earlier` by that version's `delay_s`."""
-        self.calls: StrongMap[list[Call]] = StrongMap(f"{name}.calls", list[Call], payload_hook=payload_hook)
+        self.calls: StrongMap[list[UserCall]] = StrongMap(
+            f"{name}.calls", list[UserCall], payload_hook=payload_hook
+        )
         """Calls that have failed, by timer or by `QUEUE` and key. The live version makes them one by one."""
         # The keys of the others are `versioned`.
         self.cells: StrongMap[bytes] = StrongMap(f"{name}.cells", bytes, payload_hook=payload_hook)
         """See `read_cell`. A map of `Cell` would go through a long buffer six times for each change."""
-        self.timers: StrongMap[Timer] = StrongMap(f"{name}.timers", Timer, payload_hook=payload_hook)
-        self.positions: StrongMap[Position] = StrongMap(f"{name}.positions", Position)
+        self.timers: StrongMap[ViewTimer] = StrongMap(f"{name}.timers", ViewTimer, payload_hook=payload_hook)
+        self.positions: StrongMap[ViewPosition] = StrongMap(f"{name}.positions", ViewPosition)
         """By `topic/partition`."""
         self.watermarks: StrongMap[float] = StrongMap(f"{name}.watermarks", float)
 
     def bind(self, runtime: Runtime) -> None:
         """Make the maps usable on a node."""
         for table in vars(self).values():
-            runtime.bindings[Catalog].bind(table)
+            runtime.bindings[MapCatalog].bind(table)
 
 
 def read_cell(stored: bytes | None) -> Cell:
-    """Return the cell that `Tables.cells` has for a key, or an empty one."""
+    """Return the cell that `ViewTables.cells` has for a key, or an empty one."""
     return Cell() if stored is None else _decode_cell(stored)
 
 

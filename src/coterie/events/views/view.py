@@ -38,22 +38,22 @@ from coterie.lowlevel import (
 
 from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of
-from ..handling import Shorter, Stretch
+from ..handling import EventRange, Shorter
 from ..topic import Subscription
-from .operators import Call, Cell, Input, Join, Operator, SlidingJoin
+from .operators import Cell, Input, JoinOperator, Operator, SlidingJoin, UserCall
 from .tables import (
     CONTROL,
     QUEUE,
     Control,
-    Tables,
-    Timer,
+    ViewTables,
+    ViewTimer,
     due_of,
     read_cell,
     timer,
     timer_of_event,
     versioned,
 )
-from .windows import Buffering, LateEvent, Position, timestamp
+from .windows import Buffering, LateEvent, ViewPosition, timestamp
 
 __all__ = ["BaseView", "ViewStatus", "Views", "is_group_of_view", "room_in"]
 
@@ -108,7 +108,7 @@ class _Part(NamedTuple):
 
 
 class BaseView:
-    """All of a `View` or a `Join` except for the constructor. It runs on the nodes by itself."""
+    """All of a `View` or a `JoinOperator` except for the constructor. It runs on the nodes by itself."""
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class BaseView:
         self.operator: Operator = operator
         self.into: StrongMap[Any] | None = into
         self.payload_hook: PayloadHook = payload_hook
-        self.tables: Tables = Tables(name, payload_hook)
+        self.tables: ViewTables = ViewTables(name, payload_hook)
         self.partial_rebuild: bool = partial_rebuild
         self.subscriptions: tuple[Subscription[Any], ...] = tuple(
             Subscription(
@@ -193,7 +193,7 @@ class BaseView:
         else:
             txn.delete(self.into, key)
 
-    async def call(self, txn: Transaction, calls: Iterable[Call]) -> None:
+    async def call(self, txn: Transaction, calls: Iterable[UserCall]) -> None:
         """Call the program's functions, which may be `async`."""
         for each in calls:
             if each.error:
@@ -207,11 +207,11 @@ class BaseView:
         """Return the write that queues the call of a dead letter again."""
         calls, call = (
             self.tables.calls,
-            msgspec.msgpack.decode(self.payload_hook.decode(letter.value), type=Call),
+            msgspec.msgpack.decode(self.payload_hook.decode(letter.value), type=UserCall),
         )
         return Put(binding_of(calls).prefix + timer(0, header(letter, "offset")), calls.encode([call]))
 
-    async def _apply(self, source: int, stretch: Stretch, txn: Transaction) -> None:
+    async def _apply(self, source: int, stretch: EventRange, txn: Transaction) -> None:
         """Apply consecutive events of one partition."""
         operator, tables, events = self.operator, self.tables, stretch.events
         partition = f"{operator.sources[source].topic.name}/{stretch.partition}"
@@ -222,7 +222,9 @@ class BaseView:
         # After the cells: whoever queues a call changes its cell, so the commit fails if this misses one.
         has_queues = live and operator.reacts_at_once and await self._count_queues(1) > 0
         stop, max_bytes = math.inf, txn.draft.store.guarantees.max_value_bytes
-        if not live and isinstance(operator, Join):  # A standby fires no timer whose calls are still to come.
+        if not live and isinstance(
+            operator, JoinOperator
+        ):  # A standby fires no timer whose calls are still to come.
             stop = due_of(await tables.fired.get(CONTROL, "")) + operator.delay_s
         for done, (key, time, added, timers) in enumerate(parts):
             cell = cells[key]
@@ -234,7 +236,7 @@ class BaseView:
                 )
             if isinstance(operator.window, Buffering) or not cell.result:
                 for name in timers:
-                    txn.put(tables.timers, self.own(name), Timer(key))
+                    txn.put(tables.timers, self.own(name), ViewTimer(key))
             if (calls := operator.add(cell, added, time)) and live:
                 self.show(txn, key, cell)
                 if not has_queues or (queue := await txn.get(tables.calls, QUEUE + key)) is None:
@@ -260,19 +262,25 @@ class BaseView:
                 self.operator.follow(ours, read_cell(theirs))
 
     async def _pass(
-        self, txn: Transaction, partition: str, stretch: Stretch, inputs: Sequence[Input], *, in_timers: bool
+        self,
+        txn: Transaction,
+        partition: str,
+        stretch: EventRange,
+        inputs: Sequence[Input],
+        *,
+        in_timers: bool,
     ) -> None:
         """Move the position behind the events. Those that belong to no cell yet wait `in_timers`."""
         operator, tables, events = self.operator, self.tables, stretch.events
-        position = await txn.get(tables.positions, self.own(partition), Position(events[0].offset))
+        position = await txn.get(tables.positions, self.own(partition), ViewPosition(events[0].offset))
         if operator.window is not None:
             for event, stored in zip(inputs, events, strict=True):
                 position = operator.window.seen(position, event.time, event.published)
                 if in_timers:
                     name = timer_of_event(event.time, stretch.partition, stored.offset)
-                    txn.put(tables.timers, self.own(name), Timer(event.key, operator.buffered(event)))
+                    txn.put(tables.timers, self.own(name), ViewTimer(event.key, operator.buffered(event)))
                     for due in operator.closes(event.time):
-                        txn.put(tables.timers, self.own(timer(due, event.key)), Timer(event.key))
+                        txn.put(tables.timers, self.own(timer(due, event.key)), ViewTimer(event.key))
         retention_s = operator.sources[inputs[0].source].topic.retention_s
         position = replace(
             position, offset=events[-1].offset + 1, retention_s=retention_s, kind=operator.kind
@@ -282,7 +290,7 @@ class BaseView:
     async def _count_queues(self, most: int) -> int:
         return len([each async for each in self.tables.calls.scan(QUEUE, limit=most)])
 
-    async def _call_at_once(self, txn: Transaction, calls: Sequence[Call], events: int) -> None:
+    async def _call_at_once(self, txn: Transaction, calls: Sequence[UserCall], events: int) -> None:
         """Make the calls of an event. In an outage, open a queue for their key, and begin the batch again."""
         try:
             await self.call(txn, calls)
@@ -296,7 +304,7 @@ class BaseView:
             )
             raise Shorter(events) from None
 
-    def _enqueue(self, txn: Transaction, queue: list[Call], calls: Sequence[Call]) -> bool:
+    def _enqueue(self, txn: Transaction, queue: list[UserCall], calls: Sequence[UserCall]) -> bool:
         """Leave calls to the coordinator, if there is room. A full queue has none until it is empty."""
         load = (queue[-1].load if queue else 0) + sum(_CALL_BYTES + len(encode(each)) for each in calls)
         if has_room := not queue or load <= _MAX_QUEUE_BYTES:
@@ -308,18 +316,18 @@ class BaseView:
         return has_room
 
     async def _wait_for_room(
-        self, partition: str, key: str, stretch: Stretch, event: Input, max_bytes: int
+        self, partition: str, key: str, stretch: EventRange, event: Input, max_bytes: int
     ) -> Exception:
         """Wait for the other inputs, or for the timers, to catch up with an event. Return what to raise."""
         tables, window = self.tables, self.operator.window
         assert window is not None  # noqa: S101 - it has a buffer
 
-        def seen(position: Position) -> Position:
+        def seen(position: ViewPosition) -> ViewPosition:
             return window.seen(position, event.time, event.published)
 
         with within_scope(None):  # The watermark has to know how far this input is, also without the event.
             await tables.positions.update(
-                self.own(partition), seen, default=Position(stretch.events[0].offset)
+                self.own(partition), seen, default=ViewPosition(stretch.events[0].offset)
             )
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_S)
@@ -331,7 +339,7 @@ class BaseView:
         )
 
     def _plan(
-        self, source: int, stretch: Stretch, watermark: float, room: int
+        self, source: int, stretch: EventRange, watermark: float, room: int
     ) -> tuple[list[Input], list[_Part]]:
         """Return the events, and what to add to which cell. Raises `Shorter` if that needs too many keys."""
         operator, inputs, known, timers = self.operator, list[Input](), set[str](), set[str]()
@@ -371,7 +379,7 @@ class BaseView:
         # These reads are outside the transaction: the live version's position rises all the time.
         for _ in range(_POLLS):
             if control.oldest <= self.version != control.live:
-                position = await self.tables.positions.get(versioned(control.live, partition), Position())
+                position = await self.tables.positions.get(versioned(control.live, partition), ViewPosition())
                 limit = position.offset
                 if events[-1].offset < limit:
                     return False

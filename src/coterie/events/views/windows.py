@@ -18,10 +18,10 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.lowlevel import Range, check_fields
 
 __all__ = [
-    "Activity",
     "Hopping",
     "LateEvent",
     "Latest",
+    "PartitionActivity",
     "SessionWindow",
     "Sliding",
     "Tumbling",
@@ -45,7 +45,7 @@ _Length: TypeAlias = Annotated[float, Range(1, _MAX_S, unit="seconds")]
 _Most: TypeAlias = Annotated[int, Range(1, _MAX_EVENTS, unit="events")]
 
 
-class Position(msgspec.Struct, frozen=True):
+class ViewPosition(msgspec.Struct, frozen=True):
     """The progress of one version of a view in one partition. Times are in seconds since 1970."""
 
     first: int = 0
@@ -64,10 +64,10 @@ class Position(msgspec.Struct, frozen=True):
     """The `Operator.kind` of the version."""
 
 
-class Activity(NamedTuple):
+class PartitionActivity(NamedTuple):
     """What the watermark needs to know about one partition."""
 
-    position: Position
+    position: ViewPosition
     silent_s: float
     """How long it has had no events. 0 while it has a backlog."""
 
@@ -89,7 +89,7 @@ class Window:
         """What the state of a view depends on."""
         return type(self), *(getattr(self, each.name) for each in fields(self) if not each.kw_only)
 
-    def seen(self, before: Position, time: float, published: float) -> Position:
+    def seen(self, before: ViewPosition, time: float, published: float) -> ViewPosition:
         """Return the position in a partition after an event. A future-dated one does not move it."""
         if time > published + self.late_s + _AHEAD_S:
             return before
@@ -97,9 +97,9 @@ class Window:
         if published - time <= _PUNCTUAL_S:
             since, until = since if published - until <= self.idle_s else published, published
         newest = max(before.newest, min(time, published))
-        return Position(before.first, before.offset, newest, published, (since, until))
+        return ViewPosition(before.first, before.offset, newest, published, (since, until))
 
-    def watermark(self, partitions: Collection[Activity]) -> float:
+    def watermark(self, partitions: Collection[PartitionActivity]) -> float:
         """Return the event time before which no more events are expected.
 
         The slowest active partition decides. When all are idle, event time passes as fast as real time, so

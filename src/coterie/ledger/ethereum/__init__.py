@@ -2,6 +2,6 @@
 
 from .chain import Anchor, Ethereum
 from .logs import ChainLog
-from .sending import Call, Mined, Rejected
+from .sending import ChainCall, Mined, Rejected
 
-__all__ = ["Anchor", "Call", "ChainLog", "Ethereum", "Mined", "Rejected"]
+__all__ = ["Anchor", "ChainCall", "ChainLog", "Ethereum", "Mined", "Rejected"]

@@ -17,9 +17,9 @@ from coterie.lowlevel import DAY_S, Range, checked_name
 
 from .. import Checkpoint, Ledger
 from ..keys import key_reader
-from .logs import ChainLog, Follower
-from .rpc import ADDRESS, Rpc
-from .sending import Call, Mined, Rejected, Sender
+from .logs import ChainLog, ContractFollower
+from .rpc import ADDRESS, EthereumRpc
+from .sending import ChainCall, Mined, Rejected, Sender
 
 __all__ = ["Anchor", "Ethereum"]
 
@@ -65,7 +65,7 @@ class Ethereum:
         self._app = app
         self._name = name
         self._poll_s = Range(above=0, most=DAY_S).number(f"poll_s {of}", poll_s)
-        self._rpc = Rpc(name, url, Range(1).whole(f"chain_id {of}", chain_id), confirmations)
+        self._rpc = EthereumRpc(name, url, Range(1).whole(f"chain_id {of}", chain_id), confirmations)
         self._sender: Sender | None = None
         if key_file or key_env:
             key = key_reader(self._rpc.name, key_file, key_env)
@@ -83,7 +83,7 @@ class Ethereum:
         app.lifespan(connect)
 
     @property
-    def send(self) -> Workflow[[Call], Mined]:
+    def send(self) -> Workflow[[ChainCall], Mined]:
         """Sends a transaction exactly once, and ends when it is final: `await step(chain.send, call)`.
 
         Raises `Rejected` if the call would fail. Once it has begun, it cannot be cancelled. It raises its fee
@@ -102,7 +102,7 @@ class Ethereum:
             )
         Range(0).whole(f"start of the topic {name!r}", start)
         topic = Topic(self._app, name, ChainLog, key=lambda each: each.address, partitions=1)
-        Follower(self._app, self._rpc, topic, address=address, start=start, poll_s=self._poll_s)
+        ContractFollower(self._app, self._rpc, topic, address=address, start=start, poll_s=self._poll_s)
         return topic
 
     def anchor(self, ledger: Ledger[Any], *, every_s: float = 3600.0) -> StrongMap[Anchor]:
@@ -115,7 +115,7 @@ class Ethereum:
 
         async def anchor(text: str, account: str) -> None:
             checkpoint = Checkpoint.parse(text)
-            mined = await step(sender.send, Call(account, 0, sha256(checkpoint.body.encode()).digest()))
+            mined = await step(sender.send, ChainCall(account, 0, sha256(checkpoint.body.encode()).digest()))
             await step(anchors.put, f"{checkpoint.size:016}", Anchor(text, mined))
 
         workflow = self._app.workflow(name=name)(anchor)

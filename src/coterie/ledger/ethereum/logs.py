@@ -15,9 +15,9 @@ from coterie.errors import CorruptData, InvalidArgument, Overloaded, TooLarge, U
 from coterie.events import Topic
 from coterie.lowlevel import EXECUTION_KEYS, binding_of, declare_map, fitting, piece_bytes
 
-from .rpc import Block, Quantity, Rpc
+from .rpc import ChainBlock, EthereumRpc, Quantity
 
-__all__ = ["ChainLog", "Follower"]
+__all__ = ["ChainLog", "ContractFollower"]
 
 _log = logging.getLogger("coterie.ethereum")
 
@@ -55,11 +55,11 @@ class _Cursor(msgspec.Struct, frozen=True):
     """That of the block itself, once some of its events are published."""
 
 
-class Follower:
+class ContractFollower:
     """Follows the contract at `address` from the block `start` on, on one node at a time."""
 
     def __init__(
-        self, app: App, rpc: Rpc, topic: Topic[ChainLog], *, address: str, start: int, poll_s: float
+        self, app: App, rpc: EthereumRpc, topic: Topic[ChainLog], *, address: str, start: int, poll_s: float
     ) -> None:
         self._rpc = rpc
         self._address = address
@@ -117,7 +117,7 @@ class Follower:
         sizes = accumulate(len(each.data) for each in logs[: fitting(store, reserve=EXECUTION_KEYS + 2)])
         return max(1, sum(size <= piece_bytes(store) for size in sizes))
 
-    async def _logs(self, block: Block) -> list[ChainLog]:
+    async def _logs(self, block: ChainBlock) -> list[ChainLog]:
         """Ask by hash. For a height, a server that lags would answer that there are none."""
         found = await self._rpc.ask(
             list[_Log], "eth_getLogs", {"blockHash": block.hash, "address": self._address}

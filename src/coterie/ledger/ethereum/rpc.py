@@ -15,7 +15,7 @@ import msgspec
 from coterie.errors import InvalidConfiguration, Unavailable
 from coterie.lowlevel import conceal, current, redact
 
-__all__ = ["ADDRESS", "Block", "Quantity", "Refused", "Rpc"]
+__all__ = ["ADDRESS", "ChainBlock", "EthereumRpc", "Quantity", "RpcRefused"]
 
 T = TypeVar("T")
 
@@ -26,11 +26,11 @@ _TIMEOUT_S, _CONNECT_S = 30, 5
 _MAX_ANSWER_BYTES = 64 * 1024 * 1024
 
 
-class Refused(Unavailable):
+class RpcRefused(Unavailable):
     """The server has answered with an error. Unless the caller knows better, that is an outage."""
 
 
-class Block(msgspec.Struct, frozen=True, rename="camel"):
+class ChainBlock(msgspec.Struct, frozen=True, rename="camel"):
     number: Quantity
     hash: str
     parent_hash: str
@@ -50,7 +50,7 @@ class _Answer(msgspec.Struct):
     error: _Error | None = None
 
 
-class Rpc:
+class EthereumRpc:
     """With `confirmations`, a block is final below so many others. Otherwise the chain says when it is."""
 
     def __init__(self, name: str, url: str, chain_id: int, confirmations: int | None) -> None:
@@ -75,17 +75,17 @@ class Rpc:
             yield
 
     async def ask(self, result: type[T], method: str, *parameters: object) -> T:
-        """Return the result of a method. Raises `Refused` or `Unavailable`."""
+        """Return the result of a method. Raises `RpcRefused` or `Unavailable`."""
         await self._check_url()
         return await self._ask(result, method, parameters)
 
     async def number(self, method: str, *parameters: object) -> int:
         return int(await self.ask(Quantity, method, *parameters), 16)
 
-    async def block(self, which: int | str) -> Block:
+    async def block(self, which: int | str) -> ChainBlock:
         """Return a block by its height, or by a tag such as `latest`."""
         return await self.ask(
-            Block, "eth_getBlockByNumber", hex(which) if isinstance(which, int) else which, False
+            ChainBlock, "eth_getBlockByNumber", hex(which) if isinstance(which, int) else which, False
         )
 
     async def final_height(self) -> int:
@@ -121,7 +121,7 @@ class Rpc:
         except (msgspec.DecodeError, ValueError):  # Also `null` for a block: a server may lag behind others.
             pass
         else:
-            raise Refused(f"{self.name} refuses {method}: {_without(self._url, answer.error.message)}")
+            raise RpcRefused(f"{self.name} refuses {method}: {_without(self._url, answer.error.message)}")
         raise Unavailable(f"{method} at {self.name} has ended with {problem}")
 
 

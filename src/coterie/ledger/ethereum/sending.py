@@ -24,12 +24,12 @@ from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotF
 from coterie.lowlevel import Execution, aside, current, declare_map, step_here
 
 from ..keys import KeyReader
-from .rpc import ADDRESS, Quantity, Refused, Rpc
+from .rpc import ADDRESS, EthereumRpc, Quantity, RpcRefused
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
 
-__all__ = ["Call", "Mined", "Rejected", "Sender"]
+__all__ = ["ChainCall", "Mined", "Rejected", "Sender"]
 
 _log = logging.getLogger("coterie.ethereum")
 
@@ -47,7 +47,7 @@ class Rejected(Exception):
     """The call would fail, so nothing was sent."""
 
 
-class Call(msgspec.Struct, frozen=True):
+class ChainCall(msgspec.Struct, frozen=True):
     """A payment, or the call of a contract. `wei` is kept as text, so that it can be of any size."""
 
     to: str
@@ -75,7 +75,7 @@ class Mined(msgspec.Struct, frozen=True):
 
 
 class _Order(msgspec.Struct, frozen=True):
-    call: Call
+    call: ChainCall
     account: str
     nonce: int
     gas: int
@@ -109,7 +109,9 @@ class _Look(NamedTuple):
 class Sender:
     """Declares the workflows of one chain. `max_fee` is in wei for each unit of gas."""
 
-    def __init__(self, app: App, name: str, rpc: Rpc, key: KeyReader, *, max_fee: int, poll_s: float) -> None:
+    def __init__(
+        self, app: App, name: str, rpc: EthereumRpc, key: KeyReader, *, max_fee: int, poll_s: float
+    ) -> None:
         self._rpc = rpc
         self._key = key
         self._max_fee = max_fee
@@ -127,7 +129,7 @@ class Sender:
             txn.put(self._holders, f"{order.account}/{nonce}", run)
             return replace(order, nonce=nonce)
 
-        async def send(call: Call) -> Mined:
+        async def send(call: ChainCall) -> Mined:
             order, run = await step(self._estimate, call, interruptible=True)
             order = await step(reserve, order, run, pivot=True)
             mined = await self._deliver(order, is_filler=False)
@@ -135,9 +137,9 @@ class Sender:
             return mined
 
         async def fill(account: str, nonce: int) -> None:
-            await self._deliver(_Order(Call(account), account, nonce, _TRANSFER_GAS), is_filler=True)
+            await self._deliver(_Order(ChainCall(account), account, nonce, _TRANSFER_GAS), is_filler=True)
 
-        self.send: Workflow[[Call], Mined] = app.workflow(name=f"{name}-send")(send)
+        self.send: Workflow[[ChainCall], Mined] = app.workflow(name=f"{name}-send")(send)
         self._fill = app.workflow(name=f"{name}-fill")(fill)
 
     async def account(self, address: str = "") -> LocalAccount:
@@ -159,7 +161,7 @@ class Sender:
         await step(self._release, order)
         return look.mined
 
-    async def _estimate(self, call: Call) -> tuple[_Order, str]:
+    async def _estimate(self, call: ChainCall) -> tuple[_Order, str]:
         """Return an order with the least nonce that it could have, and the name of the run."""
         from eth_utils.address import is_checksum_address, is_checksum_formatted_address
 
@@ -169,7 +171,7 @@ class Sender:
         asked = {"from": account, "to": call.to, "value": hex(int(call.wei)), "data": f"0x{call.data.hex()}"}
         try:
             gas = await self._rpc.number("eth_estimateGas", asked)
-        except Refused as refusal:
+        except RpcRefused as refusal:
             if _FAILS.search(refusal.message):
                 raise Rejected(refusal.message) from None
             raise
@@ -254,7 +256,7 @@ class Sender:
         """
         try:
             await self._rpc.ask(str, "eth_sendRawTransaction", signed.raw)
-        except Refused as refusal:
+        except RpcRefused as refusal:
             if complains and "already" not in refusal.message:
                 _log.warning("%s waits: %s", step_here("send").run.head.path, refusal.message)
             return "insufficient funds" not in refusal.message.lower()

@@ -2,7 +2,7 @@
 
 from .counters import PNCounter
 from .dots import Dot, VersionVector
-from .entries import EMPTY, Delta, Entries, pack, unpack
+from .entries import EMPTY, CrdtEntries, Delta, pack, unpack
 from .kinds import Kind, Mergeable, Record, kind_of
 from .registers import Flag, MultiValue, Register
 from .sets import AddWinsSet, RemoveWinsSet
@@ -19,9 +19,9 @@ from .untyped import (
 __all__ = [
     "EMPTY",
     "AddWinsSet",
+    "CrdtEntries",
     "Delta",
     "Dot",
-    "Entries",
     "Flag",
     "Kind",
     "Mergeable",

@@ -23,7 +23,7 @@ from coterie.lowlevel import ENCODER
 
 from . import paths, tree
 from .dots import Dot, VersionVector
-from .entries import Draft, Entries, Entry
+from .entries import CrdtDraft, CrdtEntries, Entry
 from .kinds import Kind, Mergeable
 from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
 
@@ -100,7 +100,7 @@ class PNCounter(Mergeable):
         return self.value
 
 
-def totals(entries: Entries, path: bytes) -> tuple[Entry, ...]:
+def totals(entries: CrdtEntries, path: bytes) -> tuple[Entry, ...]:
     """Return the totals of the counter at `path`, including the folded ones."""
     return entries.at(path) + entries.at(path + FOLDED)
 
@@ -122,7 +122,7 @@ def run_of(path: bytes) -> Dot | None:
     return paths.DOT.unpack(path[len(head) + 1 :]) if is_tombstone else None
 
 
-def _amount(entries: Entries, path: bytes, entry: Entry) -> int:
+def _amount(entries: CrdtEntries, path: bytes, entry: Entry) -> int:
     """Return how much of a total still counts."""
     first, total = read_total(entry[3])
     resets = entries.at(tombstone(path, entry[1], first))
@@ -131,13 +131,13 @@ def _amount(entries: Entries, path: bytes, entry: Entry) -> int:
     return total - max(read_total(each[3]) for each in resets)[1] if entry[0] == path else 0
 
 
-def spent_resets(entries: Entries, path: bytes) -> list[Entry]:
+def spent_resets(entries: CrdtEntries, path: bytes) -> list[Entry]:
     """Return the tombstones of runs that have no total here."""
     needed = {tombstone(path, entry[1], read_total(entry[3])[0]) for entry in totals(entries, path)}
     return [entry for entry in entries.under(path + RESET) if entry[0] not in needed]
 
 
-def fold(draft: Draft, path: bytes, stable: VersionVector, ended: Container[int]) -> None:
+def fold(draft: CrdtDraft, path: bytes, stable: VersionVector, ended: Container[int]) -> None:
     """Take one of two steps that replace the totals of `ended` writers with their sum.
 
     The first step claims them. Once the claim is stable, every concurrent reset or claim is here, and any

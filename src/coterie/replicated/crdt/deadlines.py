@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from .entries import Draft, Entries
+from .entries import CrdtDraft, CrdtEntries
 from .paths import DEADLINE, STAMP_BYTES
 
 __all__ = ["drop_deadline", "has_expired", "set_deadline"]
 
 
-def set_deadline(draft: Draft, time_s: float) -> None:
+def set_deadline(draft: CrdtDraft, time_s: float) -> None:
     """Let the key expire at a time, in seconds since 1970."""
     draft.put(DEADLINE, max(0, int(time_s * 1000)).to_bytes(STAMP_BYTES))
 
 
-def drop_deadline(draft: Draft) -> None:
+def drop_deadline(draft: CrdtDraft) -> None:
     """Remove the deadline, so that the key does not expire."""
     draft.drop(draft.entries.at(DEADLINE))
 
 
-def has_expired(entries: Entries, now_s: float) -> bool:
+def has_expired(entries: CrdtEntries, now_s: float) -> bool:
     """Return whether the key has a deadline, and that has come."""
     deadlines = entries.at(DEADLINE)
     return bool(deadlines) and max(int.from_bytes(each[3]) for each in deadlines) <= now_s * 1000

@@ -25,9 +25,9 @@ __all__ = [
     "CLEAR",
     "EMPTY",
     "Change",
+    "CrdtDraft",
+    "CrdtEntries",
     "Delta",
-    "Draft",
-    "Entries",
     "Entry",
     "pack",
     "pack_encoded",
@@ -93,15 +93,15 @@ class Delta(NamedTuple):
         return Delta(dot, tuple(changes.values()))
 
 
-class Entries(msgspec.Struct, eq=False, gc=False):
+class CrdtEntries(msgspec.Struct, eq=False, gc=False):
     """The live entries of one key, sorted. Immutable: a change takes O(log n) and returns a new version."""
 
     root: tree.Tree = ()
 
     @staticmethod
-    def of(entries: Iterable[Entry]) -> Entries:
+    def of(entries: Iterable[Entry]) -> CrdtEntries:
         """Return distinct `entries`, given in any order."""
-        return Entries(tree.build(tuple(sorted(entries))))
+        return CrdtEntries(tree.build(tuple(sorted(entries))))
 
     def __len__(self) -> int:
         return len(self.root)
@@ -111,7 +111,7 @@ class Entries(msgspec.Struct, eq=False, gc=False):
 
     def __eq__(self, other: object) -> bool:
         return self is other or (
-            isinstance(other, Entries) and len(self) == len(other) and self.under(b"") == other.under(b"")
+            isinstance(other, CrdtEntries) and len(self) == len(other) and self.under(b"") == other.under(b"")
         )
 
     def __ne__(self, other: object) -> bool:
@@ -137,47 +137,47 @@ class Entries(msgspec.Struct, eq=False, gc=False):
             yield (head := paths.head(entry[0]))
             low = paths.after(head)
 
-    def apply(self, delta: Delta) -> Entries:
+    def apply(self, delta: Delta) -> CrdtEntries:
         """Return the entries after `delta`, which must be `ready`. It is `merge` with a very small state."""
         root = self.root
         (writer, number), changes = delta
         for path, replaced, content in changes:
             if content is None and path.startswith(CLEAR):
-                root = _cleared(Entries(root), path[1:], VersionVector(replaced)).root
+                root = _cleared(CrdtEntries(root), path[1:], VersionVector(replaced)).root
                 continue
             for dot in replaced:
                 root = tree.remove(root, (path, dot[0], dot[1]))
             if content is not None:
                 root = tree.insert(root, (path, writer, number, content))
-        return Entries(root)
+        return CrdtEntries(root)
 
     def encode(self) -> bytes:
         """Return an encoding that is the same for equal entries."""
         return ENCODER.encode(self.under(b""))
 
     @staticmethod
-    def decode(data: bytes) -> Entries:
+    def decode(data: bytes) -> CrdtEntries:
         """Reverse `encode`; raise `CorruptData` for other bytes."""
         entries = _read_entries(data)
         for entry in entries:
             paths.check(entry[0], entry[3])
         if len(entries) > 1 and any(a[:3] >= b[:3] for a, b in pairwise(entries)):
             raise CorruptData("the entries of a mergeable value are repeated or out of order")
-        return Entries(tree.build(entries))
+        return CrdtEntries(tree.build(entries))
 
 
-EMPTY: Entries = Entries()
+EMPTY: CrdtEntries = CrdtEntries()
 
 
-def _cleared(entries: Entries, prefix: bytes, seen: VersionVector) -> Entries:
-    return Entries.of(
+def _cleared(entries: CrdtEntries, prefix: bytes, seen: VersionVector) -> CrdtEntries:
+    return CrdtEntries.of(
         entry
         for entry in entries
         if entry[3] == paths.TOMBSTONE or not (entry[0].startswith(prefix) and seen.covers(entry[1:3]))
     )
 
 
-def pack(entries: Entries) -> bytes | Entries:
+def pack(entries: CrdtEntries) -> bytes | CrdtEntries:
     """Return the form in which to keep `entries` in memory. Few entries take far less room as bytes."""
     if len(entries.root) > _MAX_PACKED_ENTRIES:
         return entries
@@ -185,21 +185,21 @@ def pack(entries: Entries) -> bytes | Entries:
     return packed if len(packed) <= _MAX_PACKED_BYTES else entries
 
 
-def pack_encoded(encoded: bytes) -> bytes | Entries:
+def pack_encoded(encoded: bytes) -> bytes | CrdtEntries:
     """Return `pack(Entries.decode(encoded))` without validation, for bytes that were validated before."""
     few = encoded[0] <= 0x90 + _MAX_PACKED_ENTRIES  # MessagePack's header of a short array.
     return encoded if few and len(encoded) <= _MAX_PACKED_BYTES else unpack(encoded)
 
 
-def unpack(packed: bytes | Entries) -> Entries:
+def unpack(packed: bytes | CrdtEntries) -> CrdtEntries:
     """Reverse `pack`."""
-    return Entries(tree.build(_read_entries(packed))) if isinstance(packed, bytes) else packed
+    return CrdtEntries(tree.build(_read_entries(packed))) if isinstance(packed, bytes) else packed
 
 
-class Draft(msgspec.Struct, eq=False):
+class CrdtDraft(msgspec.Struct, eq=False):
     """An update in progress. It reads its own changes, and collects them into one delta."""
 
-    entries: Entries
+    entries: CrdtEntries
     dot: Dot
     now_s: float = 0
     open: bool = True
@@ -227,7 +227,7 @@ class Draft(msgspec.Struct, eq=False):
             root = tree.insert(root, (path, dot[0], dot[1], content))
         if replaced or content is not None:
             self._changes[path] = path, tuple(replaced), content
-        self.entries = Entries(root)
+        self.entries = CrdtEntries(root)
 
     def drop(self, entries: Iterable[Entry]) -> None:
         """Remove `entries`."""
@@ -244,6 +244,6 @@ class Draft(msgspec.Struct, eq=False):
             doomed = [entry for entry in doomed if entry[1:3] == self.dot]
         self.drop(doomed)
 
-    def finish(self) -> tuple[Delta | None, Entries]:
+    def finish(self) -> tuple[Delta | None, CrdtEntries]:
         """Return the delta, or None if nothing changed, and the new entries."""
         return Delta(self.dot, tuple(self._changes.values())) if self._changes else None, self.entries

@@ -35,7 +35,7 @@ from coterie.lowlevel import (
 
 from . import paths
 from .dots import Dot
-from .entries import EMPTY, Delta, Draft, Entries, Entry
+from .entries import EMPTY, CrdtDraft, CrdtEntries, Delta, Entry
 
 __all__ = ["Kind", "Mergeable", "Record", "kind_of"]
 
@@ -58,7 +58,7 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
     _tag: ClassVar[bytes] = b""
     _arguments: ClassVar[tuple[Any, ...]] = ()
     _kind: Kind[Any]
-    _source: Entries | Draft
+    _source: CrdtEntries | CrdtDraft
 
     def __init__(self) -> None:
         raise InvalidArgument(
@@ -80,16 +80,16 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
         return cls.__name__.partition("[")[0]
 
     @property
-    def _entries(self) -> Entries:
+    def _entries(self) -> CrdtEntries:
         source = self._source
-        return source.entries if isinstance(source, Draft) else source
+        return source.entries if isinstance(source, CrdtDraft) else source
 
     def _own(self) -> tuple[Entry, ...]:
         return self._entries.under(self._kind.path)
 
-    def _draft(self) -> Draft:
+    def _draft(self) -> CrdtDraft:
         source = self._source
-        if isinstance(source, Draft) and source.open:
+        if isinstance(source, CrdtDraft) and source.open:
             return source
         raise InvalidArgument(
             f"this {self._kind.name} is a read-only snapshot",
@@ -100,7 +100,7 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
         """Return a copy of an element. A draft remembers it, to refuse changes that would be lost."""
         kind, source = self._kind, self._source
         element = kind.decode(data)
-        if isinstance(source, Draft) and source.open and type(element) not in _IMMUTABLE:
+        if isinstance(source, CrdtDraft) and source.open and type(element) not in _IMMUTABLE:
             source.copies.setdefault(kind.path, []).append(functools.partial(kind.differs, element, data))
         return element
 
@@ -250,7 +250,7 @@ class Kind(Generic[M]):
         inner = {path: codec for field in self.fields.values() for path, codec in field.codecs.items()}
         return inner or {self.path: self.codec}
 
-    def view(self, entries: Entries | Draft) -> M:
+    def view(self, entries: CrdtEntries | CrdtDraft) -> M:
         """Return the value that `entries` hold, in O(1)."""
         value = object.__new__(self.cls)
         value._kind = self
@@ -258,13 +258,13 @@ class Kind(Generic[M]):
         return value
 
     def update(
-        self, entries: Entries, fn: Callable[[M], object], dot: Dot, now_s: float
-    ) -> tuple[Delta | None, Entries]:
+        self, entries: CrdtEntries, fn: Callable[[M], object], dot: Dot, now_s: float
+    ) -> tuple[Delta | None, CrdtEntries]:
         """Call `fn` with a draft; return the delta, or None if it changed nothing, and the new entries."""
-        self.edit(draft := Draft(entries, dot, now_s), fn)
+        self.edit(draft := CrdtDraft(entries, dot, now_s), fn)
         return draft.finish()
 
-    def edit(self, draft: Draft, fn: Callable[[M], object]) -> None:
+    def edit(self, draft: CrdtDraft, fn: Callable[[M], object]) -> None:
         """Call `fn` with a view of `draft`, which it can change only during that call."""
         try:
             result = fn(self.view(draft))
@@ -283,7 +283,7 @@ class Kind(Generic[M]):
         else:
             draft._assign(value)
 
-    def check(self, entries: Entries) -> None:
+    def check(self, entries: CrdtEntries) -> None:
         """Raise `CorruptData` unless the whole state of a key is well-formed and readable as this type."""
         for entry in entries:
             paths.check(entry[0], entry[3])
@@ -330,11 +330,11 @@ def _portable(tp: Any) -> tuple[Kind[Any], Any]:
     return kind, kind.cls._plain_type(kind)
 
 
-def _is_part_of(value: object, source: Entries | Draft) -> bool:
+def _is_part_of(value: object, source: CrdtEntries | CrdtDraft) -> bool:
     return isinstance(value, Mergeable) and value._source is source
 
 
-def _refuse_lost_changes(kind: Kind[Any], draft: Draft, result: object) -> None:
+def _refuse_lost_changes(kind: Kind[Any], draft: CrdtDraft, result: object) -> None:
     """Raise `InvalidArgument` if the function of an update tried a change that has no effect."""
     if inspect.iscoroutine(result):
         result.close()

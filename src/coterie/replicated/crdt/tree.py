@@ -24,7 +24,7 @@ _Bound: TypeAlias = tuple[Any, ...]
 WIDTH = 64
 
 
-class Branch(msgspec.Struct, gc=False):
+class InnerNode(msgspec.Struct, gc=False):
     """An inner node. `bounds[i]` separates `children[i]` from `children[i + 1]`."""
 
     bounds: tuple[_Bound, ...]
@@ -35,7 +35,7 @@ class Branch(msgspec.Struct, gc=False):
         return self.size
 
 
-Tree: TypeAlias = tuple[Entry, ...] | Branch
+Tree: TypeAlias = tuple[Entry, ...] | InnerNode
 
 
 def build(entries: tuple[Entry, ...]) -> Tree:
@@ -46,7 +46,7 @@ def build(entries: tuple[Entry, ...]) -> Tree:
     while step * WIDTH < len(entries):
         step *= WIDTH
     children = tuple(build(entries[at : at + step]) for at in range(0, len(entries), step))
-    return Branch(tuple(entry[:3] for entry in entries[step::step]), children, len(entries))
+    return InnerNode(tuple(entry[:3] for entry in entries[step::step]), children, len(entries))
 
 
 def between(tree: Tree, low: _Bound, high: _Bound) -> tuple[Entry, ...]:
@@ -75,7 +75,7 @@ def difference(old: Tree, new: Tree) -> tuple[Iterable[Entry], Iterable[Entry]]:
     if isinstance(old, tuple) and isinstance(new, tuple):
         if new[: len(old)] == old:
             return (), new[len(old) :]
-    elif isinstance(old, Branch) and isinstance(new, Branch):
+    elif isinstance(old, InnerNode) and isinstance(new, InnerNode):
         shared = set(map(id, old.children)).intersection(map(id, new.children))
         ours = [child for child in old.children if id(child) not in shared]
         theirs = [child for child in new.children if id(child) not in shared]
@@ -111,17 +111,17 @@ def _insert(tree: Tree, entry: Entry) -> Tree:
         halves = _split(child)
         children[at : at + 1] = halves.children
         bounds = bounds[:at] + halves.bounds + bounds[at:]
-    return Branch(bounds, tuple(children), tree.size + 1)
+    return InnerNode(bounds, tuple(children), tree.size + 1)
 
 
-def _split(tree: Tree) -> Branch:
+def _split(tree: Tree) -> InnerNode:
     """Return a branch with the two halves of a node."""
     half = WIDTH // 2
     if isinstance(tree, tuple):
-        return Branch((tree[half][:3],), (tree[:half], tree[half:]), len(tree))
-    left = Branch(tree.bounds[: half - 1], tree.children[:half], sum(map(len, tree.children[:half])))
-    right = Branch(tree.bounds[half:], tree.children[half:], tree.size - left.size)
-    return Branch((tree.bounds[half - 1],), (left, right), tree.size)
+        return InnerNode((tree[half][:3],), (tree[:half], tree[half:]), len(tree))
+    left = InnerNode(tree.bounds[: half - 1], tree.children[:half], sum(map(len, tree.children[:half])))
+    right = InnerNode(tree.bounds[half:], tree.children[half:], tree.size - left.size)
+    return InnerNode((tree.bounds[half - 1],), (left, right), tree.size)
 
 
 def remove(tree: Tree, identity: tuple[bytes, int, int]) -> Tree:
@@ -136,4 +136,4 @@ def remove(tree: Tree, identity: tuple[bytes, int, int]) -> Tree:
         return tree
     if not children[at]:
         del children[at], bounds[max(at - 1, 0)]
-    return Branch(tuple(bounds), tuple(children), tree.size - 1) if bounds else children[0]
+    return InnerNode(tuple(bounds), tuple(children), tree.size - 1) if bounds else children[0]

@@ -12,7 +12,7 @@ from coterie.errors import CorruptData
 from . import paths
 from .counters import PNCounter, fold, spent_resets, totals
 from .dots import Dot, VersionVector
-from .entries import Delta, Draft, Entries
+from .entries import CrdtDraft, CrdtEntries, Delta
 from .kinds import Kind, Mergeable
 from .paths import STAMP_BYTES, TOMBSTONE
 from .registers import Flag, MultiValue, Register
@@ -41,18 +41,18 @@ _MAX_COLLECTED_BYTES = 64 * 1024
 _WITHOUT_TOMBSTONES = {paths.ADD_WINS, paths.FLAG, paths.MULTI_VALUE, paths.REGISTER}
 
 
-def _kinds(entries: Entries) -> Iterator[Kind[Any]]:
+def _kinds(entries: CrdtEntries) -> Iterator[Kind[Any]]:
     """Yield the kind of each field that has entries. Skip unknown types."""
     return (Kind(_TYPES[head[-1:]], head[:-1]) for head in entries.heads() if head[-1:] in _TYPES)
 
 
-def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+def delete(entries: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
     """Remove what this replica has seen of a key. Concurrent updates survive."""
-    erase(draft := Draft(entries, dot))
+    erase(draft := CrdtDraft(entries, dot))
     return draft.finish()
 
 
-def erase(draft: Draft) -> None:
+def erase(draft: CrdtDraft) -> None:
     """Like `delete`, within a draft."""
     for kind in _kinds(draft.entries):
         if kind.cls is PNCounter:
@@ -62,7 +62,7 @@ def erase(draft: Draft) -> None:
     draft.put(paths.DEADLINE, None)
 
 
-def is_absent(entries: Entries) -> bool:
+def is_absent(entries: CrdtEntries) -> bool:
     """Return whether a key has nothing but tombstones."""
     for head in entries.heads():
         tag = head[-1:]
@@ -73,7 +73,7 @@ def is_absent(entries: Entries) -> bool:
     return True
 
 
-def conflicts(entries: Entries) -> int:
+def conflicts(entries: CrdtEntries) -> int:
     """Return how many fields of a key hold different concurrent values."""
     found = 0
     for head in entries.heads() if len(entries) > 1 else ():
@@ -83,7 +83,7 @@ def conflicts(entries: Entries) -> int:
     return found
 
 
-def render(entries: Entries) -> Any:
+def render(entries: CrdtEntries) -> Any:
     """Return the value of a key as JSON data. Nested fields have names such as `stats.likes`."""
     fields = {}
     for kind in _kinds(entries):
@@ -103,7 +103,7 @@ def leaves_garbage(kind: Kind[Any]) -> bool:
     return kind.path[-1:] not in _WITHOUT_TOMBSTONES
 
 
-def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
+def may_have_garbage(entries: CrdtEntries, ended: Container[int]) -> bool:
     """Return False for most keys in which `collect` would find nothing. It is much cheaper."""
     for head in entries.heads():
         if head.endswith(paths.COUNTER):
@@ -117,15 +117,15 @@ def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
 
 
 def collect(
-    entries: Entries, dot: Dot, stable: VersionVector, ended: Container[int] = ()
-) -> tuple[Delta | None, Entries]:
+    entries: CrdtEntries, dot: Dot, stable: VersionVector, ended: Container[int] = ()
+) -> tuple[Delta | None, CrdtEntries]:
     """Remove tombstones that nobody needs, and fold the counter totals of `ended` writers.
 
     A dot is `stable` if every replica has seen it and every update concurrent with it has arrived here
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
     One call does a bounded amount, so repeat it until it returns no delta.
     """
-    draft, room = Draft(entries, dot), _MAX_COLLECTED_BYTES
+    draft, room = CrdtDraft(entries, dot), _MAX_COLLECTED_BYTES
     for head in entries.heads():
         if head.endswith(paths.COUNTER):
             fold(draft, head, stable, ended)

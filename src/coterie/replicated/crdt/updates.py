@@ -13,7 +13,7 @@ from coterie.lowlevel import ENCODER
 from . import paths, tree
 from .counters import PNCounter, is_total, run_of, tombstone
 from .dots import Dot, VersionVector
-from .entries import CLEAR, Delta, Draft, Entries
+from .entries import CLEAR, CrdtDraft, CrdtEntries, Delta
 from .kinds import Kind
 
 __all__ = ["amounts", "apply_update", "redo", "totals_in"]
@@ -29,7 +29,7 @@ def totals_in(delta: Delta) -> Iterator[tuple[bytes, Dot | None, int, int]]:
             yield path, own if first < number else None, first, total
 
 
-def amounts(before: Entries, delta: Delta) -> tuple[int, ...]:
+def amounts(before: CrdtEntries, delta: Delta) -> tuple[int, ...]:
     """Return what a delta adds to each of its counters."""
     return tuple(
         total - sum(paths.read_total(each[3])[1] for each in before.at(path) if each[1:3] == continued)
@@ -37,7 +37,7 @@ def amounts(before: Entries, delta: Delta) -> tuple[int, ...]:
     )
 
 
-def apply_update(delta: Delta, added: Sequence[int], entries: Entries) -> Entries:
+def apply_update(delta: Delta, added: Sequence[int], entries: CrdtEntries) -> CrdtEntries:
     """Return the entries after a delta.
 
     If it continues a total that is gone, that was reset or folded. The tombstone may be gone as well, or be
@@ -50,11 +50,11 @@ def apply_update(delta: Delta, added: Sequence[int], entries: Entries) -> Entrie
             root = tree.insert(
                 tree.remove(root, place), (*place, ENCODER.encode((continued[1], total - amount)))
             )
-    return Entries(root)
+    return CrdtEntries(root)
 
 
 def redo(
-    delta: Delta, added: Sequence[int], draft: Draft, seen: VersionVector, former: Mapping[Dot, Dot]
+    delta: Delta, added: Sequence[int], draft: CrdtDraft, seen: VersionVector, former: Mapping[Dot, Dot]
 ) -> None:
     """Edit a draft as `delta` did. It removes only what the delta has removed, and adds the same amounts.
 

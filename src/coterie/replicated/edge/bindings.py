@@ -26,21 +26,21 @@ from coterie.lowlevel import (
     validate_key,
 )
 
-from ..crdt import Delta, Dot, Entries
+from ..crdt import CrdtEntries, Delta, Dot
 from ..merged.changes import Mutator
 from ..merged.durable import Durable
-from ..merged.local import Feed, Row, Written, patience_s, scan
+from ..merged.local import LocalFeed, Row, Written, patience_s, scan
 from ..merged.maps import MergedMap
 from ..merged.skew import CheckedClock
 from .client import Edge
-from .disk import Disk, check_syncable
+from .disk import EdgeDisk, check_syncable
 from .protocol import (
     ENTRY_BYTES,
     MAX_UPDATE_ENTRIES,
     Read,
     Request,
     Scan,
-    Write,
+    StrongWrite,
 )
 
 __all__ = ["CentreOnly", "CentreStore", "EdgeAccess", "centre_only"]
@@ -74,7 +74,7 @@ class EdgeAccess:
 
     has_outbox = False
 
-    def __init__(self, runtime: Runtime, disk: Disk, edge: Edge) -> None:
+    def __init__(self, runtime: Runtime, disk: EdgeDisk, edge: Edge) -> None:
         self.operations: Operations = runtime.operations
         self.clock: CheckedClock = disk.clock
         self._disk, self._edge = disk, edge
@@ -99,14 +99,14 @@ class EdgeAccess:
         except CoterieError as error:
             raise type(error)(error.message, hint=error.hint, outcome=outcome) from None
 
-    async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> Entries:
+    async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> CrdtEntries:
         log = self._log(mapping, key)
         if fresh:
             await self._sync(Outcome.NOT_APPLIED)
         return log.view.get(key)
 
     async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
-        def bounded(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+        def bounded(entries: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
             delta, entries = mutate(entries, dot)
             added = [change for change in (delta.changes if delta else ()) if change[2] is not None]
             size = sum(
@@ -130,7 +130,7 @@ class EdgeAccess:
             yield row
 
     async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
-        with closing(Feed(self._log(mapping, prefix), prefix)) as feed:
+        with closing(LocalFeed(self._log(mapping, prefix), prefix)) as feed:
             async for row in self.scan(mapping, prefix, fresh=False):
                 yield row
             yield None
@@ -154,7 +154,7 @@ class CentreStore(CentreOnly):
             async with asyncio.timeout(wait_s):
                 return await self._edge.connection().ask(request, tp)
         except TimeoutError:
-            outcome = Outcome.UNKNOWN if isinstance(request, Write) else Outcome.NOT_APPLIED
+            outcome = Outcome.UNKNOWN if isinstance(request, StrongWrite) else Outcome.NOT_APPLIED
             raise Unavailable(f"the centre did not answer in {wait_s:.3g} s", outcome=outcome) from None
 
     async def get(self, key: str) -> Entry | None:
@@ -180,4 +180,4 @@ class CentreStore(CentreOnly):
             )
         value = commit.puts[0].value if commit.puts else None
         expect = commit.checks[0].version if commit.checks else None
-        return await self._ask(Write(self._name, key.removeprefix(self.prefix), value, expect), int)
+        return await self._ask(StrongWrite(self._name, key.removeprefix(self.prefix), value, expect), int)

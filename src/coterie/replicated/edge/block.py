@@ -27,14 +27,14 @@ from coterie.lowlevel import (
     gauge,
 )
 from coterie.services import ServiceBlock
-from coterie.services.lowlevel import Receiver, Route, services_of
+from coterie.services.lowlevel import ClientRoute, Receiver, services_of
 
-from ..merged.access import Access
+from ..merged.access import MergedBinding
 from ..merged.maps import MergedMap
 from .bindings import CentreOnly, CentreStore, EdgeAccess, centre_only
 from .calls import CentreRoute
 from .client import Edge
-from .disk import Disk
+from .disk import EdgeDisk
 from .protocol import Traffic
 from .schedules import run_locally
 from .settings import EdgeSettings
@@ -52,7 +52,7 @@ class EdgeBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.edge: Edge
-        self.disk: Disk = Disk(runtime)
+        self.disk: EdgeDisk = EdgeDisk(runtime)
         self._opened = False
         self._route: CentreRoute | None = None
         self._ticking = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
@@ -74,7 +74,7 @@ class EdgeBlock(Block):
         self._opened = True
         access = EdgeAccess(runtime, self.disk, self.edge)
         for merged in app.declared(MergedMap).values():
-            bindings[Access, merged] = access
+            bindings[MergedBinding, merged] = access
         for name, declared in app.declared(StrongMap).items():
             store: Any = CentreStore(runtime, self.edge, name)
             bindings[MapBinding, declared] = MapBinding(
@@ -108,7 +108,7 @@ class EdgeBlock(Block):
         }
         self._route = CentreRoute(runtime, self.edge, remote)
         for name in remote:
-            runtime.bindings[Route, name] = self._route
+            runtime.bindings[ClientRoute, name] = self._route
         for method in (method for actor in actors for method in actor.methods.values()):
             runtime.block(ServiceBlock).receive_with(method, Receiver(_refuse_message, _refuse_message))
 

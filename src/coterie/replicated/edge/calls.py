@@ -29,7 +29,7 @@ from coterie.errors import (
     Unsupported,
 )
 from coterie.lowlevel import ErrorRegistry, Failure, Metadata, trace_in
-from coterie.services.lowlevel import Endpoint, MethodSpec, ServiceSpec
+from coterie.services.lowlevel import MethodSpec, ServiceEndpoint, ServiceSpec
 
 from .client import Edge
 
@@ -55,14 +55,14 @@ class CentreRoute(CentreOnly):
 
     def __init__(self, runtime: Runtime, edge: Edge, services: Mapping[str, ServiceSpec]) -> None:
         super().__init__("the centre's streaming methods")
-        self.serving: Mapping[str, Sequence[Endpoint]] = dict.fromkeys(
-            services, (Endpoint("centre", "centre"),)
+        self.serving: Mapping[str, Sequence[ServiceEndpoint]] = dict.fromkeys(
+            services, (ServiceEndpoint("centre", "centre"),)
         )
         self._runtime, self._edge = runtime, edge
         self._methods = {each.target: each for spec in services.values() for each in spec.methods.values()}
         self._gateways: Gateways | None = None
 
-    def endpoints(self, service: str) -> Sequence[Endpoint]:
+    def endpoints(self, service: str) -> Sequence[ServiceEndpoint]:
         return self.serving.get(service, ())
 
     async def wait_changed(self) -> None:

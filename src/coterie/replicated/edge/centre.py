@@ -17,8 +17,8 @@ from ..merged.maps import MergedMap
 from .disk import check_syncable
 from .feeds import Feeds
 from .protocol import Traffic
-from .quotas import Throttle
-from .registry import EdgeRecord, Registry
+from .quotas import TimeBudget
+from .registry import EdgeRecord, EdgeRegistry
 from .settings import EdgeSettings
 
 __all__ = ["Centre"]
@@ -46,10 +46,10 @@ class Centre:
         self.strong: dict[str, StrongMap[Any]] = {
             n: m for n, m in app.declared(StrongMap).items() if n in names
         }
-        self.registry: Registry = Registry(runtime)
+        self.registry: EdgeRegistry = EdgeRegistry(runtime)
         self.traffic: Traffic = Traffic()
-        self.throttles: defaultdict[tuple[str, ...], Throttle] = defaultdict(
-            partial(Throttle, runtime.ports.clock.monotonic)
+        self.throttles: defaultdict[tuple[str, ...], TimeBudget] = defaultdict(
+            partial(TimeBudget, runtime.ports.clock.monotonic)
         )
         """By identity. They outlive connections, so that reconnecting gains nothing."""
         self._feeds: dict[str, Feeds] = {}
@@ -79,7 +79,7 @@ class Centre:
         return total
 
     def remember(self, record: EdgeRecord, who: Principal | None, limit: int) -> None:
-        """Like `Registry.remember`, but later. Only reports use records, so no sync waits for the Store."""
+        """Like `EdgeRegistry.remember`, but later. Only reports use records, so no sync waits for the Store."""
         if not self._unsaved.full():
             self._unsaved.put_nowait((record, who, limit))
 

@@ -11,7 +11,7 @@ import msgspec
 from coterie.errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
 from coterie.lowlevel import Runtime, current
 
-from ..crdt import Entries, Kind, paths
+from ..crdt import CrdtEntries, Kind, paths
 from ..merged.maps import MAX_KEY_BYTES
 from ..merged.patches import Patch, Spans
 from .protocol import MAX_UPDATE_ENTRIES
@@ -79,7 +79,7 @@ def check_upload(
             raise ProtocolError("an upload has an entry that the edge has not written")
 
 
-def check_value(kind: Kind[Any], key: str, patch: Patch, before: Entries) -> None:
+def check_value(kind: Kind[Any], key: str, patch: Patch, before: CrdtEntries) -> None:
     """Raise `CorruptData` unless every node can read and delete what a patch adds. Unknown fields pass."""
     if not 0 < len(key.encode()) <= MAX_KEY_BYTES:
         raise CorruptData(f"its key must have 1 to {MAX_KEY_BYTES:,} bytes")
@@ -87,7 +87,7 @@ def check_value(kind: Kind[Any], key: str, patch: Patch, before: Entries) -> Non
         raise CorruptData("it holds an unknown type")
     if patch.added and len(patch.applied_to(before).encode()) > MAX_VALUE_BYTES:
         raise CorruptData(f"it has more than {MAX_VALUE_BYTES:,} bytes")
-    kind.check(Entries.of(patch.added))
+    kind.check(CrdtEntries.of(patch.added))
     for path, _, _, content in patch.added:
         head = paths.head(path)
         _check_depth(path[len(head) :])

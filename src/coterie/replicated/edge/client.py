@@ -21,17 +21,17 @@ from ..crdt import VersionVector
 from ..merged.maps import MergedMap
 from .connection import CentreConnection, connect
 from .copy import Copy
-from .disk import Disk
+from .disk import EdgeDisk
 from .protocol import (
     HEARTBEAT_S,
-    Exchange,
-    Hello,
+    EdgeHello,
+    EdgePing,
+    EdgeWelcome,
     Park,
-    Ping,
     Resume,
-    Subscribed,
+    SubscribedMap,
+    SyncRequest,
     Traffic,
-    Welcome,
     printable,
 )
 from .settings import EdgeSettings
@@ -78,7 +78,7 @@ def edge_of(node: Node) -> Edge:
 class Edge:
     """An edge node's link to the centre. Programs get it from `this_edge()`, and tests from `edge_of`."""
 
-    def __init__(self, runtime: Runtime, disk: Disk) -> None:
+    def __init__(self, runtime: Runtime, disk: EdgeDisk) -> None:
         self.name: str = runtime.config.name or socket.gethostname()[:64]
         self.prefixes: Mapping[str, tuple[str, ...]] = {
             name: each.subscribed for name, each in disk.copies.items()
@@ -231,11 +231,11 @@ class Edge:
             await copy.log.flush()  # The last connection may have ended in the middle of a write.
             copy.centre = VersionVector()
             horizon = copy.scope.horizon if now < self._give_up_at else (0, 0)
-            maps[name] = Subscribed(
+            maps[name] = SubscribedMap(
                 copy.scope.prefixes, declared[name].kind.description, copy.unknown_writers(), horizon
             )
         try:
-            welcome = await connection.ask(Hello(self._runtime.app.name, self.name, maps), Welcome)
+            welcome = await connection.ask(EdgeHello(self._runtime.app.name, self.name, maps), EdgeWelcome)
         except Conflict:
             self._give_up_at = min(self._give_up_at, now + PATIENCE_S)
             raise
@@ -266,7 +266,7 @@ class Edge:
         for name, copy in self._disk.copies.items():
             await self._sync_map(connection, name, copy)
         if not self._disk.copies:
-            await connection.ask(Ping(), bool)
+            await connection.ask(EdgePing(), bool)
         self._finished, self._failures = self._begun, 0
         if not self._refusals:
             self._synced_at = self._runtime.ports.clock.time()
@@ -286,4 +286,4 @@ class Edge:
                 if not more:
                     return
         # Downloads continue while uploads are refused.
-        await connection.exchange(copy, Exchange(name, fresh=self._waiting > 0))
+        await connection.exchange(copy, SyncRequest(name, fresh=self._waiting > 0))

@@ -12,7 +12,7 @@ import msgspec
 from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
 from coterie.lowlevel import Channel, ErrorRegistry, Failure, TcpLinks, cancel_and_wait
 
-from ..crdt import EMPTY, Entries, paths
+from ..crdt import EMPTY, CrdtEntries, paths
 from ..merged.patches import Patch
 from .copy import Copy
 from .deflated import Deflated
@@ -22,13 +22,13 @@ from .protocol import (
     MAX_REPLY_BYTES,
     SILENCE_S,
     SYNC,
-    Changes,
     Compare,
-    Exchange,
     Fetch,
     Fetched,
     Range,
     Request,
+    SyncReply,
+    SyncRequest,
     Traffic,
     decode,
 )
@@ -113,16 +113,16 @@ class CentreConnection:
             mirrors = {
                 keys[index]: EMPTY for index in page.outdated if not page.next or keys[index] < page.next
             }
-            await copy.rebase(mirrors | {patch.key: Entries.of(patch.added) for patch in page.keys})
+            await copy.rebase(mirrors | {patch.key: CrdtEntries.of(patch.added) for patch in page.keys})
             ranges = [
                 (max(low, page.next), high)
                 for low, high in ranges
                 if page.next and not "" < high <= page.next
             ]
 
-    async def exchange(self, copy: Copy, request: Exchange) -> bool:
+    async def exchange(self, copy: Copy, request: SyncRequest) -> bool:
         """Upload what `request` holds, and take in the centre's changes. Return what `Copy.rebase` does."""
-        changes = await self.ask(request, Changes)
+        changes = await self.ask(request, SyncReply)
         _check_download(copy, changes.patches)
         if request.patches or changes.patches:
             await copy.save(changes.horizon)

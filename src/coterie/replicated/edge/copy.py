@@ -20,13 +20,13 @@ import msgspec
 
 from coterie.lowlevel import record_decoder
 
-from ..crdt import Entries, VersionVector, unpack
+from ..crdt import CrdtEntries, VersionVector, unpack
 from ..crdt.counters import missed_resets
-from ..merged.changes import Change
-from ..merged.durable import Changes, Durable
+from ..merged.changes import ReplicaChange
+from ..merged.durable import Durable, JournalChanges
 from ..merged.patches import Entry, Patch
 from ..merged.storage import Storage
-from .protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Exchange, Horizon
+from .protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Horizon, SyncRequest
 
 __all__ = ["Copy"]
 
@@ -37,7 +37,7 @@ _BOOKKEEPER = 1
 _KEPT_WRITERS = 4
 
 
-class Scope(msgspec.Struct):
+class CopyScope(msgspec.Struct):
     """What a copy is responsible for. It is stored beside the log."""
 
     prefixes: list[str] = []
@@ -50,7 +50,7 @@ class Scope(msgspec.Struct):
     """Earlier writers that still have entries here. If the centre loses those, the edge sends them again."""
 
 
-_read_scope = record_decoder(Scope, "the subscriptions of an edge")
+_read_scope = record_decoder(CopyScope, "the subscriptions of an edge")
 
 
 class Copy:
@@ -58,13 +58,13 @@ class Copy:
 
     def __init__(self, storage: Storage[Durable], name: str, subscribed: list[str]) -> None:
         log = storage.logs[name]
-        former = _read_scope(stored) if (stored := storage.meta.get(f"scope/{name}")) else Scope()
+        former = _read_scope(stored) if (stored := storage.meta.get(f"scope/{name}")) else CopyScope()
         self._storage = storage
         self.log: Durable = log
         self.subscribed: tuple[str, ...] = tuple(subscribed)
         writers = [writer for writer in former.writers if writer in log.view.seen]
         prefixes = sorted({*former.prefixes, *subscribed})
-        self.scope: Scope = Scope(prefixes, writers, former.horizon, former.retired)
+        self.scope: CopyScope = CopyScope(prefixes, writers, former.horizon, former.retired)
         self.centre: VersionVector = VersionVector()
         """The numbers that the centre node has of the writers that the edge follows."""
         self._value = f"{log.name}/"
@@ -79,10 +79,10 @@ class Copy:
     def _touch(self, keys: Collection[str]) -> None:
         self._touched.update(map(self._plain, keys))
 
-    def _rows(self, kind: str) -> Iterator[tuple[str, Entries]]:
+    def _rows(self, kind: str) -> Iterator[tuple[str, CrdtEntries]]:
         return ((key[1:], unpack(packed)) for key, packed in self.log.view.table.items(kind))
 
-    def mirror(self) -> Iterator[tuple[str, Entries]]:
+    def mirror(self) -> Iterator[tuple[str, CrdtEntries]]:
         """Yield the keys as the centre has them."""
         return self._rows(_MIRROR)
 
@@ -103,7 +103,7 @@ class Copy:
         held = {entry[1] for _, entries in self._rows(_HELD) for entry in entries}
         return sorted(held.union(self.scope.writers) - self.centre.keys())
 
-    def next_upload(self) -> tuple[Exchange, bool]:
+    def next_upload(self) -> tuple[SyncRequest, bool]:
         """Return a request with the oldest changes that the centre lacks, and whether more are left."""
         pending, seen, room = self.pending(), self.log.view.seen, BATCH_BYTES
         ahead = [writer for writer in self.scope.writers if seen.get(writer, 0) > self.centre[writer]]
@@ -131,7 +131,7 @@ class Copy:
                 break
         patches, left = _with_removals(pending, added)
         more = left or room <= 0 or len(ahead) > MAX_SPANS
-        return Exchange(self.log.name, spans, patches, self.unknown_writers()), more
+        return SyncRequest(self.log.name, spans, patches, self.unknown_writers()), more
 
     async def receive(self, patches: Iterable[Patch], numbers: Mapping[int, int]) -> bool:
         """Apply the `patches` that make the whole mirror current, as of the centre's `numbers`."""
@@ -149,7 +149,7 @@ class Copy:
     def _arrived(self, entry: Entry) -> bool:
         return self.centre.covers(entry[1:3])
 
-    async def rebase(self, mirrors: Mapping[str, Entries]) -> bool:
+    async def rebase(self, mirrors: Mapping[str, CrdtEntries]) -> bool:
         """Replace the mirrors of some keys, and put the edge's own changes on top of them.
 
         Return whether that has led to something new to upload.
@@ -224,8 +224,10 @@ class Copy:
 
     async def _patch(self, patches: list[Patch], author: int = _BOOKKEEPER) -> None:
         log = self.log
-        log.staged.apply(change := Change("", log.staged.seen.next(author), msgspec.msgpack.encode(patches)))
-        await log.store(Changes([change], is_own=author != _BOOKKEEPER))
+        log.staged.apply(
+            change := ReplicaChange("", log.staged.seen.next(author), msgspec.msgpack.encode(patches))
+        )
+        await log.store(JournalChanges([change], is_own=author != _BOOKKEEPER))
 
 
 def _with_removals(

@@ -1,4 +1,4 @@
-"""`Disk`: the copies of an edge, and the writer that it writes as."""
+"""`EdgeDisk`: the copies of an edge, and the writer that it writes as."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .copy import Copy
 from .protocol import FIRST_WRITER, Park
 from .settings import EdgeSettings, edge_directory, parse_sync
 
-__all__ = ["Disk", "check_syncable", "subscriptions"]
+__all__ = ["EdgeDisk", "check_syncable", "subscriptions"]
 
 _read_parked = record_decoder(Park, "the parked writer of an edge")
 
@@ -44,7 +44,7 @@ def subscriptions(app: Declarations, sync: str) -> dict[str, list[str]]:
     return subscribed
 
 
-class Disk:
+class EdgeDisk:
     """Each start is a new writer, unless the centre confirms that nobody else has continued the last one."""
 
     def __init__(self, runtime: Runtime) -> None:

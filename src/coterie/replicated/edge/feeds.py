@@ -9,24 +9,24 @@ import msgspec
 
 from coterie.errors import Overloaded, ProtocolError
 
-from ..crdt import EMPTY, Entries
-from ..merged.follower import Follower
+from ..crdt import EMPTY, CrdtEntries
+from ..merged.follower import ReplicaFollower
 from ..merged.logged import Logged
 from ..merged.patches import Patch
 from .protocol import (
     BATCH_BYTES,
     MAX_FOLLOWED,
     MAX_REQUEST_BYTES,
-    Changes,
     Compare,
     Fetch,
     Fetched,
     Horizon,
+    SyncReply,
 )
-from .quotas import Usage
+from .quotas import QuotaUsage
 from .ranges import Digests
 
-__all__ = ["Feed", "Feeds"]
+__all__ = ["EdgeFeed", "Feeds"]
 
 MAX_BEHIND_KEYS = 20_000
 
@@ -37,13 +37,13 @@ class Feeds:
     Edges see only what the Log has, and not the tail of their node.
     """
 
-    def __init__(self, follower: Follower) -> None:
+    def __init__(self, follower: ReplicaFollower) -> None:
         log = follower.replica.logged
-        self.follower: Follower = follower
+        self.follower: ReplicaFollower = follower
         self.log: Logged = log
-        self.usage: Usage = Usage(log)
+        self.usage: QuotaUsage = QuotaUsage(log)
         self._before = log.table.copy()
-        self._by_prefix: dict[str, dict[Feed, None]] = {}
+        self._by_prefix: dict[str, dict[EdgeFeed, None]] = {}
         self._lengths = Counter[int]()
         follower.replica.on_logged.append(self._changed)
 
@@ -52,13 +52,13 @@ class Feeds:
         """False once the node has loaded the map anew."""
         return self.follower.replica.logged is self.log
 
-    def add(self, feed: Feed) -> None:
+    def add(self, feed: EdgeFeed) -> None:
         """Tell `feed` of the changes from now on."""
         for prefix in feed.prefixes:
             self._by_prefix.setdefault(prefix, {})[feed] = None
         self._lengths += Counter(map(len, feed.prefixes))
 
-    def remove(self, feed: Feed) -> None:
+    def remove(self, feed: EdgeFeed) -> None:
         """Reverse `add`."""
         for prefix in feed.prefixes:
             del self._by_prefix[prefix][feed]
@@ -85,31 +85,31 @@ class Feeds:
         self.usage.count()
 
 
-class Feed:
+class EdgeFeed:
     """One edge's view of one map. It stays a snapshot until `changes` moves it to the present."""
 
     def __init__(self, feeds: Feeds, prefixes: Collection[str], changed: Callable[[], None]) -> None:
         self._feeds = feeds
-        self.follower: Follower = feeds.follower
+        self.follower: ReplicaFollower = feeds.follower
         self.name: str = feeds.follower.replica.name
         self.log: Logged = feeds.log
         self.prefixes: tuple[str, ...] = ()
         for prefix in sorted(prefixes):
             self.prefixes += () if prefix.startswith(self.prefixes[-1:]) else (prefix,)
-        self.behind: dict[str, Entries] = {}
+        self.behind: dict[str, CrdtEntries] = {}
         """The state that the edge has of each key that has changed since."""
         self.base: str = f"{self.name}/"
         self._changed = changed
         self._numbers: dict[int, int] = {}
         self._digests: Digests | None = None
 
-    def note(self, key: str, before: Entries) -> None:
+    def note(self, key: str, before: CrdtEntries) -> None:
         """Record that a key has changed."""
         if len(self.behind) < MAX_BEHIND_KEYS:
             self.behind.setdefault(key, before)
         self._changed()
 
-    def get(self, key: str) -> Entries:
+    def get(self, key: str) -> CrdtEntries:
         """Return the state of a key in the snapshot."""
         return self.behind[key] if key in self.behind else self.log.get(self.base + key)
 
@@ -117,7 +117,7 @@ class Feed:
         if too_large or not self._feeds.is_current or len(self.behind) >= MAX_BEHIND_KEYS:
             raise Overloaded(f"the edge has fallen behind on {self.name!r}, and will compare its keys again")
 
-    def _rows(self) -> Iterator[tuple[str, Entries]]:
+    def _rows(self) -> Iterator[tuple[str, CrdtEntries]]:
         for prefix in self.prefixes:
             for stored, _ in self.log.table.items(self.base + prefix):
                 yield (key := stored.removeprefix(self.base)), self.get(key)
@@ -161,7 +161,7 @@ class Feed:
         self._numbers = {writer: self.log.seen.get(writer, 0) for writer in told}
         return {writer: number for writer, number in self._numbers.items() if number != told[writer]}
 
-    def changes(self, uploaded: Collection[Patch], follow: Collection[int]) -> Changes:
+    def changes(self, uploaded: Collection[Patch], follow: Collection[int]) -> SyncReply:
         """Return all that the edge lacks, given that it applies what it has `uploaded` to its mirror."""
         self._check()
         self.behind.update({patch.key: patch.applied_to(self.get(patch.key)) for patch in uploaded})
@@ -172,4 +172,4 @@ class Feed:
                 patches.append(patch)
                 size += len(msgspec.msgpack.encode(patch))
                 self._check(too_large=size > MAX_REQUEST_BYTES)
-        return Changes(patches, self.numbers(follow), self._feeds.horizon())
+        return SyncReply(patches, self.numbers(follow), self._feeds.horizon())

@@ -31,24 +31,24 @@ __all__ = [
     "MAX_UPDATE_ENTRIES",
     "SILENCE_S",
     "SYNC",
-    "Changes",
     "Compare",
-    "Exchange",
+    "EdgeHello",
+    "EdgePing",
+    "EdgeWelcome",
     "Fetch",
     "Fetched",
-    "Hello",
     "Horizon",
     "Park",
-    "Ping",
     "Range",
     "Read",
     "Request",
     "Resume",
     "Scan",
-    "Subscribed",
+    "StrongWrite",
+    "SubscribedMap",
+    "SyncReply",
+    "SyncRequest",
     "Traffic",
-    "Welcome",
-    "Write",
     "decode",
     "printable",
 ]
@@ -108,11 +108,11 @@ class Traffic(msgspec.Struct):
         )
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True):
+class EdgeMessage(msgspec.Struct, frozen=True, array_like=True):
     """Later versions may add fields at the end."""
 
 
-class Subscribed(Message, frozen=True):
+class SubscribedMap(EdgeMessage, frozen=True):
     """The part of a map that an edge syncs, and the type that it declares for each field."""
 
     prefixes: Annotated[list[Key], Meta(min_length=1, max_length=256)]
@@ -121,15 +121,15 @@ class Subscribed(Message, frozen=True):
     horizon: Horizon
 
 
-class Hello(Message, frozen=True, tag=1):
+class EdgeHello(EdgeMessage, frozen=True, tag=1):
     """The first request."""
 
     app: Key
     name: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f-\x9f/]+\Z")]
-    maps: dict[Key, Subscribed]
+    maps: dict[Key, SubscribedMap]
 
 
-class Welcome(Message, frozen=True):
+class EdgeWelcome(EdgeMessage, frozen=True):
     """The name of the node, and for each map the numbers of the followed writers, in their order."""
 
     node: str
@@ -141,18 +141,18 @@ class Welcome(Message, frozen=True):
     """The gateway refuses a call whose `Coterie-Timeout` is above this."""
 
 
-class Ping(Message, frozen=True, tag=0):
+class EdgePing(EdgeMessage, frozen=True, tag=0):
     """Keeps the connection of an edge that syncs no map alive."""
 
 
-class Compare(Message, frozen=True, tag=2):
+class Compare(EdgeMessage, frozen=True, tag=2):
     """Gives the XOR of the key digests in each range. The answer says for each range whether it differs."""
 
     map: Key
     ranges: Annotated[list[tuple[Range, int]], Meta(max_length=MAX_RANGES)]
 
 
-class Fetch(Message, frozen=True, tag=3):
+class Fetch(EdgeMessage, frozen=True, tag=3):
     """Asks for the keys in some ascending ranges, except for those whose digests the edge has."""
 
     map: Key
@@ -160,7 +160,7 @@ class Fetch(Message, frozen=True, tag=3):
     digests: list[int]
 
 
-class Fetched(Message, frozen=True):
+class Fetched(EdgeMessage, frozen=True):
     """Whole keys, the positions of the digests that are outdated, and the key to continue at, if any."""
 
     keys: list[Patch]
@@ -168,7 +168,7 @@ class Fetched(Message, frozen=True):
     next: str
 
 
-class Exchange(Message, frozen=True, tag=4):
+class SyncRequest(EdgeMessage, frozen=True, tag=4):
     """Uploads changes, and asks for those of the centre. See `Spans`."""
 
     map: Key
@@ -179,7 +179,7 @@ class Exchange(Message, frozen=True, tag=4):
     """Whether the node first reads the Log to its end."""
 
 
-class Changes(Message, frozen=True):
+class SyncReply(EdgeMessage, frozen=True):
     """Everything that the edge lacks, and those numbers of followed writers that have changed."""
 
     patches: list[Patch]
@@ -187,7 +187,7 @@ class Changes(Message, frozen=True):
     horizon: Horizon
 
 
-class Park(Message, frozen=True, tag=5):
+class Park(EdgeMessage, frozen=True, tag=5):
     """The edge stops. Whoever shows `token` may continue as this writer, once."""
 
     writer: EdgeWriter
@@ -198,14 +198,14 @@ class Resume(Park, frozen=True, tag=6):
     """Asks to continue as a parked writer. The answer says whether the edge may."""
 
 
-class Read(Message, frozen=True, tag=7):
+class Read(EdgeMessage, frozen=True, tag=7):
     """Reads a key of a strong map."""
 
     map: Key
     key: Key
 
 
-class Scan(Message, frozen=True, tag=8):
+class Scan(EdgeMessage, frozen=True, tag=8):
     """Reads a page of a strong map."""
 
     map: Key
@@ -214,7 +214,7 @@ class Scan(Message, frozen=True, tag=8):
     limit: Annotated[int, Meta(ge=1)]
 
 
-class Write(Message, frozen=True, tag=9):
+class StrongWrite(EdgeMessage, frozen=True, tag=9):
     """Writes a key of a strong map, or deletes it if there is no value."""
 
     map: Key
@@ -223,7 +223,9 @@ class Write(Message, frozen=True, tag=9):
     expect: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None
 
 
-Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write
+Request: TypeAlias = (
+    EdgeHello | EdgePing | Compare | Fetch | SyncRequest | Park | Resume | Read | Scan | StrongWrite
+)
 
 
 def printable(text: str, limit: int) -> str:

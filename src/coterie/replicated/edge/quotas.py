@@ -9,12 +9,12 @@ from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
 
-from ..crdt import Entries, tree, unpack
-from ..merged.changes import State
+from ..crdt import CrdtEntries, tree, unpack
+from ..merged.changes import ReplicaState
 from ..merged.patches import Entry
 from .protocol import FIRST_WRITER
 
-__all__ = ["Throttle", "Usage", "sizes"]
+__all__ = ["QuotaUsage", "TimeBudget", "sizes"]
 
 T = TypeVar("T")
 
@@ -38,16 +38,16 @@ def sizes(key: str, entries: Iterable[Entry]) -> Counter[int]:
     return found
 
 
-class Usage:
+class QuotaUsage:
     """The `sizes` of all keys of a log. They follow from the replica, so restarts do not reset them."""
 
-    def __init__(self, log: State) -> None:
+    def __init__(self, log: ReplicaState) -> None:
         self._log = log
         self._bytes = Counter[int]()
         self._initial = enumerate(log.table.copy().items(), 1)
-        self._uncounted: dict[str, Entries] = {}
+        self._uncounted: dict[str, CrdtEntries] = {}
 
-    def note(self, key: str, before: Entries) -> None:
+    def note(self, key: str, before: CrdtEntries) -> None:
         """Record that a key has changed. It is counted later, so that a busy key is counted once."""
         self._uncounted.setdefault(key, before)
 
@@ -70,7 +70,7 @@ class Usage:
         return self._bytes
 
 
-class Throttle:
+class TimeBudget:
     """A leaky bucket of working time. Sizes would not do: a small request can touch a large value."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:

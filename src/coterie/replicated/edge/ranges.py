@@ -13,7 +13,7 @@ from hashlib import blake2b
 from itertools import accumulate, pairwise
 from operator import xor
 
-from ..crdt import Entries
+from ..crdt import CrdtEntries
 from .protocol import Range
 
 __all__ = ["EVERYTHING", "Digests"]
@@ -31,7 +31,7 @@ class Digests:
         self._sums = list(accumulate((by_key[key] for key in self._keys), xor, initial=0))
 
     @classmethod
-    async def of(cls, rows: Iterable[tuple[str, Entries]]) -> Digests:
+    async def of(cls, rows: Iterable[tuple[str, CrdtEntries]]) -> Digests:
         """Hash the keys that have entries. Other tasks run in between."""
         by_key = {}
         for count, (key, entries) in enumerate(rows, 1):

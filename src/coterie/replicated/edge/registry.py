@@ -13,11 +13,11 @@ import msgspec
 
 from coterie import Principal
 from coterie.errors import Conflict, PermissionDenied, Unavailable
-from coterie.lowlevel import ABSENT, OUTAGES, TIMEOUT_S, Attempts, Question, Runtime, Table, joined
+from coterie.lowlevel import ABSENT, OUTAGES, TIMEOUT_S, Attempts, NodeRequest, Runtime, Table, joined
 
 from ..merged.messenger import digest_of
 
-__all__ = ["EDGES", "EdgeRecord", "Registry", "known_edges"]
+__all__ = ["EDGES", "EdgeRecord", "EdgeRegistry", "known_edges"]
 
 T = TypeVar("T")
 
@@ -51,11 +51,11 @@ def _identity(who: Principal | None) -> tuple[str, ...]:
     return () if who is None else who.identity
 
 
-EDGES = Question[None, list[EdgeRecord]]("edges")
+EDGES = NodeRequest[None, list[EdgeRecord]]("edges")
 """Which edges are connected to a node."""
 
 
-class Registry:
+class EdgeRegistry:
     """A principal of None is the app itself."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -153,7 +153,7 @@ async def known_edges(runtime: Runtime) -> list[EdgeRecord]:
     async def stored() -> list[EdgeRecord]:
         try:
             async with asyncio.timeout(TIMEOUT_S.get()):
-                return await Registry(runtime).records()
+                return await EdgeRegistry(runtime).records()
         except (*OUTAGES, TimeoutError):
             return []
 

@@ -8,7 +8,7 @@ from coterie import StrongMap
 from coterie.errors import InvalidArgument, Unsupported
 from coterie.lowlevel import UNREADABLE, Codec, Entry, Page, binding_of, deadline_of, without_deadline
 
-from .protocol import BATCH_BYTES, Read, Scan, Write
+from .protocol import BATCH_BYTES, Read, Scan, StrongWrite
 
 __all__ = ["read", "scan", "write"]
 
@@ -44,7 +44,7 @@ async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
         after = page.entries[-1].key
 
 
-async def write(mapping: StrongMap[Any], request: Write) -> int:
+async def write(mapping: StrongMap[Any], request: StrongWrite) -> int:
     """Write through the map's handle, which checks the type."""
     binding, key = binding_of(mapping), request.key
     stored = binding.locate(key, "write")

@@ -36,8 +36,8 @@ from . import protocol, relay
 from .centre import Centre
 from .checks import admit, check_kind, check_upload, check_value, served
 from .deflated import Deflated
-from .feeds import Feed
-from .protocol import SYNC, Changes, Exchange, Hello, Read, Scan, Welcome, Write, printable
+from .feeds import EdgeFeed
+from .protocol import SYNC, EdgeHello, EdgeWelcome, Read, Scan, StrongWrite, SyncReply, SyncRequest, printable
 from .quotas import sizes
 from .registry import EdgeRecord
 
@@ -70,7 +70,7 @@ class EdgeSession:
         self._centre, self._runtime = centre, centre.runtime
         self._link = Deflated(link, protocol.MAX_REQUEST_BYTES, self._count)
         self._throttle = None if who is None else centre.throttles[who.identity]
-        self._feeds: dict[str, Feed] = {}
+        self._feeds: dict[str, EdgeFeed] = {}
         self._subscriptions = ExitStack()
         self._changed, self._turn = asyncio.Event(), asyncio.Lock()
         self._nudged = self._has_begun = False
@@ -158,7 +158,7 @@ class EdgeSession:
                 request = protocol.decode(body, protocol.Request)
                 return msgspec.msgpack.encode(await self._answer(request))
         except (PermissionDenied, InvalidArgument) as error:
-            if isinstance(request, Exchange) and request.map in self._feeds:
+            if isinstance(request, SyncRequest) and request.map in self._feeds:
                 self.record.problem = self._refusals[request.map] = printable(error.message, 300)
             raise
         except Exception as error:
@@ -174,15 +174,15 @@ class EdgeSession:
         self._has_begun = True
 
     async def _answer(self, request: protocol.Request) -> object:
-        self._check_hello(is_hello=isinstance(request, Hello))
+        self._check_hello(is_hello=isinstance(request, EdgeHello))
         match request:
-            case Hello():
+            case EdgeHello():
                 return self._greet(request)
             case protocol.Compare():
                 return await served(self._feeds, request.map).compare(request)
             case protocol.Fetch():
                 return await served(self._feeds, request.map).fetch(request)
-            case Exchange():
+            case SyncRequest():
                 return await self._exchange(served(self._feeds, request.map), request)
             case protocol.Park():
                 old, new = (
@@ -193,7 +193,7 @@ class EdgeSession:
                 return await relay.read(self._strong("read", request.map), request)
             case Scan():
                 return await relay.scan(self._strong("read", request.map), request)
-            case Write():
+            case StrongWrite():
                 return await relay.write(self._strong("write", request.map), request)
         return True
 
@@ -202,7 +202,7 @@ class EdgeSession:
         admit(self._runtime, action, name)
         return mapping
 
-    def _greet(self, hello: Hello) -> Welcome:
+    def _greet(self, hello: EdgeHello) -> EdgeWelcome:
         centre, runtime, numbers = self._centre, self._runtime, {}
         if hello.app != runtime.app.name:
             raise InvalidConfiguration(f"the centre runs the app {runtime.app.name!r}, not {hello.app!r}")
@@ -220,7 +220,7 @@ class EdgeSession:
                 raise Conflict(
                     f"{runtime.name} lacks changes of {name!r} that the edge has seen on another node"
                 )
-            feed = self._feeds[name] = Feed(feeds, wanted.prefixes, self._changed.set)
+            feed = self._feeds[name] = EdgeFeed(feeds, wanted.prefixes, self._changed.set)
             feeds.add(feed)
             self._subscriptions.callback(feeds.remove, feed)
             numbers[name] = list(feed.numbers(wanted.follow).values())
@@ -231,15 +231,15 @@ class EdgeSession:
         self.remember()
         horizons = {name: centre.feeds(name).horizon() for name in hello.maps}
         if not hello.maps:
-            return Welcome(
+            return EdgeWelcome(
                 runtime.name, numbers, horizons, round(runtime.ports.clock.time()), 0, self._max_timeout_s
             )
         clock = runtime.block(ReplicationBlock).messenger.clock
-        return Welcome(
+        return EdgeWelcome(
             runtime.name, numbers, horizons, round(clock.now()), round(clock.doubt_s), self._max_timeout_s
         )
 
-    async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
+    async def _exchange(self, feed: EdgeFeed, request: SyncRequest) -> SyncReply:
         if request.fresh:
             async with engine_in_time(feed.follower, has_written=False):
                 await feed.follower.read_to_end()
@@ -265,7 +265,7 @@ class EdgeSession:
         self._changed.set()  # Other maps may have changed since the last nudge.
         return feed.changes(request.patches, request.follow)
 
-    def _checked(self, feed: Feed, patch: Patch) -> Patch:
+    def _checked(self, feed: EdgeFeed, patch: Patch) -> Patch:
         """Return a patch as the log takes it, or raise if the edge may not make it."""
         mapping, stored = self._centre.merged[feed.name], feed.base + patch.key
         hint = f"the key is {patch.key!r}; fix the cause, {_DISCARD}"
@@ -281,7 +281,7 @@ class EdgeSession:
         # An entry that the Log lacks may be in the tail of a node, which would then differ from the others.
         return Patch(stored, patch.added, [each for each in patch.removed if feed.log.seen.covers(each[1:])])
 
-    async def _charge(self, feed: Feed, patches: list[Patch]) -> None:
+    async def _charge(self, feed: EdgeFeed, patches: list[Patch]) -> None:
         """Raise if the patches exceed a quota. A full principal may still remove and replace its entries."""
         centre, who, limit = self._centre, self.who, self._limits.max_edge_bytes
         if who is not None:

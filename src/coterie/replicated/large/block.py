@@ -28,11 +28,11 @@ from coterie.lowlevel import (
     setting,
 )
 
-from ..crdt import Delta, Dot, Entries
-from ..merged.access import Access
+from ..crdt import CrdtEntries, Delta, Dot
+from ..merged.access import MergedBinding
 from ..merged.changes import Mutator
 from ..merged.local import Written
-from ..merged.outbox import Update, change_once
+from ..merged.outbox import IdentifiedChange, change_once
 from ..merged.schema import check_declaration
 from ..merged.skew import CheckedClock
 from ..merged.spec import LARGE, MapSpec
@@ -65,7 +65,7 @@ class LargeMapSettings(Settings):
 
 
 class LargeMapBlock(Extension):
-    """Runs large maps. It is also their binding, in place of `Access`."""
+    """Runs large maps. It is also their binding, in place of `MergedBinding`."""
 
     name = "large maps"
     order = 15
@@ -92,7 +92,7 @@ class LargeMapBlock(Extension):
 
     async def open(self) -> None:
         for each in self._maps:
-            self.runtime.bindings[Access, each] = self
+            self.runtime.bindings[MergedBinding, each] = self
             self.runtime.bindings.refuse(each, each.no_transactions)
 
     async def prepare(self) -> None:
@@ -120,7 +120,7 @@ class LargeMapBlock(Extension):
         if self._own_rows is not None:
             await self._own_rows.close()
 
-    async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> Entries:
+    async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> CrdtEntries:
         """Return the entries of a key."""
         await self._check(mapping)
         return await self._backend.read(self._prefix + key, fresh=fresh)
@@ -135,13 +135,13 @@ class LargeMapBlock(Extension):
         key: str,
         mutate: Mutator,
         execution: Execution,
-        update: Update,
+        update: IdentifiedChange,
         *,
         fresh: bool,
-    ) -> Entries:
+    ) -> CrdtEntries:
         """Change a key as a step of `execution`. That is always durable."""
 
-        async def write(step: Step, mutate: Mutator) -> Entries:
+        async def write(step: Step, mutate: Mutator) -> CrdtEntries:
             return await self._write(mapping, key, mutate, step, durable=True)
 
         finish = partial(self._backend.finish, self._prefix + key)
@@ -149,7 +149,7 @@ class LargeMapBlock(Extension):
 
     async def _write(
         self, mapping: MapSpec[Any], key: str, mutate: Mutator, step: Step, *, durable: bool
-    ) -> Entries:
+    ) -> CrdtEntries:
         await self._check(mapping)
         durable |= mapping.kind.has_counters
         async with self._turns.setdefault(key, asyncio.Lock()):
@@ -169,7 +169,7 @@ def _open_rows(url: str) -> Rows:
     return rows
 
 
-def _bounded(key: str, mutate: Mutator, before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+def _bounded(key: str, mutate: Mutator, before: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
     delta, after = mutate(before, dot)
     if delta is not None:
         check_size(key, before, delta, after)

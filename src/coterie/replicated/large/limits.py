@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coterie.errors import TooLarge
 
-from ..crdt import Delta, Entries
+from ..crdt import CrdtEntries, Delta
 
 __all__ = ["check_size"]
 
@@ -14,7 +14,7 @@ MAX_ELEMENT_BYTES = 60_000
 _ENTRY_BYTES = 40
 
 
-def check_size(key: str, before: Entries, delta: Delta, after: Entries) -> None:
+def check_size(key: str, before: CrdtEntries, delta: Delta, after: CrdtEntries) -> None:
     """Raise `TooLarge` for a change that no backend need take. A value that is too large can still shrink."""
     if any(len(path) > MAX_ELEMENT_BYTES for path, _, _ in delta.changes):
         raise TooLarge(f"an element of {key!r} has more than {MAX_ELEMENT_BYTES:,} bytes")
@@ -25,5 +25,5 @@ def check_size(key: str, before: Entries, delta: Delta, after: Entries) -> None:
         )
 
 
-def _size(entries: Entries) -> int:
+def _size(entries: CrdtEntries) -> int:
     return sum(len(path) + len(content) + _ENTRY_BYTES for path, _, _, content in entries)

@@ -13,7 +13,7 @@ import msgspec
 
 from coterie.lowlevel import ENCODER, Commit, Entropy, Row, Rows, Step, Store, record_decoder, recorded
 
-from ..crdt import Dot, Entries, VersionVector, collect, may_have_garbage
+from ..crdt import CrdtEntries, Dot, VersionVector, collect, may_have_garbage
 from ..crdt.counters import is_total, missed_resets
 from ..merged.changes import Mutator
 
@@ -47,11 +47,11 @@ class OnRows:
         """Become a new writer. A batch of the former one may still arrive, and replace its later totals."""
         self._writer = 2 + int.from_bytes(self._entropy.secret(7))
 
-    async def read(self, key: str, *, fresh: bool) -> Entries:
+    async def read(self, key: str, *, fresh: bool) -> CrdtEntries:
         """Return the entries of a key."""
-        return Entries.of(await self._rows.read(key, quorum=fresh))
+        return CrdtEntries.of(await self._rows.read(key, quorum=fresh))
 
-    async def write(self, key: str, mutate: Mutator, step: Step, *, durable: bool) -> Entries:
+    async def write(self, key: str, mutate: Mutator, step: Step, *, durable: bool) -> CrdtEntries:
         """Change a key. A type with a counter must be `durable`, since a writer has to see its own total."""
         before = await self.read(key, fresh=durable)
         self._number = max(self._number + 1, int(self._now() * 1e6))
@@ -76,7 +76,7 @@ class OnRows:
             raise
         return after
 
-    async def finish(self, key: str, answer: bytes) -> Entries:
+    async def finish(self, key: str, answer: bytes) -> CrdtEntries:
         """Send the batch that a step has recorded, unless its journal says that it has arrived."""
         batch = _read_batch(answer)
 
@@ -87,7 +87,7 @@ class OnRows:
             await self._send(key, batch, quorum=True)
 
         await recorded("send", send_late, None)
-        return Entries.decode(batch.after)
+        return CrdtEntries.decode(batch.after)
 
     async def _send(self, key: str, batch: _Batch, *, quorum: bool) -> None:
         if batch.added or batch.removed:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from coterie.errors import Conflict
 from coterie.lowlevel import Check, Commit, Put, Step, Store, version_of
 
-from ..crdt import EMPTY, Entries, VersionVector, collect
+from ..crdt import EMPTY, CrdtEntries, VersionVector, collect
 from ..merged.changes import Mutator
 
 __all__ = ["OnStore"]
@@ -22,16 +22,16 @@ class OnStore:
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    async def read(self, key: str, *, fresh: bool) -> Entries:
+    async def read(self, key: str, *, fresh: bool) -> CrdtEntries:
         """Return the entries of a key."""
         entry = await self._store.get(key)
-        return EMPTY if entry is None else Entries.decode(entry.value)
+        return EMPTY if entry is None else CrdtEntries.decode(entry.value)
 
-    async def write(self, key: str, mutate: Mutator, step: Step, *, durable: bool) -> Entries:
+    async def write(self, key: str, mutate: Mutator, step: Step, *, durable: bool) -> CrdtEntries:
         """Change a key, in one commit with the record of `step`."""
         while True:
             entry = await self._store.get(key)
-            before = EMPTY if entry is None else Entries.decode(entry.value)
+            before = EMPTY if entry is None else CrdtEntries.decode(entry.value)
             dot = _WRITER, 1 + max((each[2] for each in before), default=0)
             delta, after = mutate(before, dot)
             if delta is None and not step.keeps_answers:
@@ -47,6 +47,6 @@ class OnStore:
             else:
                 return after
 
-    async def finish(self, key: str, answer: bytes) -> Entries:
+    async def finish(self, key: str, answer: bytes) -> CrdtEntries:
         """Return the entries that a step has recorded."""
-        return Entries.decode(answer)
+        return CrdtEntries.decode(answer)

@@ -1,4 +1,4 @@
-"""`Access`: takes an operation to this node's replica, or for a mere caller to that of some node."""
+"""`MergedBinding`: takes an operation to this node's replica, or for a mere caller to that of some node."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from typing import Any, TypeAlias, TypeVar
 from coterie.errors import DeadlineExceeded, NotHereYet, Outcome, Unavailable
 from coterie.lowlevel import Execution, MemberState, Operations, Runtime, current, members_of
 
-from ..crdt import Entries
+from ..crdt import CrdtEntries
 from ..crdt.shapes import Shape, mismatch, shape_of
 from .changes import Mutator
 from .local import LocalReplica, Row, Written
 from .messenger import COPIES, Contact, Messenger, digest_of
-from .outbox import Outbox, Update
+from .outbox import IdentifiedChange, ReplicaOutbox
 from .remote import RemoteReplica
 from .schema import incompatible
 from .skew import CheckedClock
 from .spec import MapSpec
 from .tokens import Dependencies
 
-__all__ = ["Access", "Source"]
+__all__ = ["MergedBinding", "Source"]
 
 T = TypeVar("T")
 Source: TypeAlias = LocalReplica | RemoteReplica
@@ -32,7 +32,7 @@ _MAX_NODES = 5
 """How many nodes a mere caller tries for one operation."""
 
 
-class Access:
+class MergedBinding:
     """The binding of every merged map. A mere caller has no `local` replica. Keys are stored as `map/key`."""
 
     def __init__(
@@ -40,7 +40,7 @@ class Access:
         runtime: Runtime,
         messenger: Messenger,
         local: LocalReplica | None,
-        outboxes: Mapping[str, Outbox],
+        outboxes: Mapping[str, ReplicaOutbox],
     ) -> None:
         self.operations: Operations = runtime.operations
         self.clock: CheckedClock = messenger.clock
@@ -51,11 +51,11 @@ class Access:
         self._failed_at: dict[str, float] = {}
         self._checked: set[str] = set()
 
-    def after(self, needs: Dependencies) -> Access:
+    def after(self, needs: Dependencies) -> MergedBinding:
         """Return the access for one operation, which waits for `needs` and advances them if it is causal."""
         return self
 
-    async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> Entries:
+    async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> CrdtEntries:
         """Return the entries of a key."""
         return await self._run(mapping, lambda source: source.read(mapping.log, key, fresh=fresh), reads=True)
 
@@ -71,13 +71,13 @@ class Access:
         key: str,
         mutate: Mutator,
         execution: Execution,
-        update: Update,
+        update: IdentifiedChange,
         *,
         fresh: bool,
-    ) -> Entries:
+    ) -> CrdtEntries:
         """Change a key as a step of `execution`. That is always durable."""
 
-        async def write(source: Source) -> Entries:
+        async def write(source: Source) -> CrdtEntries:
             if fresh and not execution.is_replaying:
                 await source.read(mapping.log, key, fresh=True)
             return await self._outboxes[mapping.log].write(execution, update, key, mutate)

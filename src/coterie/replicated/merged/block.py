@@ -34,19 +34,19 @@ from coterie.lowlevel import (
 
 from ..crdt.shapes import Shape, shape_of
 from ..edge.settings import EdgeSettings
-from .access import Access
+from .access import MergedBinding
 from .causal import CausalAccess
 from .directories import Orphans, open_storage
-from .follower import Follower
+from .follower import ReplicaFollower
 from .frontier import Frontier
-from .gossip import Gossip
+from .gossip import ReplicaGossip
 from .inspection import Inspector, ReplicaReport
 from .keeper import Keeper
 from .local import LocalReplica
 from .maps import MergedMap
 from .messenger import COPIES, Contact, Messenger
 from .offline import OfflineStart
-from .outbox import Outbox
+from .outbox import ReplicaOutbox
 from .remote import serve_callers
 from .replica import Replica
 from .schema import check_against_disk, check_declaration
@@ -105,7 +105,7 @@ class ReplicationBlock(Extension):
         super().__init__(runtime)
         self.maps: Mapping[str, MergedMap[Any]] = runtime.app.declared(MergedMap)
         self.messenger: Messenger = Messenger(runtime)
-        self.followers: dict[str, Follower] = {}
+        self.followers: dict[str, ReplicaFollower] = {}
         """By log. A mere caller has none, and no `storage`."""
         self.storage: Storage[Replica] | None = None
         self.contacts: list[Contact] = []
@@ -115,7 +115,7 @@ class ReplicationBlock(Extension):
         self._keepers: dict[str, Keeper] = {}
         self._keeping: dict[str, Background] = {}
         self._inspector: Inspector | None = None
-        self._gossip: Gossip | None = None
+        self._gossip: ReplicaGossip | None = None
         self._local: LocalReplica | None = None
         self._is_following = False
 
@@ -126,11 +126,11 @@ class ReplicationBlock(Extension):
         if causal := [name for name, each in self.maps.items() if each.log == CAUSAL and self.followers]:
             frontier = Frontier(runtime.name, self.followers[CAUSAL], self.messenger.counters, causal[0])
         store, entropy = runtime.ports.store, runtime.ports.entropy
-        outboxes = {log: Outbox(store, entropy, keeper) for log, keeper in self._keepers.items()}
-        eventual = Access(runtime, self.messenger, self._local, outboxes)
+        outboxes = {log: ReplicaOutbox(store, entropy, keeper) for log, keeper in self._keepers.items()}
+        eventual = MergedBinding(runtime, self.messenger, self._local, outboxes)
         causal_access = CausalAccess(runtime, self.messenger, self._local, outboxes, frontier)
         for each in self.maps.values():
-            runtime.bindings[Access, each] = causal_access if each.log == CAUSAL else eventual
+            runtime.bindings[MergedBinding, each] = causal_access if each.log == CAUSAL else eventual
             # A transaction asks for the binding of a strong map, and gets this error instead.
             runtime.bindings.refuse(each, each.no_transactions)
 
@@ -145,7 +145,7 @@ class ReplicationBlock(Extension):
             runtime, dict.fromkeys(each.log for each in self.maps.values())
         )
         for name, replica in storage.logs.items():
-            follower = self.followers[name] = Follower(runtime, log, replica)
+            follower = self.followers[name] = ReplicaFollower(runtime, log, replica)
             self._keepers[name] = Keeper(runtime, follower, [m for m in self.maps.values() if m.log == name])
         self._local = LocalReplica(runtime.name, self.followers, self.messenger.counters)
         try:
@@ -163,7 +163,7 @@ class ReplicationBlock(Extension):
             self._background.run("reading the Log of eventual and causal maps", later)
         serve_callers(self._local, self.messenger)
         self.messenger.serve("type", str, self._tell_type)
-        gossip = self._gossip = Gossip(runtime, self.messenger, storage, self.followers)
+        gossip = self._gossip = ReplicaGossip(runtime, self.messenger, storage, self.followers)
         self._inspector = Inspector(
             runtime, self.messenger, storage, self.followers, gossip, background=self._background
         )
@@ -214,7 +214,7 @@ class ReplicationBlock(Extension):
         background.every("maintaining the replica", 1, partial(self._maintain, self.storage))
         background.every("adopting unused replicas", 2, Orphans(self.runtime, self.storage).adopt)
 
-    async def _gossip_round(self, gossip: Gossip) -> None:
+    async def _gossip_round(self, gossip: ReplicaGossip) -> None:
         if gossip.is_needed or not self._is_following:
             self._background.run("trading with a peer", gossip.trade)  # A dead one does not delay the next.
         else:
@@ -235,7 +235,7 @@ class ReplicationBlock(Extension):
             await asyncio.sleep(_CLOCK_S)
             await self._compare_clocks()
 
-    async def _follow_members(self, gossip: Gossip) -> NoReturn:
+    async def _follow_members(self, gossip: ReplicaGossip) -> NoReturn:
         """Be the keeper of each log that no member with a lower id copies, and remember some peers."""
         changed = asyncio.Event()
         self._membership.followers.append(lambda _: changed.set())

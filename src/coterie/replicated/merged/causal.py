@@ -19,11 +19,11 @@ from coterie.errors import NotHereYet
 from coterie.lowlevel import Runtime, backoff_s, current
 
 from ..crdt import Dot
-from .access import Access, Source
+from .access import MergedBinding, Source
 from .frontier import Frontier
 from .local import LocalReplica, Row
 from .messenger import Contact, Messenger
-from .outbox import Outbox
+from .outbox import ReplicaOutbox
 from .remote import RemoteReplica
 from .spec import MapSpec
 from .tokens import Dependencies
@@ -47,7 +47,7 @@ class _CausalRequest(NamedTuple):
     body: msgspec.Raw
 
 
-class CausalAccess(Access):
+class CausalAccess(MergedBinding):
     """The binding of the causal maps. Each operation uses a copy from `after`. A caller has no `frontier`."""
 
     _needs: Dependencies
@@ -57,7 +57,7 @@ class CausalAccess(Access):
         runtime: Runtime,
         messenger: Messenger,
         local: LocalReplica | None,
-        outboxes: Mapping[str, Outbox],
+        outboxes: Mapping[str, ReplicaOutbox],
         frontier: Frontier | None,
     ) -> None:
         super().__init__(runtime, messenger, local, outboxes)
@@ -65,7 +65,7 @@ class CausalAccess(Access):
         if frontier is not None:
             messenger.serve("causal", _CausalRequest, partial(_answer, frontier, messenger))
 
-    def after(self, needs: Dependencies) -> Access:
+    def after(self, needs: Dependencies) -> MergedBinding:
         operation = copy.copy(self)
         operation._needs = needs  # noqa: SLF001 - it is of this class
         return operation

@@ -12,14 +12,24 @@ import msgspec
 from coterie.errors import CorruptData, TooLarge
 from coterie.lowlevel import record_decoder
 
-from ..crdt import Delta, Dot, Entries, VersionVector
+from ..crdt import CrdtEntries, Delta, Dot, VersionVector
 from ..crdt.dots import Positive
-from ..crdt.entries import Draft
+from ..crdt.entries import CrdtDraft
 from ..crdt.updates import amounts, apply_update, redo, totals_in
 from .patches import Patch
-from .table import Table
+from .table import PagedTable
 
-__all__ = ["NO_DOT", "Change", "Effect", "Layer", "Mutator", "Numbers", "State", "batch_of", "patching"]
+__all__ = [
+    "NO_DOT",
+    "Effect",
+    "Layer",
+    "Mutator",
+    "Numbers",
+    "ReplicaChange",
+    "ReplicaState",
+    "batch_of",
+    "patching",
+]
 
 MAX_DELTA_BYTES = 512 * 1024
 _BATCH_BYTES = 256 * 1024
@@ -29,7 +39,7 @@ NO_DOT: Dot = (1, 1)
 
 Numbers: TypeAlias = dict[Positive, Positive]
 """A version vector in a record or a message."""
-Mutator: TypeAlias = Callable[[Entries, Dot], tuple[Delta | None, Entries]]
+Mutator: TypeAlias = Callable[[CrdtEntries, Dot], tuple[Delta | None, CrdtEntries]]
 """Given the entries of a key and a new dot, returns the delta, if there is one, and the new entries."""
 
 _read_patches = record_decoder(list[Patch], "the patches of an edge node")
@@ -39,7 +49,7 @@ class Effect(NamedTuple):
     """What something does to each key, and the dots that it stands for."""
 
     dots: Sequence[Dot]
-    keys: Mapping[str, Callable[[Entries], Entries]]
+    keys: Mapping[str, Callable[[CrdtEntries], CrdtEntries]]
 
 
 def patching(dots: Iterable[Dot], patches: Iterable[Patch]) -> Effect:
@@ -47,7 +57,7 @@ def patching(dots: Iterable[Dot], patches: Iterable[Patch]) -> Effect:
     return Effect(list(dots), {patch.key: patch.applied_to for patch in patches})
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class ReplicaChange(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """One update of one key, as it is stored and sent."""
 
     key: str
@@ -58,7 +68,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """What it adds to each counter."""
 
     @classmethod
-    def of(cls, key: str, before: Entries, delta: Delta) -> Change:
+    def of(cls, key: str, before: CrdtEntries, delta: Delta) -> ReplicaChange:
         """Return the change that a delta makes. Raises `TooLarge`."""
         if len(encoded := delta.encode()) > MAX_DELTA_BYTES:
             raise TooLarge(
@@ -82,16 +92,16 @@ class Change(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     def again(self, seen: VersionVector, former: Mapping[Dot, Dot] | None = None) -> Mutator:
         """Return what makes the same update under another dot, in a state that has `seen` so much."""
 
-        def mutate(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
-            redo(self.decoded(), self.added, draft := Draft(entries, dot), seen, former or {})
+        def mutate(entries: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
+            redo(self.decoded(), self.added, draft := CrdtDraft(entries, dot), seen, former or {})
             return draft.finish()
 
         return mutate
 
 
-def batch_of(changes: Iterable[Change]) -> list[Change]:
+def batch_of(changes: Iterable[ReplicaChange]) -> list[ReplicaChange]:
     """Return the first changes that fit into one record or message."""
-    batch, size = list[Change](), 0
+    batch, size = list[ReplicaChange](), 0
     for change in changes:
         batch.append(change)
         if (size := size + change.size) >= _BATCH_BYTES:
@@ -99,24 +109,24 @@ def batch_of(changes: Iterable[Change]) -> list[Change]:
     return batch
 
 
-class State:
+class ReplicaState:
     """Keys, and the version vector of the changes that have led to them."""
 
     def __init__(self, *, knows_causes: bool = True) -> None:
         self.knows_causes: bool = knows_causes
         """False on an edge node, whose version vector lacks the writers of the entries that it downloads."""
-        self.table: Table = Table()
+        self.table: PagedTable = PagedTable()
         self.seen: VersionVector = VersionVector()
 
-    def get(self, key: str) -> Entries:
+    def get(self, key: str) -> CrdtEntries:
         """Return the entries of a key."""
         return self.table.entries(key)
 
-    def snapshot(self) -> Table:
+    def snapshot(self) -> PagedTable:
         """Return the keys of this moment."""
         return self.table.copy()
 
-    def apply(self, change: Change) -> Effect | None:
+    def apply(self, change: ReplicaChange) -> Effect | None:
         """Apply a change, unless it is a repeat or lacks a cause. Raises `CorruptData`."""
         if change.dot != self.seen.next(change.dot[0]):
             return None
@@ -135,47 +145,47 @@ class State:
             self.seen.add(dot)
         return effect
 
-    def _set(self, key: str, entries: Entries) -> None:
+    def _set(self, key: str, entries: CrdtEntries) -> None:
         self.table.set(key, entries)
 
 
-class Layer(State):
+class Layer(ReplicaState):
     """A state with further changes on top, which leave the layer when the state gets them itself."""
 
-    def __init__(self, below: State) -> None:
+    def __init__(self, below: ReplicaState) -> None:
         super().__init__(knows_causes=below.knows_causes)
         self.seen: VersionVector = below.seen.copy()
-        self.changes: dict[Dot, Change] = {}
+        self.changes: dict[Dot, ReplicaChange] = {}
         """In causal order."""
         self.size: int = 0
         """The bytes of all its changes."""
         self.ahead: VersionVector = VersionVector()
         """The last dot of each writer among its changes."""
         self._below = below
-        self._entries: dict[str, Entries] = {}
+        self._entries: dict[str, CrdtEntries] = {}
         self._counts = Counter[str]()
         """How many of its changes concern each key."""
 
-    def get(self, key: str) -> Entries:
+    def get(self, key: str) -> CrdtEntries:
         return self._entries[key] if key in self._entries else self._below.get(key)
 
-    def snapshot(self) -> Table:
+    def snapshot(self) -> PagedTable:
         table = self._below.snapshot()
         for key, entries in self._entries.items():
             table.set(key, entries)
         return table
 
-    def apply(self, change: Change) -> Effect | None:
+    def apply(self, change: ReplicaChange) -> Effect | None:
         if (effect := super().apply(change)) is not None:
             self._keep(change, effect.keys)
         return effect
 
-    def write(self, key: str, mutate: Mutator, writer: int) -> tuple[Entries, Change | None]:
+    def write(self, key: str, mutate: Mutator, writer: int) -> tuple[CrdtEntries, ReplicaChange | None]:
         """Update a key as `writer`. Return its entries, and the change if there is one."""
         delta, entries = mutate(before := self.get(key), self.seen.next(writer))
         if delta is None:
             return entries, None
-        self._keep(change := Change.of(key, before, delta), (key,))
+        self._keep(change := ReplicaChange.of(key, before, delta), (key,))
         self._set(key, entries)
         self.seen.add(change.dot)
         return entries, change
@@ -194,12 +204,12 @@ class Layer(State):
         self.carry_out(Effect(effect.dots, {k: f for k, f in effect.keys.items() if k in self._entries}))
         return True
 
-    def _keep(self, change: Change, keys: Iterable[str]) -> None:
+    def _keep(self, change: ReplicaChange, keys: Iterable[str]) -> None:
         self.changes[change.dot] = change
         self.size += change.size
         self.ahead.add(change.dot)
         for key in keys:
             self._counts[key] += 1
 
-    def _set(self, key: str, entries: Entries) -> None:
+    def _set(self, key: str, entries: CrdtEntries) -> None:
         self._entries[key] = entries

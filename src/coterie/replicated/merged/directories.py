@@ -14,7 +14,7 @@ from coterie.lowlevel import Runtime
 
 from .changes import batch_of
 from .gossip import PEERS, read_contacts
-from .journal import Journal
+from .journal import FileJournal
 from .messenger import Contact
 from .replica import Replica
 from .storage import META, Storage, is_in_use
@@ -34,7 +34,7 @@ def remembered_nodes(root: Path) -> list[Contact]:
     nodes: dict[str, Contact] = {}
     for lock in sorted(root.glob("*/lock")):
         with suppress(CorruptData, OSError):  # Its node may be rewriting the files.
-            for name, record in Journal(lock.parent, lambda: None).read():
+            for name, record in FileJournal(lock.parent, lambda: None).read():
                 nodes |= {each.name: each for each in read_contacts(record)} if name == META + PEERS else {}
     return list(nodes.values())
 

@@ -17,24 +17,24 @@ import msgspec
 from coterie.errors import CoterieError
 from coterie.lowlevel import record_decoder
 
-from ..crdt import Dot, Entries, VersionVector
-from .changes import Change, Layer, Mutator, Numbers, State
+from ..crdt import CrdtEntries, Dot, VersionVector
+from .changes import Layer, Mutator, Numbers, ReplicaChange, ReplicaState
 from .table import encode_rows, load_rows
 
-__all__ = ["Changes", "Disk", "Durable", "Rows", "WriteObserver"]
+__all__ = ["CheckpointRows", "Durable", "JournalChanges", "SharedDirectory", "WriteObserver"]
 
 _log = logging.getLogger("coterie.replication")
 
 
-class Changes(msgspec.Struct, array_like=True, tag=0):
+class JournalChanges(msgspec.Struct, array_like=True, tag=0):
     """A record of the journal."""
 
-    changes: Sequence[Change]
+    changes: Sequence[ReplicaChange]
     is_own: bool = False
     """Whether they were made here."""
 
 
-class Rows(msgspec.Struct, array_like=True, tag=1):
+class CheckpointRows(msgspec.Struct, array_like=True, tag=1):
     """Keys in a checkpoint."""
 
     chunk: bytes
@@ -44,11 +44,11 @@ class _Seen(msgspec.Struct, array_like=True, tag=2):
     seen: Numbers
 
 
-_RECORD: Any = Changes | Rows | _Seen
+_RECORD: Any = JournalChanges | CheckpointRows | _Seen
 _decode: Callable[[bytes], object] = record_decoder(_RECORD, "a record of a node's journal")
 
 
-class Disk(Protocol):
+class SharedDirectory(Protocol):
     """What the states in one directory share. `Storage` documents the members."""
 
     def new_writer(self) -> int: ...
@@ -60,21 +60,21 @@ class Disk(Protocol):
 class WriteObserver:
     """Follows the writes that begin at one copy. The simulator judges the copies by them."""
 
-    def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
+    def staged(self, key: str, dot: Dot, before: CrdtEntries, after: CrdtEntries) -> None:
         """A write goes to the disk. It may arrive there even if `stored` is never called."""
 
-    def stored(self, key: str, dot: Dot, after: Entries) -> None:
+    def stored(self, key: str, dot: Dot, after: CrdtEntries) -> None:
         """The write is on the disk."""
 
 
 class Durable:
     """The state `name` in a directory."""
 
-    def __init__(self, name: str, disk: Disk) -> None:
+    def __init__(self, name: str, disk: SharedDirectory) -> None:
         self.name: str = name
         self.writer: int = disk.new_writer()
         """New at each start, so that a copy of the disk cannot repeat a dot."""
-        self.view: State = State(knows_causes=False)
+        self.view: ReplicaState = ReplicaState(knows_causes=False)
         """What is published."""
         self.staged: Layer = Layer(self.view)
         """The same with the changes that a failure of the disk may still take back."""
@@ -93,9 +93,9 @@ class Durable:
         """Discard the staged changes."""
         self.staged = Layer(self.view)
 
-    async def write(self, key: str, mutate: Mutator) -> tuple[Entries, Dot | None]:
+    async def write(self, key: str, mutate: Mutator) -> tuple[CrdtEntries, Dot | None]:
         """Change a key on the disk. Return its entries and the change's dot, if anything has changed."""
-        before = self.staged.get(key) if self.observers else Entries()
+        before = self.staged.get(key) if self.observers else CrdtEntries()
         entries, change = self.staged.write(key, mutate, self.writer)
         if change is None:
             if self.staged.changes:  # The caller relies on what `mutate` has seen.
@@ -103,12 +103,12 @@ class Durable:
             return entries, None
         for observer in self.observers:
             observer.staged(key, change.dot, before, entries)
-        await self.store(Changes([change], is_own=True))
+        await self.store(JournalChanges([change], is_own=True))
         for observer in self.observers:
             observer.stored(key, change.dot, entries)
         return entries, change.dot
 
-    def store(self, record: Changes) -> asyncio.Future[None]:
+    def store(self, record: JournalChanges) -> asyncio.Future[None]:
         """Write changes that are staged, and then publish them."""
         try:
             return self._disk.append(self.name, record, partial(self._publish, record))
@@ -121,9 +121,9 @@ class Durable:
 
     async def flush(self) -> None:
         """Return once the changes that are staged now are published."""
-        await self.store(Changes(()))
+        await self.store(JournalChanges(()))
 
-    def _publish(self, record: Changes) -> None:
+    def _publish(self, record: JournalChanges) -> None:
         keys: list[str] = []
         for change in record.changes:
             if (effect := self.view.apply(change)) is not None:
@@ -144,10 +144,10 @@ class Durable:
     def replay(self, encoded: bytes) -> None:
         """Apply a record of the journal. Call `roll_back` after the last one."""
         match record := _decode(encoded):
-            case Changes():
+            case JournalChanges():
                 for change in record.changes:
                     self.view.apply(change)
-            case Rows():
+            case CheckpointRows():
                 load_rows(self.view.table, record.chunk)
             case _Seen():
                 self.view.seen = VersionVector(record.seen)
@@ -158,6 +158,6 @@ class Durable:
 
         def records() -> Iterator[object]:
             yield _Seen(seen)
-            yield from map(Rows, encode_rows(table.items()))
+            yield from map(CheckpointRows, encode_rows(table.items()))
 
         return records()

@@ -1,4 +1,4 @@
-"""`Follower`: reads the Log into a replica, and delivers the replica's tail.
+"""`ReplicaFollower`: reads the Log into a replica, and delivers the replica's tail.
 
 Each read begins with the last record that the replica has. If that is not there, the Log was trimmed or
 restored, and the node loads the engine's state anew. A restored engine wins, as it does for strong maps:
@@ -17,12 +17,12 @@ from coterie.errors import CorruptData, CoterieError, NotFound, Outcome, Unavail
 from coterie.lowlevel import Log, Record, Runtime, Stored, cancel_and_wait, wait_at_most
 
 from .changes import batch_of
-from .logged import Began, Delivered, Logged, LogRecord, Position, RecordCodec, Redone
+from .logged import Began, Delivered, Logged, LogPosition, LogRecord, RecordCodec, Redone
 from .replica import Replica
 from .snapshots import Snapshots
 from .spec import prefix_of, topic_of
 
-__all__ = ["Follower"]
+__all__ = ["ReplicaFollower"]
 
 _PAGE = 200
 _VERIFY_S = 60.0
@@ -34,7 +34,7 @@ _GATHER_S = 0.025
 """After a delivery, changes that nobody waits for gather this long. Each record costs every node a sync."""
 
 
-class Follower:
+class ReplicaFollower:
     """Keeps one replica in step with the engine."""
 
     def __init__(self, runtime: Runtime, log: Log, replica: Replica) -> None:
@@ -172,7 +172,7 @@ class Follower:
                 return None
             await asyncio.sleep(0)
 
-    async def _after(self, last: Position, until: int) -> Sequence[Stored] | None:
+    async def _after(self, last: LogPosition, until: int) -> Sequence[Stored] | None:
         """Return the next records, or None if the Log no longer has `last`."""
         read = partial(self.log.read, self.topic, 0)
         page = await read(last.offset, limit=_PAGE)
@@ -180,7 +180,7 @@ class Follower:
         if first and not new and page.next_offset < until:  # One record may fill a page.
             page = await read(last.offset + 1, limit=_PAGE)
             first, new = (await read(last.offset, limit=1)).records, page.records
-        return new if [*map(Position.of, first)] == [last] else None
+        return new if [*map(LogPosition.of, first)] == [last] else None
 
     async def _load(self) -> None:
         """Replace the replica's state by the engine's. Begin a generation if that has lost something."""
@@ -227,10 +227,10 @@ class Follower:
         """Apply the records that follow a snapshot. Return whether the Log has the record `wanted`."""
         base, has_base, has_wanted, oldest = logged.head.position.id, False, False, None
         async for stored in self._records():
-            id_, oldest = Position.of(stored).id, oldest or stored
+            id_, oldest = LogPosition.of(stored).id, oldest or stored
             has_wanted |= id_ == wanted
             if id_ == base:  # Offsets change when the data moves to another engine.
-                has_base, logged.head.position = True, Position.of(stored)
+                has_base, logged.head.position = True, LogPosition.of(stored)
                 continue
             record = self.codec.decode(stored) if has_base else self._began(stored)
             if has_base := has_base or (isinstance(record, Began) and record.base == base):

@@ -16,7 +16,7 @@ from coterie.errors import CoterieError, NotHereYet
 from coterie.lowlevel import Repeats
 
 from ..crdt import Delta, Dot
-from .follower import Follower
+from .follower import ReplicaFollower
 from .messenger import Counters
 
 __all__ = ["Frontier"]
@@ -34,7 +34,7 @@ _MAX_MISSING = 10_000
 class Frontier:
     """Waits for what tokens depend on, on the node `name`."""
 
-    def __init__(self, name: str, follower: Follower, counters: Counters, any_map: str) -> None:
+    def __init__(self, name: str, follower: ReplicaFollower, counters: Counters, any_map: str) -> None:
         self._name, self._follower, self._replica, self._counters = name, follower, follower.replica, counters
         self._empty_key = f"{any_map}/"  # No program can write it.
         self._time = asyncio.get_running_loop().time

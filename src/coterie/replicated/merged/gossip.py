@@ -1,4 +1,4 @@
-"""`Gossip`: lets nodes converge while the engine is away. While it answers, they exchange no data.
+"""`ReplicaGossip`: lets nodes converge while the engine is away. While it answers, they exchange no data.
 
 Once a second, a node that is cut off trades with one random peer: first the records of the Log that the other
 lacks, and then its tail. So news reaches N nodes in about log N rounds (Demers et al., 1987).
@@ -15,14 +15,14 @@ import msgspec
 from coterie.errors import CoterieError
 from coterie.lowlevel import ENCODER, MembershipBlock, Runtime, Stored, record_decoder
 
-from .changes import Change, Numbers, batch_of
-from .follower import Follower
-from .logged import Position
+from .changes import Numbers, ReplicaChange, batch_of
+from .follower import ReplicaFollower
+from .logged import LogPosition
 from .messenger import COPIES, Contact, Messenger
 from .replica import Replica
 from .storage import Storage
 
-__all__ = ["PEERS", "Gossip", "read_contacts"]
+__all__ = ["PEERS", "ReplicaGossip", "read_contacts"]
 
 PEERS = "peers"
 """The entry of `Storage.meta` with the node itself, and some of its peers."""
@@ -38,15 +38,15 @@ read_contacts: Callable[[bytes], list[Contact]] = record_decoder(list[Contact], 
 class News(msgspec.Struct, frozen=True, array_like=True):
     """What a node has of a log; and what the receiver lacked when it last said what it has."""
 
-    position: Position
+    position: LogPosition
     ahead: Numbers
     """The last dots of its tail."""
-    after: Position = Position()
+    after: LogPosition = LogPosition()
     records: list[Stored] = []
-    changes: list[Change] = []
+    changes: list[ReplicaChange] = []
 
 
-class Gossip:
+class ReplicaGossip:
     """Remembers some peers on the disk, since a node that starts without the engine knows no members."""
 
     def __init__(
@@ -54,7 +54,7 @@ class Gossip:
         runtime: Runtime,
         messenger: Messenger,
         storage: Storage[Replica],
-        followers: Mapping[str, Follower],
+        followers: Mapping[str, ReplicaFollower],
     ) -> None:
         self._runtime = runtime
         self._messenger = messenger
@@ -152,7 +152,7 @@ class Gossip:
     def _news(self, theirs: Mapping[str, News | None]) -> dict[str, News]:
         news, room = dict[str, News](), _RECORD_BYTES
         for log, other in theirs.items():
-            replica, records, changes = self._followers[log].replica, list[Stored](), list[Change]()
+            replica, records, changes = self._followers[log].replica, list[Stored](), list[ReplicaChange]()
             if other is not None and (lacked := replica.since(other.position)) is not None:
                 for stored in lacked:
                     if room > 0:
@@ -162,6 +162,6 @@ class Gossip:
                     ahead = other.ahead
                     changes = batch_of(e for e in replica.undelivered() if e.dot[1] > ahead.get(e.dot[0], 0))
                     room -= sum(each.size for each in changes)
-            after = Position() if other is None else other.position
+            after = LogPosition() if other is None else other.position
             news[log] = News(replica.logged.head.position, replica.view.ahead, after, records, changes)
         return news

@@ -12,8 +12,8 @@ import msgspec
 from coterie.lowlevel import Background, Family, Runtime, counter, counters, gauge, gauges
 
 from ..crdt import conflicts, is_absent, unpack
-from .follower import Follower
-from .gossip import Gossip
+from .follower import ReplicaFollower
+from .gossip import ReplicaGossip
 from .messenger import Contact, Counters, Messenger
 from .replica import Replica
 from .storage import Storage
@@ -65,8 +65,8 @@ class Inspector:
         runtime: Runtime,
         messenger: Messenger,
         storage: Storage[Replica],
-        followers: Mapping[str, Follower],
-        gossip: Gossip,
+        followers: Mapping[str, ReplicaFollower],
+        gossip: ReplicaGossip,
         *,
         background: Background,
     ) -> None:

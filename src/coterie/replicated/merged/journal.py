@@ -1,4 +1,4 @@
-"""`Journal`: the write-ahead log of a replica, with group commit and checkpoints.
+"""`FileJournal`: the write-ahead log of a replica, with group commit and checkpoints.
 
 `7.checkpoint` holds all that was written before `7.journal` began. Both are sequences of frames. A frame is
 the length and the CRC-32 of its body, a CRC-32 of those two, and the body: a list of records in MessagePack.
@@ -21,7 +21,7 @@ import msgspec
 from coterie.errors import CorruptData, Outcome, Overloaded, Unavailable
 from coterie.lowlevel import aside, record_decoder
 
-__all__ = ["Journal", "JournalRecord", "sync_directory"]
+__all__ = ["FileJournal", "JournalRecord", "sync_directory"]
 
 JournalRecord: TypeAlias = tuple[str, bytes]
 """The name of a log, and what happened to it."""
@@ -32,7 +32,7 @@ _HEADER = struct.Struct("<III")
 _decode = record_decoder(list[JournalRecord], "a frame of a replica's journal")
 
 
-class Journal:
+class FileJournal:
     """Appends records to the files in `directory`. Records that arrive during one sync share the next.
 
     If a write fails, all records that are not durable yet fail with it, and `roll_back` is called.

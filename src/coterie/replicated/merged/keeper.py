@@ -30,11 +30,11 @@ from coterie.lowlevel import (
     version_of,
 )
 
-from ..crdt import Delta, Dot, Entries, collect, delete, leaves_garbage, may_have_garbage, unpack
+from ..crdt import CrdtEntries, Delta, Dot, collect, delete, leaves_garbage, may_have_garbage, unpack
 from ..crdt.deadlines import has_expired
-from .changes import Change, Layer, Mutator, batch_of
-from .follower import Follower
-from .logged import Logged, Position, Turn
+from .changes import Layer, Mutator, ReplicaChange, batch_of
+from .follower import ReplicaFollower
+from .logged import KeeperTurn, Logged, LogPosition
 from .snapshots import Manifest
 from .spec import MapSpec, prefix_of
 
@@ -54,14 +54,14 @@ _REST = 20
 """A search for expired keys rests so many times as long as it took."""
 _RELAYS = "-"
 """In the outbox, before all intents: how many turns' intents have been deleted."""
-_read_intent = record_decoder(Change, "an update in the outbox")
+_read_intent = record_decoder(ReplicaChange, "an update in the outbox")
 
 
 class Keeper:
     """The keeper of the log of `follower`, which holds `maps`."""
 
-    def __init__(self, runtime: Runtime, follower: Follower, maps: Sequence[MapSpec[Any]]) -> None:
-        self.follower: Follower = follower
+    def __init__(self, runtime: Runtime, follower: ReplicaFollower, maps: Sequence[MapSpec[Any]]) -> None:
+        self.follower: ReplicaFollower = follower
         self.outbox: str = f"{prefix_of(runtime.app.name, follower.replica.name)}outbox/"
         self._replica, self._store, self._maps = follower.replica, runtime.ports.store, maps
         self._clock = runtime.bindings[ClusterClock]
@@ -142,7 +142,7 @@ class Keeper:
     async def _relay(self, logged: Logged, after: int, intents: dict[str, Entry]) -> None:
         draft, names = Layer(logged), list[str]()
 
-        def changes() -> Iterable[Change]:
+        def changes() -> Iterable[ReplicaChange]:
             for name, entry in intents.items():
                 names.append(name)
                 payload = self.follower.codec.payload_hook.decode(entry.value)  # It waits for a missing key.
@@ -154,7 +154,7 @@ class Keeper:
                 else:
                     yield from (change,) if change else ()
 
-        await self.follower.append(Turn(logged.generation, after, batch_of(changes()), names))
+        await self.follower.append(KeeperTurn(logged.generation, after, batch_of(changes()), names))
 
     # Garbage.
 
@@ -162,13 +162,13 @@ class Keeper:
         while True:
             began, now = self._time(), await self._clock.now()
 
-            def expire(entries: Entries, dot: Dot, now: float = now) -> tuple[Delta | None, Entries]:
+            def expire(entries: CrdtEntries, dot: Dot, now: float = now) -> tuple[Delta | None, CrdtEntries]:
                 return delete(entries, dot) if has_expired(entries, now) else (None, entries)
 
             await self._sweep(f"{mapping.name}/", partial(has_expired, now_s=now), expire)
             await asyncio.sleep(max(1, min(TIDY_S, (mapping.ttl_s or 0) / 4), _REST * (self._time() - began)))
 
-    async def _sweep(self, prefix: str, wants: Callable[[Entries], bool], mutate: Mutator) -> None:
+    async def _sweep(self, prefix: str, wants: Callable[[CrdtEntries], bool], mutate: Mutator) -> None:
         """Apply `mutate` to the keys under `prefix` that `wants` chooses."""
         logged, keys = self._replica.logged, list[str]()
         for count, (key, packed) in enumerate(logged.table.items(prefix), 1):
@@ -190,7 +190,7 @@ class Keeper:
                 batch = batch_of(filter(None, (draft.write(key, mutate, logged.keeper)[1] for key in keys)))
                 if not batch:
                     break
-                await self.follower.append(Turn(logged.generation, logged.head.turn, batch))
+                await self.follower.append(KeeperTurn(logged.generation, logged.head.turn, batch))
         keys.clear()
 
     async def _collect(self) -> None:
@@ -198,7 +198,7 @@ class Keeper:
         head = logged.head
         if abs(now - head.marked_at) >= MARK_S and logged.stable != logged.seen:
             async with self._turn:
-                await self.follower.append(Turn(logged.generation, head.turn, [], marked_at=now))
+                await self.follower.append(KeeperTurn(logged.generation, head.turn, [], marked_at=now))
         if (stable := logged.stable) and self._collected_at != (marked_at := head.marked_at):
             ended = {writer for writer in stable if stable[writer] == logged.seen[writer]} - {logged.keeper}
             wants = partial(may_have_garbage, ended=ended)
@@ -220,7 +220,7 @@ class Keeper:
         manifest, version = await snapshots.manifest()
         await follower.read_to_end()
         logged, offset = self._replica.logged, manifest.position.offset
-        found = [*map(Position.of, (await follower.log.read(follower.topic, 0, offset, limit=1)).records)]
+        found = [*map(LogPosition.of, (await follower.log.read(follower.topic, 0, offset, limit=1)).records)]
         has_grown = logged.head.size - manifest.logged_size > max(MIN_LOG_BYTES, _GROWTH * manifest.size)
         if found != [manifest.position] or has_grown:
             await snapshots.save(self._replica.logged, manifest, version)

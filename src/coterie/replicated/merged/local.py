@@ -11,16 +11,16 @@ from typing import TypeAlias
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
 from coterie.lowlevel import current, wait_at_most
 
-from ..crdt import Dot, Entries, unpack
+from ..crdt import CrdtEntries, Dot, unpack
 from .changes import Mutator
 from .durable import Durable
-from .follower import Follower
+from .follower import ReplicaFollower
 from .messenger import Counters
 from .spec import describe_log
 
 __all__ = [
     "POLL_S",
-    "Feed",
+    "LocalFeed",
     "LocalReplica",
     "Row",
     "Written",
@@ -30,8 +30,8 @@ __all__ = [
     "scan",
 ]
 
-Row: TypeAlias = tuple[str, Entries]
-Written: TypeAlias = tuple[Entries, Dot | None]
+Row: TypeAlias = tuple[str, CrdtEntries]
+Written: TypeAlias = tuple[CrdtEntries, Dot | None]
 """The entries of a key after an update, and the update's dot unless it has changed nothing."""
 
 PATIENCE_S = 5.0
@@ -52,7 +52,7 @@ def patience_s() -> float:
 
 @asynccontextmanager
 async def engine_in_time(
-    follower: Follower, *, has_written: bool, wait_s: float | None = None
+    follower: ReplicaFollower, *, has_written: bool, wait_s: float | None = None
 ) -> AsyncGenerator[None, None]:
     """Limit a wait for the engine, and give its errors the outcome of the whole operation."""
     outcome = Outcome.UNKNOWN if has_written else Outcome.NOT_APPLIED
@@ -73,7 +73,7 @@ async def engine_in_time(
         raise
 
 
-class Feed:
+class LocalFeed:
     """The keys with a prefix that have changed since a watcher last asked."""
 
     def __init__(self, copy: Durable, prefix: str) -> None:
@@ -113,21 +113,21 @@ class Feed:
 class LocalReplica:
     """The copies of the node `name`, by log."""
 
-    def __init__(self, name: str, followers: Mapping[str, Follower], counters: Counters) -> None:
+    def __init__(self, name: str, followers: Mapping[str, ReplicaFollower], counters: Counters) -> None:
         self.name: str = name
         self._followers = followers
         self._counters = counters
-        self._feeds: dict[str, Feed] = {}
+        self._feeds: dict[str, LocalFeed] = {}
         self._time = asyncio.get_running_loop().time
 
-    def follower(self, log: str) -> Follower:
+    def follower(self, log: str) -> ReplicaFollower:
         """Return the follower of a log. Raises `Unavailable` if this program has no such map."""
         if log not in self._followers:
             message = f"{self.name} does not declare {describe_log(log):.120}"
             raise Unavailable(message, outcome=Outcome.NOT_APPLIED)
         return self._followers[log]
 
-    async def read(self, log: str, key: str, *, fresh: bool, wait_s: float | None = None) -> Entries:
+    async def read(self, log: str, key: str, *, fresh: bool, wait_s: float | None = None) -> CrdtEntries:
         """Return the entries of a key. With `fresh`, read the Log to its end first."""
         follower = self.follower(log)
         if fresh:
@@ -167,11 +167,11 @@ class LocalReplica:
         self.unsubscribe(watcher)
         if len(self._feeds) >= MAX_FEEDS:
             raise Overloaded(f"{self.name} has {MAX_FEEDS:,} watches already", hint="watch wider prefixes")
-        self._feeds[watcher] = Feed(self.follower(log).replica, prefix)
+        self._feeds[watcher] = LocalFeed(self.follower(log).replica, prefix)
         self._feeds[watcher].expires = self._time() + _FEED_S
 
     async def poll(self, watcher: str) -> list[Row] | None:
-        """See `Feed.poll`."""
+        """See `LocalFeed.poll`."""
         if (feed := self._feeds.get(watcher)) is None:
             return None
         feed.expires = self._time() + _FEED_S

@@ -13,21 +13,21 @@ from msgspec.structs import replace
 from coterie.errors import CorruptData
 from coterie.lowlevel import Entropy, PayloadHook, Stored, record_decoder
 
-from ..crdt import EMPTY, Dot, Entries, VersionVector
-from .changes import Change, Effect, Numbers, State, patching
+from ..crdt import EMPTY, CrdtEntries, Dot, VersionVector
+from .changes import Effect, Numbers, ReplicaChange, ReplicaState, patching
 from .patches import Patch, Spans
 from .table import encode_rows
 
 __all__ = [
     "Began",
     "Delivered",
-    "Head",
+    "KeeperTurn",
+    "LogPosition",
     "LogRecord",
     "Logged",
-    "Position",
+    "LoggedHead",
     "RecordCodec",
     "Redone",
-    "Turn",
     "Uploaded",
 ]
 
@@ -53,7 +53,7 @@ class Began(_Record, frozen=True, tag=0):
 class Delivered(_Record, frozen=True, tag=1):
     """A part of a node's tail."""
 
-    changes: list[Change]
+    changes: list[ReplicaChange]
 
 
 class Uploaded(_Record, frozen=True, tag=2):
@@ -63,11 +63,11 @@ class Uploaded(_Record, frozen=True, tag=2):
     spans: Spans
 
 
-class Turn(_Record, frozen=True, tag=3):
+class KeeperTurn(_Record, frozen=True, tag=3):
     """What a keeper does. It counts only if it follows the turn `after`, so two keepers do no harm."""
 
     after: int
-    changes: list[Change]
+    changes: list[ReplicaChange]
     relayed: list[str] = []
     """The intents of the outbox that the changes come from."""
     marked_at: float = 0.0
@@ -79,11 +79,11 @@ class Redone(_Record, frozen=True, tag=4):
     So each counts once, however many copies of its disk there are.
     """
 
-    changes: list[Change]
+    changes: list[ReplicaChange]
     spans: Spans
 
 
-LogRecord: TypeAlias = Began | Delivered | Uploaded | Turn | Redone
+LogRecord: TypeAlias = Began | Delivered | Uploaded | KeeperTurn | Redone
 _UNION: Any = LogRecord
 _read_record: Callable[[bytes], tuple[bytes, LogRecord]] = record_decoder(
     tuple[bytes, _UNION], "a record of eventual or causal maps"
@@ -91,14 +91,14 @@ _read_record: Callable[[bytes], tuple[bytes, LogRecord]] = record_decoder(
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Position(NamedTuple):
+class LogPosition(NamedTuple):
     """A record in the Log. If another one is at its offset later, the Log was restored."""
 
     offset: int = 0
     id: int = 0
 
     @classmethod
-    def of(cls, stored: Stored) -> Position:
+    def of(cls, stored: Stored) -> LogPosition:
         """Return the position of a record."""
         return cls(stored.offset, int.from_bytes(blake2b(stored.record.value, digest_size=7).digest()))
 
@@ -124,10 +124,10 @@ class RecordCodec(NamedTuple):
             return None
 
 
-class Head(msgspec.Struct, kw_only=True):
+class LoggedHead(msgspec.Struct, kw_only=True):
     """All of a `Logged` but its keys and its version vector."""
 
-    position: Position = Position()
+    position: LogPosition = LogPosition()
     time: float = 0.0
     """The position and the time of its last record."""
     count: int = 0
@@ -146,16 +146,16 @@ class Head(msgspec.Struct, kw_only=True):
     """The last former dots of the changes that were made again. These writers have ended."""
 
 
-_read_head = record_decoder(tuple[Head, Numbers], "the head of a snapshot")
+_read_head = record_decoder(tuple[LoggedHead, Numbers], "the head of a snapshot")
 
 
-class Logged(State):
+class Logged(ReplicaState):
     """Every node that has read the same records has the same one. A snapshot is one of these."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.head: Head = Head()
-        self.on_kept: Callable[[str, Dot, Entries, Entries], None] | None = None
+        self.head: LoggedHead = LoggedHead()
+        self.on_kept: Callable[[str, Dot, CrdtEntries, CrdtEntries], None] | None = None
         """Is called for each change of a keeper, with the entries before and after it."""
 
     @property
@@ -184,7 +184,7 @@ class Logged(State):
     def take(self, stored: Stored, record: LogRecord | None) -> Iterator[Effect]:
         """Apply the next record, and yield each effect as soon as it has happened."""
         head = self.head
-        head.position, head.time, head.count = Position.of(stored), stored.time, head.count + 1
+        head.position, head.time, head.count = LogPosition.of(stored), stored.time, head.count + 1
         head.size += len(stored.record.value)
         if record is None or record.generation != self.generation:
             return
@@ -202,19 +202,19 @@ class Logged(State):
                 except CorruptData as error:
                     _log.error("all nodes skip a change in the record %d: %s", stored.offset, error.message)
                     continue
-                if effect and self.on_kept and isinstance(record, Turn):
+                if effect and self.on_kept and isinstance(record, KeeperTurn):
                     self.on_kept(change.key, change.dot, before, self.get(change.key))
                 yield from (effect,) if effect else ()
 
-    def _counts(self, record: Turn | Redone) -> bool:
-        if isinstance(record, Turn):
+    def _counts(self, record: KeeperTurn | Redone) -> bool:
+        if isinstance(record, KeeperTurn):
             return self._has_won(record)
         if any(after != self.last_of(writer) for writer, (after, _) in record.spans.items()):
             return False
         self.head.redone = self.head.redone | {writer: last for writer, (_, last) in record.spans.items()}
         return True
 
-    def _has_won(self, turn: Turn) -> bool:
+    def _has_won(self, turn: KeeperTurn) -> bool:
         head = self.head
         if turn.after != head.turn:
             return False

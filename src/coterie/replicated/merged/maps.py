@@ -22,13 +22,13 @@ from coterie.lowlevel import (
     recording,
 )
 
-from ..crdt import EMPTY, Delta, Dot, Entries, Mergeable, is_absent
+from ..crdt import EMPTY, CrdtEntries, Delta, Dot, Mergeable, is_absent
 from ..crdt.deadlines import drop_deadline, has_expired, set_deadline
-from ..crdt.entries import Draft
+from ..crdt.entries import CrdtDraft
 from ..crdt.untyped import erase
-from .access import Access
+from .access import MergedBinding
 from .changes import NO_DOT
-from .outbox import Update
+from .outbox import IdentifiedChange
 from .skew import CheckedClock
 from .spec import MapSpec
 
@@ -54,11 +54,11 @@ class MergedMap(MapSpec[M], Synchronous):
         """What `coterie maps list` calls its consistency."""
         return self.consistency
 
-    async def _read(self, access: Access, stored: str, *, fresh: bool) -> Entries:
+    async def _read(self, access: MergedBinding, stored: str, *, fresh: bool) -> CrdtEntries:
         with access.operations.begin("get", self.name, stored):
             return self.visible(await access.read(self, stored, fresh=fresh), access.clock.now())
 
-    def _writes(self, edit: Callable[[M], object] | None, before: Entries) -> bytes:
+    def _writes(self, edit: Callable[[M], object] | None, before: CrdtEntries) -> bytes:
         """Return a digest of what `edit` does to a value, which depends on neither the node nor the time."""
         try:
             delta = None if edit is None else self.kind.update(before, edit, NO_DOT, 0.0)[0]
@@ -67,10 +67,10 @@ class MergedMap(MapSpec[M], Synchronous):
         return digest_of((edit is None, delta and delta.changes))
 
     def _edited(
-        self, entries: Entries, edit: Callable[[M], object] | None, dot: Dot, clock: CheckedClock
-    ) -> tuple[Delta | None, Entries]:
+        self, entries: CrdtEntries, edit: Callable[[M], object] | None, dot: Dot, clock: CheckedClock
+    ) -> tuple[Delta | None, CrdtEntries]:
         """Return the delta and the entries after `edit`, or after a deletion."""
-        draft = Draft(entries, dot, now_s := clock.now())
+        draft = CrdtDraft(entries, dot, now_s := clock.now())
         if edit is None or (self.ttl_s and has_expired(entries, now_s)):
             erase(draft)
         if edit is not None:
@@ -83,13 +83,13 @@ class MergedMap(MapSpec[M], Synchronous):
 
     async def _write(
         self,
-        access: Access,
+        access: MergedBinding,
         stored: str,
         edit: Callable[[M], object] | None,
         *,
         durable: bool,
         once: bool = True,
-    ) -> Entries:
+    ) -> CrdtEntries:
         """Change a value by `edit`, or delete it."""
         call, changed = current(), False
         if isinstance(current_scope(), NoEffects):
@@ -98,7 +98,7 @@ class MergedMap(MapSpec[M], Synchronous):
         if execution is not None and not once:
             await keep_reads(execution)
 
-        def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+        def noted(entries: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
             nonlocal changed
             delta, entries = self._edited(entries, edit, dot, access.clock)
             changed = delta is not None
@@ -107,7 +107,7 @@ class MergedMap(MapSpec[M], Synchronous):
         try:
             with access.operations.begin("update", self.name, stored):
                 if execution is not None and once and access.has_outbox:
-                    update = Update(f"update {stored}", partial(self._writes, edit))
+                    update = IdentifiedChange(f"update {stored}", partial(self._writes, edit))
                     entries = await access.write_once(self, stored, noted, execution, update, fresh=durable)
                 else:  # Work that has ended is not done again, so its changes must not end with a disk.
                     durable |= isinstance(current_scope(), Execution) and access.has_outbox
@@ -120,8 +120,8 @@ class MergedMap(MapSpec[M], Synchronous):
         return entries
 
     async def _scan(
-        self, access: Access, prefix: str, after: str, *, fresh: bool
-    ) -> AsyncGenerator[tuple[str, Entries], None]:
+        self, access: MergedBinding, prefix: str, after: str, *, fresh: bool
+    ) -> AsyncGenerator[tuple[str, CrdtEntries], None]:
         """Yield the stored keys above `after` that start with `prefix` and have a value."""
         async with aclosing(access.scan(self, prefix, fresh=fresh)) as rows:
             async for stored, entries in rows:
@@ -129,7 +129,7 @@ class MergedMap(MapSpec[M], Synchronous):
                     yield stored, entries
 
     async def _watch(
-        self, access: Access, base: str, prefix: str, *, initial: bool
+        self, access: MergedBinding, base: str, prefix: str, *, initial: bool
     ) -> AsyncGenerator[tuple[str, M | None], None]:
         """Yield each key that changes with its new value, or with None if it is deleted."""
         known: dict[str, int] = {}
@@ -152,24 +152,26 @@ class MergedMap(MapSpec[M], Synchronous):
                     raise
                 await asyncio.sleep(backoff_s(failures, first_s=0.1, longest_s=2))
 
-    def _locate_update(self, key: str, **flags: object) -> tuple[Access, str]:
+    def _locate_update(self, key: str, **flags: object) -> tuple[MergedBinding, str]:
         access, stored = self._locate(key, "write", **flags)
         access.operations.authorize("read", self.name, key)  # The update's function sees the value.
         return access, stored
 
-    def _locate(self, key: str, action: Literal["read", "write"], **flags: object) -> tuple[Access, str]:
+    def _locate(
+        self, key: str, action: Literal["read", "write"], **flags: object
+    ) -> tuple[MergedBinding, str]:
         if not self._checked(key):
             raise InvalidArgument(f"a key of the map {self.name!r} must not be empty")
         _check_flags(**flags)
-        access = bound(Access, self)
+        access = bound(MergedBinding, self)
         if access.operations.is_restricted:
             access.operations.authorize(action, self.name, key)
         return access, f"{self.name}/{key}"
 
-    def _locate_prefix(self, prefix: str, **flags: object) -> tuple[Access, str]:
+    def _locate_prefix(self, prefix: str, **flags: object) -> tuple[MergedBinding, str]:
         _check_flags(**flags)
         self._checked(prefix)
-        access = bound(Access, self)
+        access = bound(MergedBinding, self)
         access.operations.authorize("read", self.name, "", lambda: {"prefix": prefix})
         return access, f"{self.name}/"
 
@@ -189,7 +191,7 @@ def _check_flags(**flags: object) -> None:
             raise InvalidArgument(f"{name}= must be True or False, not {flag!r:.60}")
 
 
-def _differs(known: dict[str, int], key: str, entries: Entries) -> bool:
+def _differs(known: dict[str, int], key: str, entries: CrdtEntries) -> bool:
     """Record a fingerprint of a key's state in `known`, and return whether it has changed."""
     before = known.pop(key, None)
     if not is_absent(entries):

@@ -18,7 +18,7 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.lowlevel import Announcement, Channels, Failure, Question, Runtime
+from coterie.lowlevel import Announcement, Channels, Failure, NodeRequest, Runtime
 
 from .skew import CheckedClock
 
@@ -81,7 +81,9 @@ class Messenger:
             self.counters.bytes_sent += len(reply)
             return msgspec.Raw(reply)
 
-        Question[tuple[int, msgspec.Raw], msgspec.Raw](f"replica.{question}").answer(self._runtime, checked)
+        NodeRequest[tuple[int, msgspec.Raw], msgspec.Raw](f"replica.{question}").answer(
+            self._runtime, checked
+        )
 
     def answer(self, question: str, body: msgspec.Raw) -> Awaitable[object]:
         """Answer a question that has arrived inside another one."""

@@ -1,4 +1,4 @@
-"""`Outbox`: makes an update a step of its execution, so that code which runs again does not repeat it.
+"""`ReplicaOutbox`: makes an update a step of its execution, so that code which runs again does not repeat it.
 
 The step's record and the update, as an intent without a dot, are one commit in the Store. The keeper relays
 the intent to the Log, and the step goes on when it has come back.
@@ -27,12 +27,12 @@ from coterie.lowlevel import (
     diverged,
 )
 
-from ..crdt import Delta, Dot, Entries
-from .changes import NO_DOT, Change, Mutator
+from ..crdt import CrdtEntries, Delta, Dot
+from .changes import NO_DOT, Mutator, ReplicaChange
 from .keeper import Keeper
 from .local import engine_in_time
 
-__all__ = ["Outbox", "Update", "change_once"]
+__all__ = ["IdentifiedChange", "ReplicaOutbox", "change_once"]
 
 _PATIENCE_S = 1.0
 """How long a step waits for the keeper, before its own node takes a turn."""
@@ -40,11 +40,11 @@ _read_rehearsal = msgspec.msgpack.Decoder(tuple[bytes, bytes, bytes]).decode
 _read_answer = msgspec.msgpack.Decoder(tuple[bytes, str]).decode
 
 
-class Update(NamedTuple):
+class IdentifiedChange(NamedTuple):
     """How an execution identifies a change: by its writes, as it does for a strong map."""
 
     name: str
-    writes: Callable[[Entries], bytes]
+    writes: Callable[[CrdtEntries], bytes]
     """Returns a digest of what the change does to a value."""
 
 
@@ -59,36 +59,40 @@ class _RehearsedStep(RecordedStep):
         return super().commit(commit, send, ENCODER.encode((*self.rehearsal, answer)), pending)
 
 
-class Outbox:
+class ReplicaOutbox:
     """The outbox of one log."""
 
     def __init__(self, store: Store, entropy: Entropy, keeper: Keeper) -> None:
         self._store, self._entropy, self._keeper = store, entropy, keeper
         self._follower, self._replica = keeper.follower, keeper.follower.replica
 
-    async def write(self, execution: Execution, update: Update, key: str, mutate: Mutator) -> Entries:
+    async def write(
+        self, execution: Execution, update: IdentifiedChange, key: str, mutate: Mutator
+    ) -> CrdtEntries:
         """Change a key for an execution, which knows the change as `update`."""
 
-        async def write(step: RecordedStep, mutate: Mutator) -> Entries:
+        async def write(step: RecordedStep, mutate: Mutator) -> CrdtEntries:
             entries, name = await self._commit(step, key, mutate)
             await self._come_back(name, is_new=True)
             return entries
 
-        async def finish(answer: bytes) -> Entries:
+        async def finish(answer: bytes) -> CrdtEntries:
             encoded, name = _read_answer(answer)
             await self._come_back(name, is_new=False)
-            return Entries.decode(encoded)
+            return CrdtEntries.decode(encoded)
 
         return await change_once(execution, update, mutate, write, finish)
 
-    async def _commit(self, step: RecordedStep, key: str, mutate: Mutator) -> tuple[Entries, str]:
+    async def _commit(self, step: RecordedStep, key: str, mutate: Mutator) -> tuple[CrdtEntries, str]:
         before, causes = self._replica.view.get(key), self._replica.view.ahead.copy()
         delta, entries = mutate(before, NO_DOT)
         puts: tuple[Put, ...] = ()
         name = ""
         if delta is not None:
             name = f"{self._replica.logged.head.count:016}.{self._entropy.identifier()}"
-            intent = self._follower.codec.payload_hook.encode(ENCODER.encode(Change.of(key, before, delta)))
+            intent = self._follower.codec.payload_hook.encode(
+                ENCODER.encode(ReplicaChange.of(key, before, delta))
+            )
             puts = (Put(self._keeper.outbox + name, intent),)
         async with engine_in_time(self._follower, has_written=False):
             await self._follower.delivered(causes)  # An intent must not overtake what its function has seen.
@@ -112,19 +116,19 @@ class Outbox:
 
 async def change_once(
     execution: Execution,
-    update: Update,
+    update: IdentifiedChange,
     mutate: Mutator,
-    write: Callable[[RecordedStep, Mutator], Awaitable[Entries]],
-    finish: Callable[[bytes], Awaitable[Entries]],
-) -> Entries:
+    write: Callable[[RecordedStep, Mutator], Awaitable[CrdtEntries]],
+    finish: Callable[[bytes], Awaitable[CrdtEntries]],
+) -> CrdtEntries:
     """Make a change as a step: `write` it, or `finish` it with the answer that an earlier attempt recorded.
 
     If the program's function raises, the step records the value, so that a replay raises in the same way.
     """
-    failed_on: list[Entries] = []
-    step = _RehearsedStep(execution, Ask(update.name, update.writes(Entries())))
+    failed_on: list[CrdtEntries] = []
+    step = _RehearsedStep(execution, Ask(update.name, update.writes(CrdtEntries())))
 
-    def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+    def noted(before: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
         step.rehearsal = before.encode(), update.writes(before)
         try:
             return mutate(before, dot)
@@ -141,10 +145,12 @@ async def change_once(
                     await step.saw(before.encode())
         if step.record.kind is RecordKind.EFFECT:
             encoded, writes, answer = _read_rehearsal(step.answer)
-            if update.writes(Entries.decode(encoded)) != writes:  # An empty value does not show a removal.
+            if (
+                update.writes(CrdtEntries.decode(encoded)) != writes
+            ):  # An empty value does not show a removal.
                 raise diverged(
                     f"the code repeats {update.name!r} of an earlier attempt, but with other values"
                 )
             return await finish(answer)
-        mutate(Entries.decode(step.answer), NO_DOT)
+        mutate(CrdtEntries.decode(step.answer), NO_DOT)
         raise diverged(f"the function of {update.name!r} has failed in an earlier attempt, and does not now")

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..crdt import Entries, tree
+from ..crdt import CrdtEntries, tree
 from ..crdt.dots import Natural, Positive
 
 __all__ = ["Entry", "Patch", "Spans"]
@@ -29,7 +29,7 @@ class Patch(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def between(cls, key: str, old: Iterable[Entry], new: Iterable[Entry]) -> Patch:
         """Return what turns `old` into `new`."""
-        if isinstance(old, Entries) and isinstance(new, Entries):
+        if isinstance(old, CrdtEntries) and isinstance(new, CrdtEntries):
             old, new = tree.difference(old.root, new.root)
         before, after = set(old), set(new)
         return cls(key, sorted(after - before), sorted(entry[:3] for entry in before - after))
@@ -37,10 +37,10 @@ class Patch(msgspec.Struct, frozen=True, array_like=True):
     def __bool__(self) -> bool:
         return bool(self.added or self.removed)
 
-    def applied_to(self, entries: Entries) -> Entries:
+    def applied_to(self, entries: CrdtEntries) -> CrdtEntries:
         """Return the entries after this patch, in a time that depends on the size of the patch."""
         root, added = entries.root, {entry[:3]: entry for entry in self.added}
         removed = dict.fromkeys((*self.removed, *added))
         if len(entries) < 10 * len(removed):
-            return Entries.of([*(each for each in entries if each[:3] not in removed), *added.values()])
-        return Entries(reduce(tree.insert, added.values(), reduce(tree.remove, removed, root)))
+            return CrdtEntries.of([*(each for each in entries if each[:3] not in removed), *added.values()])
+        return CrdtEntries(reduce(tree.insert, added.values(), reduce(tree.remove, removed, root)))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from coterie.errors import InvalidArgument
 
 from ..crdt import Dot, VersionVector
-from .changes import NO_DOT, Change, Layer, batch_of
+from .changes import NO_DOT, Layer, ReplicaChange, batch_of
 from .logged import Logged, Redone
 from .patches import Spans
 
@@ -19,7 +19,7 @@ _log = logging.getLogger("coterie.replication")
 
 
 def redo(
-    changes: Iterable[Change], before: Logged, logged: Logged, new_writer: Callable[[], int]
+    changes: Iterable[ReplicaChange], before: Logged, logged: Logged, new_writer: Callable[[], int]
 ) -> Iterator[Redone]:
     """Yield records that bring changes which were made on `before` into `logged`.
 
@@ -31,7 +31,7 @@ def redo(
     # Until a node has noticed the restore, the keeper gives the dots that were lost to other changes.
     keepers = {generation + 1 for generation in before.head.generations} - {logged.keeper}
 
-    def again(draft: Layer, spans: Spans) -> Iterator[Change]:
+    def again(draft: Layer, spans: Spans) -> Iterator[ReplicaChange]:
         seen = VersionVector({writer: last for writer, last in logged.seen.items() if writer not in keepers})
         for old in (each for each in lost if not logged.has(each.dot)):
             writer, number = old.dot

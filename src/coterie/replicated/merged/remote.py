@@ -11,8 +11,8 @@ from typing import Protocol, TypeAlias, TypeVar
 
 from coterie.errors import Outcome, Unavailable
 
-from ..crdt import Dot, Entries
-from .changes import NO_DOT, Change, Mutator
+from ..crdt import CrdtEntries, Dot
+from .changes import NO_DOT, Mutator, ReplicaChange
 from .local import POLL_S, LocalReplica, Row, Written, patience_s
 from .messenger import TIMEOUT_S, Contact, Messenger
 from .skew import CheckedClock
@@ -45,36 +45,36 @@ class RemoteReplica:
                 error.outcome = Outcome.NOT_APPLIED
             raise
 
-    async def read(self, log: str, key: str, *, fresh: bool) -> Entries:
+    async def read(self, log: str, key: str, *, fresh: bool) -> CrdtEntries:
         wait_s = patience_s() * fresh
         entries, *time = await self._ask(
             "read", (log, key, fresh, wait_s), tuple[bytes, float, float], wait_s
         )
         self._clock.follow(*time)
-        return Entries.decode(entries)
+        return CrdtEntries.decode(entries)
 
     async def write(self, log: str, key: str, mutate: Mutator, *, durable: bool) -> Written:
         delta, entries = mutate(before := await self.read(log, key, fresh=durable), NO_DOT)
         if delta is None and not durable:
             return entries, None
-        intent, wait_s = delta and Change.of(key, before, delta), patience_s() * durable
+        intent, wait_s = delta and ReplicaChange.of(key, before, delta), patience_s() * durable
         stored, dot = await self._ask(
             "update", (log, key, intent, durable, wait_s), tuple[bytes, Dot | None], wait_s
         )
-        return Entries.decode(stored), dot
+        return CrdtEntries.decode(stored), dot
 
     async def scan(self, log: str, prefix: str) -> AsyncGenerator[Row, None]:
         key = ""
         while rows := await self._ask("page", (log, prefix, key), _Rows):
             for key, encoded in rows:
-                yield key, Entries.decode(encoded)
+                yield key, CrdtEntries.decode(encoded)
 
     async def subscribe(self, watcher: str, log: str, prefix: str) -> None:
         await self._ask("subscribe", (watcher, log, prefix), object)
 
     async def poll(self, watcher: str) -> list[Row] | None:
         is_whole, rows = await self._ask("poll", watcher, tuple[bool, _Rows], POLL_S)
-        return [(key, Entries.decode(encoded)) for key, encoded in rows] if is_whole else None
+        return [(key, CrdtEntries.decode(encoded)) for key, encoded in rows] if is_whole else None
 
     def unsubscribe(self, watcher: str) -> None:
         """The node notices that nobody polls."""
@@ -88,7 +88,7 @@ def serve_callers(local: LocalReplica, messenger: Messenger) -> None:
         entries = await local.read(log, key, fresh=fresh, wait_s=wait_s)
         return entries.encode(), messenger.clock.now(), messenger.clock.doubt_s
 
-    async def update(request: tuple[str, str, Change | None, bool, float]) -> tuple[bytes, Dot | None]:
+    async def update(request: tuple[str, str, ReplicaChange | None, bool, float]) -> tuple[bytes, Dot | None]:
         log, key, intent, durable, wait_s = request
         seen = local.follower(log).replica.view.seen
         mutate: Mutator = intent.again(seen) if intent else lambda entries, _: (None, entries)
@@ -103,7 +103,7 @@ def serve_callers(local: LocalReplica, messenger: Messenger) -> None:
         return rows is not None, _encoded(rows or [])
 
     messenger.serve("read", tuple[str, str, bool, float], read)
-    messenger.serve("update", tuple[str, str, Change | None, bool, float], update)
+    messenger.serve("update", tuple[str, str, ReplicaChange | None, bool, float], update)
     messenger.serve("page", tuple[str, str, str], page)
     messenger.serve("subscribe", tuple[str, str, str], lambda request: local.subscribe(*request))
     messenger.serve("poll", str, poll)

@@ -18,10 +18,10 @@ import msgspec
 from coterie.errors import CoterieError, Overloaded, Unavailable
 from coterie.lowlevel import Stored, record_decoder
 
-from ..crdt import Dot, Entries
-from .changes import Change, Layer, Mutator, batch_of
-from .durable import Changes, Disk, Durable, Rows
-from .logged import Began, Logged, LogRecord, Position, RecordCodec, Redone, Turn
+from ..crdt import CrdtEntries, Dot
+from .changes import Layer, Mutator, ReplicaChange, batch_of
+from .durable import CheckpointRows, Durable, JournalChanges, SharedDirectory
+from .logged import Began, KeeperTurn, Logged, LogPosition, LogRecord, RecordCodec, Redone
 from .redo import redo
 from .spec import describe_log
 from .table import load_rows
@@ -42,7 +42,7 @@ class _Head(msgspec.Struct, array_like=True, tag=3):
 class _Read(msgspec.Struct, array_like=True, tag=4):
     """A record of the Log, decoded. It counts only behind `previous`: the journal may have missed some."""
 
-    previous: Position
+    previous: LogPosition
     stored: Stored
     record: LogRecord | None
 
@@ -51,7 +51,7 @@ class _Own(msgspec.Struct, array_like=True, tag=5):
     dots: list[Dot]
 
 
-_RECORD: Any = Changes | Rows | _Head | _Read | _Own
+_RECORD: Any = JournalChanges | CheckpointRows | _Head | _Read | _Own
 _decode: Callable[[bytes], object] = record_decoder(_RECORD, "a record of a node's journal")
 
 
@@ -64,7 +64,7 @@ class Replica(Durable):
     gaps: int
     is_set_aside: bool
 
-    def __init__(self, name: str, disk: Disk) -> None:
+    def __init__(self, name: str, disk: SharedDirectory) -> None:
         super().__init__(name, disk)
         self.logged: Logged = Logged()
         """`replace` puts a new object here."""
@@ -73,7 +73,7 @@ class Replica(Durable):
         self.own: set[Dot] = set()
         """The changes in the tail that were made here, or on a disk that no node uses any more."""
         self.view = Layer(self.logged)
-        self._recent = deque[tuple[Position, Stored]]()
+        self._recent = deque[tuple[LogPosition, Stored]]()
         self._recent_bytes = 0
         self._relayed = deque[str](maxlen=500)
         self._changed, self._is_open = asyncio.Event(), asyncio.Event()
@@ -98,16 +98,16 @@ class Replica(Durable):
 
     # The tail.
 
-    async def write(self, key: str, mutate: Mutator) -> tuple[Entries, Dot | None]:
+    async def write(self, key: str, mutate: Mutator) -> tuple[CrdtEntries, Dot | None]:
         await self._make_room()
         return await super().write(key, mutate)
 
-    async def adopt(self, generation: int, changes: Iterable[Change], *, as_own: bool = False) -> bool:
+    async def adopt(self, generation: int, changes: Iterable[ReplicaChange], *, as_own: bool = False) -> bool:
         """Add the changes of another node's tail, given in its order. Return whether all of them are here."""
         await self._make_room()
         if generation != self.logged.generation:
             return False
-        new, is_whole = list[Change](), False
+        new, is_whole = list[ReplicaChange](), False
         try:
             for change in changes:
                 if self.staged.apply(change) is not None or (as_own and change.dot in self.view.changes):
@@ -118,7 +118,7 @@ class Replica(Durable):
                 is_whole = True
         finally:
             if new:
-                await self.store(Changes(new, is_own=as_own))
+                await self.store(JournalChanges(new, is_own=as_own))
                 self.on_write()
         return is_whole
 
@@ -136,18 +136,18 @@ class Replica(Durable):
                 hint="bring the engine back; reads still work",
             )
 
-    def _publish(self, record: Changes) -> None:
+    def _publish(self, record: JournalChanges) -> None:
         if record.is_own:
             self.own.update(change.dot for change in record.changes)
         super()._publish(record)
 
-    def undelivered(self) -> Iterable[Change]:
+    def undelivered(self) -> Iterable[ReplicaChange]:
         """Return the tail, causes first."""
         return self.view.changes.values()
 
     # The Log.
 
-    def take(self, previous: Position, records: Sequence[Stored], codec: RecordCodec) -> bool:
+    def take(self, previous: LogPosition, records: Sequence[Stored], codec: RecordCodec) -> bool:
         """Apply the records that follow `previous`, except those that it has.
 
         Return False if it has stopped at a new generation, or where another node has made its tail again.
@@ -164,7 +164,7 @@ class Replica(Durable):
                         return False
                     keys |= self._take(read := _Read(previous, stored, record))
                     self._note(read)
-                previous = Position.of(stored)
+                previous = LogPosition.of(stored)
             return True
         finally:
             for listener in self.on_logged if keys else ():
@@ -184,7 +184,7 @@ class Replica(Durable):
             else:
                 self.own.discard(effect.dots[0])
             keys |= dict.fromkeys(effect.keys)
-        if isinstance(read.record, Turn) and self.logged.head.turn == self.logged.head.position.id:
+        if isinstance(read.record, KeeperTurn) and self.logged.head.turn == self.logged.head.position.id:
             self._relayed.extend(read.record.relayed)
         self._recent.append((read.previous, read.stored))
         self._recent_bytes += len(read.stored.record.value) + 400
@@ -208,7 +208,7 @@ class Replica(Durable):
         while intent not in self._relayed:
             await self._changed.wait()
 
-    def since(self, position: Position) -> list[Stored] | None:
+    def since(self, position: LogPosition) -> list[Stored] | None:
         """Return the records that follow `position`, or None if this node cannot tell."""
         if position == self.logged.head.position:
             return []
@@ -257,7 +257,7 @@ class Replica(Durable):
 
     def replay(self, encoded: bytes) -> None:
         match record := _decode(encoded):
-            case Changes():
+            case JournalChanges():
                 for change in record.changes:
                     self.view.apply(change)
                     if record.is_own and change.dot in self.view.changes:
@@ -267,7 +267,7 @@ class Replica(Durable):
             case _Head():
                 self.logged.begin_with(record.first)
                 self.view = Layer(self.logged)
-            case Rows():
+            case CheckpointRows():
                 load_rows(self.logged.table, record.chunk)
             case _Own():
                 self.own.update(record.dots)
@@ -277,10 +277,10 @@ class Replica(Durable):
 
         def records() -> Iterator[object]:
             yield _Head(next(parts))
-            yield from map(Rows, parts)
+            yield from map(CheckpointRows, parts)
             rest = iter(tail)
             while batch := batch_of(rest):
-                yield Changes(batch)
+                yield JournalChanges(batch)
             yield _Own(own)
 
         return records()

@@ -26,7 +26,7 @@ from coterie.lowlevel import (
     version_of,
 )
 
-from .logged import Logged, Position
+from .logged import Logged, LogPosition
 from .table import load_rows
 
 __all__ = ["Manifest", "Snapshots"]
@@ -43,7 +43,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """The prefix of its pieces. It begins with `number`, and rivals for that number differ in the rest."""
     pieces: int = 0
     size: int = 0
-    position: Position = Position()
+    position: LogPosition = LogPosition()
     logged_size: int = 0
     """`Head.size` of its state."""
 

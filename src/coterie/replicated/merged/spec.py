@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 from coterie.errors import InvalidArgument
 from coterie.lowlevel import DAY_S, Range, checked_name
 
-from ..crdt import EMPTY, Entries, Kind, Mergeable, kind_of
+from ..crdt import EMPTY, CrdtEntries, Kind, Mergeable, kind_of
 from ..crdt.deadlines import has_expired
 
 __all__ = ["CAUSAL", "LARGE", "MapSpec", "describe_log", "prefix_of", "topic_of"]
@@ -40,7 +40,7 @@ class MapSpec(Generic[M]):
         self.ttl_s: float | None = ttl_s
         self.log: str = CAUSAL if consistency == "causal" else name
 
-    def visible(self, entries: Entries, now_s: float) -> Entries:
+    def visible(self, entries: CrdtEntries, now_s: float) -> CrdtEntries:
         """Return the entries of a key, or none if it has expired."""
         return EMPTY if self.ttl_s and has_expired(entries, now_s) else entries
 

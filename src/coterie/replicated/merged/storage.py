@@ -15,8 +15,8 @@ from typing import Generic, TypeVar
 from coterie.errors import AlreadyExists, CorruptData, InvalidConfiguration, Outcome, Unavailable
 from coterie.lowlevel import ENCODER, Entropy, PayloadHook, aside, keep_from_children, return_to_children
 
-from .durable import Disk, Durable
-from .journal import Journal, JournalRecord, sync_directory
+from .durable import Durable, SharedDirectory
+from .journal import FileJournal, JournalRecord, sync_directory
 
 __all__ = ["META", "Storage", "is_in_use"]
 
@@ -40,13 +40,13 @@ class Storage(Generic[D]):
         logs: Iterable[str],
         payload_hook: PayloadHook,
         entropy: Entropy,
-        make: Callable[[str, Disk], D],
+        make: Callable[[str, SharedDirectory], D],
     ) -> None:
         self.directory: Path = directory
         self.payload_hook: PayloadHook = payload_hook
         self.meta: dict[str, bytes] = {}
         """Small values that belong to this directory alone."""
-        self.journal: Journal = Journal(directory, self._roll_back)
+        self.journal: FileJournal = FileJournal(directory, self._roll_back)
         self._entropy = entropy
         self._undeclared: list[JournalRecord] = []
         self._lock = -1
@@ -115,7 +115,7 @@ class Storage(Generic[D]):
         self._roll_back()
 
     def append(self, name: str, record: object, publish: Callable[[], None]) -> asyncio.Future[None]:
-        """Write a record of the log `name`; see `Journal.append`."""
+        """Write a record of the log `name`; see `FileJournal.append`."""
         return self.journal.append(self._encoded(name, record), publish)
 
     async def put_meta(self, key: str, value: bytes) -> None:

@@ -1,4 +1,4 @@
-"""`Table`: the keys of a replica, in order, with cheap snapshots. No I/O."""
+"""`PagedTable`: the keys of a replica, in order, with cheap snapshots. No I/O."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ import msgspec
 
 from coterie.lowlevel import record_decoder
 
-from ..crdt import EMPTY, Entries, pack, unpack
+from ..crdt import EMPTY, CrdtEntries, pack, unpack
 from ..crdt.entries import pack_encoded
 
-__all__ = ["Packed", "Table", "encode_rows", "load_rows"]
+__all__ = ["Packed", "PagedTable", "encode_rows", "load_rows"]
 
-Packed: TypeAlias = bytes | Entries
+Packed: TypeAlias = bytes | CrdtEntries
 
 _PAGE_KEYS = 1024
 _CHUNK_BYTES = 64 * 1024
 _decode = record_decoder(list[tuple[str, bytes]], "a part of a replica")
 
 
-class Table:
+class PagedTable:
     """A sorted map, kept as pages of neighbouring keys. Copies share a page until one of them changes it."""
 
     __slots__ = ("_firsts", "_pages", "_shared")
@@ -39,12 +39,12 @@ class Table:
         """Return the packed entries of `key`, or None."""
         return self._pages[bisect_right(self._firsts, key) - 1].get(key)
 
-    def entries(self, key: str) -> Entries:
+    def entries(self, key: str) -> CrdtEntries:
         """Return the entries of `key`, which are empty if it is absent."""
         packed = self.get(key)
         return EMPTY if packed is None else unpack(packed)
 
-    def set(self, key: str, entries: Entries) -> None:
+    def set(self, key: str, entries: CrdtEntries) -> None:
         """Replace the entries of `key`. Empty entries remove the key."""
         index = bisect_right(self._firsts, key) - 1
         if self._shared[index]:
@@ -79,10 +79,10 @@ class Table:
             start = self._firsts[index] if index < len(self._firsts) else None
             yield from rows
 
-    def copy(self) -> Table:
+    def copy(self) -> PagedTable:
         """Return a snapshot. It costs time for each page, not for each key."""
         self._shared = [True] * len(self._pages)
-        other = Table()
+        other = PagedTable()
         other._firsts, other._pages, other._shared = self._firsts[:], self._pages[:], self._shared[:]
         return other
 
@@ -102,6 +102,6 @@ def encode_rows(rows: Iterable[tuple[str, Packed]]) -> Iterator[bytes]:
         yield msgspec.msgpack.encode(chunk)
 
 
-def load_rows(table: Table, chunk: bytes) -> None:
+def load_rows(table: PagedTable, chunk: bytes) -> None:
     """Reverse `encode_rows`, chunk after chunk. The entries were checked when they were written."""
     table.extend([(key, pack_encoded(encoded)) for key, encoded in _decode(chunk)])

@@ -10,8 +10,8 @@ from coterie import App
 from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie.lowlevel import (
     Cli,
-    Declared,
-    Program,
+    CliProgram,
+    DeclaredFailure,
     command,
     connected,
     echo,
@@ -31,7 +31,7 @@ __all__ = ["call"]
 
 @command("services call", acts=True)
 def call(
-    program: Program,
+    program: CliProgram,
     method: str | None = None,
     arguments: str = "{}",
     *,
@@ -85,7 +85,7 @@ def _sample(spec: MethodSpec) -> str:
     return f"{{{names}}}"
 
 
-async def _call(program: Program, method: MethodSpec, arguments: Any, timeout_s: float | None) -> None:
+async def _call(program: CliProgram, method: MethodSpec, arguments: Any, timeout_s: float | None) -> None:
     app, config = program.app, program.config
     async with connected(app, config, timeout_s=timeout_s) as connection:
         try:
@@ -97,14 +97,14 @@ async def _call(program: Program, method: MethodSpec, arguments: Any, timeout_s:
             raise
 
 
-def _as_declared(app: App, error: Exception) -> Declared | None:
+def _as_declared(app: App, error: Exception) -> DeclaredFailure | None:
     """Return an exception that the program declares as an error of the command line, or None."""
     found = app.errors.find(error)
     if found is None:
         return None
     if isinstance(error, CoterieError):
-        told = Declared(error.message, hint=error.hint, outcome=error.outcome)
+        told = DeclaredFailure(error.message, hint=error.hint, outcome=error.outcome)
     else:
-        told = Declared(str(error))
+        told = DeclaredFailure(str(error))
     told.name = found[0]
     return told

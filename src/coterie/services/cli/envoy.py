@@ -16,11 +16,11 @@ from urllib.parse import urlsplit
 from coterie.errors import InvalidArgument, Outcome, Unavailable
 from coterie.lowlevel import (
     Background,
+    CliProgram,
     File,
     Member,
     MembershipBlock,
     MemberState,
-    Program,
     Runtime,
     command,
     members_of,
@@ -40,7 +40,7 @@ _TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 @command("services endpoints")
 def write_endpoints(
-    program: Program,
+    program: CliProgram,
     *,
     to: File,
     watch: bool = False,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.lowlevel import Program, as_json, command
+from coterie.lowlevel import CliProgram, as_json, command
 
 from ..grpc import needs_extra
 from ..http.workflows import served_services
@@ -11,7 +11,7 @@ __all__ = ["print_proto"]
 
 
 @command("services proto", (as_json,))
-def print_proto(program: Program) -> None:
+def print_proto(program: CliProgram) -> None:
     """Print the .proto file of what `coterie run --grpc` serves. No node needs to run.
 
     Examples:

@@ -22,7 +22,7 @@ from coterie.lowlevel import (
     internal_problem,
 )
 
-from .connection import Stream
+from .connection import GrpcStream
 from .schema import Rpc
 
 __all__ = ["GrpcCall"]
@@ -61,8 +61,8 @@ _UNSENDABLE = msgspec.structs.replace(
 class GrpcCall:
     """One call. It reads its request only when the gateway asks for that, after authentication."""
 
-    def __init__(self, stream: Stream) -> None:
-        self.stream: Stream = stream
+    def __init__(self, stream: GrpcStream) -> None:
+        self.stream: GrpcStream = stream
         self.problem: Problem | None = None
         """What the call will end with; None for success."""
         self._shared = stream.connection.shared

@@ -18,11 +18,11 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from coterie.errors import DeadlineExceeded, TooLarge
-from coterie.lowlevel import Accepted, Connections, HttpError, ResponseHeaders
+from coterie.lowlevel import Accepted, AcceptedConnections, HttpError, ResponseHeaders
 
 from .frames import Frames, is_farewell
 
-__all__ = ["GrpcConnection", "Stream"]
+__all__ = ["GrpcConnection", "GrpcStream"]
 
 _HEAD = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 _PREFIX_BYTES = 5
@@ -37,7 +37,7 @@ _LEAVING = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
 """A GOAWAY that refuses no stream yet (RFC 9113, 6.8). h2 would send nothing more after its own."""
 
 
-class Stream:
+class GrpcStream:
     """The messages of one call. Its task is cancelled when the client leaves."""
 
     def __init__(self, connection: GrpcConnection, number: int, headers: ResponseHeaders) -> None:
@@ -122,8 +122,8 @@ class GrpcConnection(Accepted):
 
     def __init__(
         self,
-        shared: Connections,
-        serve: Callable[[Stream], Coroutine[object, object, None]],
+        shared: AcceptedConnections,
+        serve: Callable[[GrpcStream], Coroutine[object, object, None]],
         monotonic: Callable[[], float],
     ) -> None:
         super().__init__(shared)
@@ -138,7 +138,7 @@ class GrpcConnection(Accepted):
         self._frames = Frames(4 * shared.config.max_head_bytes)
         self._serve = serve
         self._monotonic = monotonic
-        self._calls: dict[int, tuple[Stream, asyncio.Task[None]]] = {}
+        self._calls: dict[int, tuple[GrpcStream, asyncio.Task[None]]] = {}
         self._loop = asyncio.get_running_loop()
         self._unflushed: int | None = None
         self._is_retired = self._is_closing = self._is_over = self._has_backlog = False
@@ -201,7 +201,7 @@ class GrpcConnection(Accepted):
     def _handle(self, event: events.Event) -> None:
         number = getattr(event, "stream_id", 0)
         if isinstance(event, events.RequestReceived):
-            stream = Stream(self, number, [(bytes(name), bytes(value)) for name, value in event.headers])
+            stream = GrpcStream(self, number, [(bytes(name), bytes(value)) for name, value in event.headers])
             task = self._loop.create_task(self._serve(stream))
             self._calls[number] = stream, task
             self.shared.tasks.add(task)

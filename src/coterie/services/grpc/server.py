@@ -21,7 +21,7 @@ from coterie.lowlevel import (
     Accepted,
     Gateway,
     HttpError,
-    Listener,
+    HttpListener,
     coterie_problem,
     http_problem,
     internal_problem,
@@ -30,7 +30,7 @@ from coterie.lowlevel import (
 
 from ..spec import ServiceSpec
 from .call import GrpcCall
-from .connection import GrpcConnection, Stream
+from .connection import GrpcConnection, GrpcStream
 from .schema import ProtoSchema
 
 __all__ = ["GrpcServer"]
@@ -41,7 +41,7 @@ _REFLECTION = {f"/grpc.reflection.{each}.ServerReflection/ServerReflectionInfo" 
 """The messages of both versions are the same."""
 
 
-class GrpcServer(Listener):
+class GrpcServer(HttpListener):
     """A second port of a gateway, with the same limits and certificates."""
 
     protocol: ClassVar[str] = "gRPC"
@@ -59,7 +59,7 @@ class GrpcServer(Listener):
     def _connection_maker(self) -> Callable[[], Accepted]:
         return partial(GrpcConnection, self._shared, self._serve, self.gateway.monotonic)
 
-    async def _serve(self, stream: Stream) -> None:
+    async def _serve(self, stream: GrpcStream) -> None:
         call = GrpcCall(stream)
         try:
             await self._route(call)
@@ -113,7 +113,7 @@ class GrpcServer(Listener):
                 return await call.stream.write(response.SerializeToString())
         raise DeadlineExceeded("the client has not read the answer within 1 s")
 
-    async def _reflect(self, stream: Stream) -> None:
+    async def _reflect(self, stream: GrpcStream) -> None:
         async def requests() -> AsyncIterator[object]:
             with suppress(DecodeError, TimeoutError):
                 while (

@@ -25,7 +25,7 @@ from coterie.lowlevel import (
 )
 
 from ..catalog import services_of
-from ..dispatch import Dispatcher
+from ..dispatch import CallDispatcher
 from ..settings import ServiceSettings
 from ..spec import MethodSpec
 from ..versions import refer_to_other_versions
@@ -86,7 +86,7 @@ class ServiceRoutes:
             dispatcher = self._workflows.dispatcher
         else:
             await self._authorize(exchange, "call", method.target)
-            dispatcher = runtime.bindings[Dispatcher]
+            dispatcher = runtime.bindings[CallDispatcher]
         if exchange.method != "POST" and not (method.max_age_s and exchange.method in READS):
             await exchange.answer_other_method(
                 b"GET, HEAD, POST, OPTIONS" if method.max_age_s else b"POST, OPTIONS"
@@ -108,7 +108,7 @@ class ServiceRoutes:
                 await refer_to_other_versions(self._runtime, exchange.path, is_anonymous=True)
             raise
 
-    async def _call(self, exchange: Exchange, dispatcher: Dispatcher, method: MethodSpec) -> None:
+    async def _call(self, exchange: Exchange, dispatcher: CallDispatcher, method: MethodSpec) -> None:
         headers, guard = exchange.headers, exchange.guard
         timeout_s, metadata = timeout(headers, method, self._config), exchange.metadata or Metadata()
         if exchange.method in READS:  # Any web page can link here, so the call may have no effects.

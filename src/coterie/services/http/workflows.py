@@ -29,7 +29,7 @@ from coterie.lowlevel import (
 )
 
 from ..catalog import services_of
-from ..dispatch import Dispatcher
+from ..dispatch import CallDispatcher
 from ..settings import ServiceSettings
 from ..spec import MethodSpec, ServiceSpec, describe_method
 
@@ -167,7 +167,7 @@ class WorkflowServices:
         self._access = access
         self._workflows = {f"workflows/{name}": _latest(runtime.app, name).name for name in served}
         """The name of the version that each service stands for."""
-        self.dispatcher: Dispatcher = Dispatcher(
+        self.dispatcher: CallDispatcher = CallDispatcher(
             runtime.name,
             self.specs,
             {service: spec.cls() for service, spec in self.specs.items()},

@@ -4,6 +4,7 @@ from coterie.lowlevel import Rate
 
 from .balance import (
     Balancer,
+    BalancerTarget,
     ConsistentHash,
     LeastRequests,
     Load,
@@ -11,7 +12,6 @@ from .balance import (
     Local,
     PowerOfTwo,
     RoundRobin,
-    Target,
     Weighted,
 )
 from .breaker import Breaker, BreakerConfig, BreakerState
@@ -27,6 +27,7 @@ from .throttle import Throttle
 
 __all__ = [
     "Balancer",
+    "BalancerTarget",
     "Breaker",
     "BreakerConfig",
     "BreakerState",
@@ -49,7 +50,6 @@ __all__ = [
     "RetryBudget",
     "RetryBudgetConfig",
     "RoundRobin",
-    "Target",
     "Throttle",
     "Weighted",
     "idempotency_key",

@@ -21,6 +21,7 @@ from .latency import PeakEwma
 
 __all__ = [
     "Balancer",
+    "BalancerTarget",
     "ConsistentHash",
     "LeastRequests",
     "Load",
@@ -28,7 +29,6 @@ __all__ = [
     "Local",
     "PowerOfTwo",
     "RoundRobin",
-    "Target",
     "Weighted",
 ]
 
@@ -39,7 +39,7 @@ _COST_VALID_S = 0.05
 """How long the computed cost of a target is used, unless a call ends before."""
 
 
-class Target(msgspec.Struct, frozen=True):
+class BalancerTarget(msgspec.Struct, frozen=True):
     """Something that takes calls."""
 
     address: str
@@ -108,7 +108,7 @@ class Loads:
         age_s = now - self.of(address).since
         return 1.0 if age_s >= self._warm_s else max(age_s / self._warm_s, 0.1)
 
-    def cost(self, target: Target, now: float) -> float:
+    def cost(self, target: BalancerTarget, now: float) -> float:
         """Return the expected time of a further call: the latency of the target times its calls under way."""
         load = self._loads.get(target.address) or self.of(target.address)
         if now >= load.cost_until:
@@ -122,11 +122,11 @@ class Balancer(Protocol):
     """Chooses one of `targets`, which are never empty, by `chance` in [0, 1) and the `key` of the call."""
 
     def choose(
-        self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> Target: ...
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget: ...
 
 
-def two_of(targets: Sequence[Target], chance: float) -> tuple[Target, Target]:
+def two_of(targets: Sequence[BalancerTarget], chance: float) -> tuple[BalancerTarget, BalancerTarget]:
     """Return two different targets in random order, or the only one twice."""
     count = len(targets)
     if count == 1:
@@ -139,8 +139,8 @@ class PowerOfTwo(msgspec.Struct, frozen=True):
     """The one of two random targets that is expected to answer sooner. The default."""
 
     def choose(
-        self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> Target:
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget:
         one, other = two_of(targets, chance)
         return one if loads.cost(one, now) <= loads.cost(other, now) else other
 
@@ -149,8 +149,8 @@ class LeastRequests(msgspec.Struct, frozen=True):
     """The one of two random targets that has fewer calls under way."""
 
     def choose(
-        self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> Target:
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget:
         one, other = two_of(targets, chance)
         return one if loads.of(one.address).pending <= loads.of(other.address).pending else other
 
@@ -161,8 +161,8 @@ class RoundRobin(msgspec.Struct):
     _next: int = 0
 
     def choose(
-        self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> Target:
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget:
         self._next += 1
         return targets[self._next % len(targets)]
 
@@ -173,8 +173,8 @@ class Weighted(msgspec.Struct):
     _credit: dict[str, float] = msgspec.field(default_factory=dict)
 
     def choose(
-        self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> Target:
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget:
         credit = {target.address: self._credit.get(target.address, 0.0) + target.weight for target in targets}
         chosen = max(targets, key=lambda target: credit[target.address])
         credit[chosen.address] -= sum(target.weight for target in targets)
@@ -198,8 +198,8 @@ class ConsistentHash:
         self._owners: list[int] = []
 
     def choose(
-        self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> Target:
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget:
         addresses = tuple(target.address for target in targets)
         if addresses != self._built_for:
             self._build(addresses)
@@ -236,8 +236,8 @@ class Local(msgspec.Struct, frozen=True):
     least_share: float = 0.5
 
     def choose(
-        self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> Target:
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget:
         near = [target for target in targets if target.zone == self.zone]
         average = len(targets) / len({target.zone for target in targets})
         if len(near) < self.least_share * average or not near:

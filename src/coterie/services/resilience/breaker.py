@@ -20,7 +20,7 @@ import msgspec
 
 from coterie.lowlevel import Count, Range, Timeout, check_fields
 
-__all__ = ["Breaker", "BreakerConfig", "BreakerState", "Window"]
+__all__ = ["Breaker", "BreakerConfig", "BreakerState", "OutcomeWindow"]
 
 _SLICES = 10
 _ROUNDING_S = 1e-6
@@ -47,7 +47,7 @@ class BreakerConfig(msgspec.Struct, frozen=True, kw_only=True):
         check_fields(self, "a breaker")
 
 
-class Window:
+class OutcomeWindow:
     """Counts calls, failures and slow calls over the last `window_s` seconds, in ten slices."""
 
     __slots__ = ("_calls", "_current", "_failed", "_slice_s", "_slow", "calls", "failed", "slow")
@@ -121,7 +121,7 @@ class Breaker:
     def __init__(self, config: BreakerConfig | None = None) -> None:
         self._config = config or BreakerConfig()
         self._slow_s = self._config.slow_s
-        self.window: Window = Window(self._config.window_s)
+        self.window: OutcomeWindow = OutcomeWindow(self._config.window_s)
         self.state: BreakerState = BreakerState.CLOSED
         self._open_s = self._config.open_s
         self._opened_until = 0.0

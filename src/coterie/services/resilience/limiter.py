@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded
 from coterie.lowlevel import Range, Usage
 
-from .queue import AdmissionQueue, Priority, QueueConfig, Waiting
+from .queue import AdmissionQueue, Priority, QueueConfig, QueuedCall
 
 __all__ = ["Limiter", "check_limit"]
 
@@ -108,7 +108,7 @@ class Limiter:
             self._refuse(late)
         self._schedule()
 
-    def _refuse(self, place: Waiting[asyncio.Future[None]]) -> None:
+    def _refuse(self, place: QueuedCall[asyncio.Future[None]]) -> None:
         if not place.item.done():
             place.item.set_exception(self._refusal())
 

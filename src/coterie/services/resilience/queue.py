@@ -16,7 +16,7 @@ import msgspec
 
 from coterie.lowlevel import Range, Timeout, check_fields
 
-__all__ = ["AdmissionQueue", "Priority", "QueueConfig", "Waiting"]
+__all__ = ["AdmissionQueue", "Priority", "QueueConfig", "QueuedCall"]
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class QueueConfig(msgspec.Struct, frozen=True, kw_only=True):
         check_fields(self, "a queue")
 
 
-class Waiting(msgspec.Struct, Generic[T], eq=False):
+class QueuedCall(msgspec.Struct, Generic[T], eq=False):
     """A place in the queue; `gone` once the call was admitted, was refused, or has given up."""
 
     item: T
@@ -53,7 +53,7 @@ class AdmissionQueue(Generic[T]):
 
     def __init__(self, config: QueueConfig | None = None) -> None:
         self._config = config or QueueConfig()
-        self._levels: tuple[deque[Waiting[T]], ...] = tuple(deque() for _ in range(LEVELS))
+        self._levels: tuple[deque[QueuedCall[T]], ...] = tuple(deque() for _ in range(LEVELS))
         self._busy_since: float | None = None
         self._length = 0
 
@@ -65,7 +65,9 @@ class AdmissionQueue(Generic[T]):
         # The same sum as in `next_expiry`: a difference could be rounded to another moment.
         return self._busy_since is not None and now >= self._busy_since + self._config.interval_s
 
-    def add(self, item: T, priority: Priority, now: float) -> tuple[Waiting[T] | None, Waiting[T] | None]:
+    def add(
+        self, item: T, priority: Priority, now: float
+    ) -> tuple[QueuedCall[T] | None, QueuedCall[T] | None]:
         """Add a call. Return its place, or None if it is refused, and the place that it has displaced."""
         displaced = None
         if self._length >= self._config.length:
@@ -75,12 +77,12 @@ class AdmissionQueue(Generic[T]):
             self.leave(displaced)
         if self._busy_since is None:
             self._busy_since = now
-        place = Waiting(item, priority, now)
+        place = QueuedCall(item, priority, now)
         self._levels[priority].append(place)
         self._length += 1
         return place, displaced
 
-    def leave(self, place: Waiting[T]) -> None:
+    def leave(self, place: QueuedCall[T]) -> None:
         """Remove a call that has given up or was displaced. Does nothing if it is gone already."""
         if place.gone:
             return
@@ -89,7 +91,7 @@ class AdmissionQueue(Generic[T]):
         self._levels[place.priority].remove(place)
         self._check_empty()
 
-    def take(self, now: float) -> Waiting[T] | None:
+    def take(self, now: float) -> QueuedCall[T] | None:
         """Remove and return the call that goes next, or None. Call `expire` first."""
         newest = self.overloaded(now)
         for level in self._levels:
@@ -101,7 +103,7 @@ class AdmissionQueue(Generic[T]):
                 return place
         return None
 
-    def expire(self, now: float) -> list[Waiting[T]]:
+    def expire(self, now: float) -> list[QueuedCall[T]]:
         """Remove and return the calls that have waited for too long."""
         longest_s = self._config.target_s if self.overloaded(now) else self._config.interval_s
         expired = []
@@ -124,7 +126,7 @@ class AdmissionQueue(Generic[T]):
         overload = max(self._busy_since + self._config.interval_s, oldest + self._config.target_s)
         return min(overload, oldest + self._config.interval_s)
 
-    def _least_important_below(self, priority: Priority) -> Waiting[T] | None:
+    def _least_important_below(self, priority: Priority) -> QueuedCall[T] | None:
         for level in reversed(self._levels[priority + 1 :]):
             if level:
                 return level[-1]

@@ -24,7 +24,7 @@ from coterie._core.node import App
 from coterie.errors import InvalidArgument
 
 from ..review import review
-from ..review.compatibility import Change, Verdict, compare
+from ..review.compatibility import Compatibility, DeclarationChange, compare
 from .check_report import print_review
 
 __all__ = ["command", "old_program"]
@@ -83,8 +83,8 @@ def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
     sys.exit(0 if _all_compatible(changes) else 1)
 
 
-def _all_compatible(changes: list[Change]) -> bool:
-    return all(change.verdict is Verdict.COMPATIBLE for change in changes)
+def _all_compatible(changes: list[DeclarationChange]) -> bool:
+    return all(change.verdict is Compatibility.COMPATIBLE for change in changes)
 
 
 @contextlib.contextmanager

@@ -9,7 +9,7 @@ from typing import Any
 import click
 from rich.text import Text
 
-from coterie._core.cli.options import Command, as_json, epilog
+from coterie._core.cli.options import CommandWithExamples, as_json, epilog
 from coterie._core.cli.output import console, print_json, print_table
 from coterie.errors import InvalidArgument
 
@@ -35,7 +35,7 @@ def _options(options: dict[str, Any]) -> str:
 
 @click.command(
     "check-history",
-    cls=Command,
+    cls=CommandWithExamples,
     epilog=epilog(
         "coterie check-history history.jsonl --model register",
         "coterie check-history history.jsonl --model append -o isolation=serializable",

@@ -6,7 +6,7 @@ import click
 
 from coterie._core.cli.output import echo, print_json, visible
 
-from ..review import Finding, Review
+from ..review import DesignFinding, Review
 
 __all__ = ["print_review"]
 
@@ -51,7 +51,7 @@ def print_review(review: Review, *, as_json: bool) -> None:
         echo(visible(f"Not reviewed, for lack of source: {', '.join(review.unread)}."))
 
 
-def _facts(finding: Finding) -> dict[str, object]:
+def _facts(finding: DesignFinding) -> dict[str, object]:
     file, _, line = str(finding.place).rpartition(":")
     return {
         "rule": finding.rule,

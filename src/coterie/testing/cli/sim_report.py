@@ -20,7 +20,7 @@ from coterie._core.cli.output import console, print_json, print_styled
 from ..simulation import Result
 from ..simulation.diagram import render
 from ..simulation.errors import without_simulator
-from ..simulation.program import Campaign, Finding, Progress, Trial
+from ..simulation.program import Campaign, CampaignProgress, ShrunkFailure, Trial
 from ..simulation.universes.shrink import runs_of
 
 __all__ = ["JsonReport", "Report", "TextReport"]
@@ -66,10 +66,10 @@ class TextReport:
             task = self._bar.tasks[0]
             print_styled(f"{task.description}: {completed:,} of {task.total:,}, {facts}")
 
-    def exploring(self, progress: Progress) -> contextlib.AbstractContextManager[None]:
+    def exploring(self, progress: CampaignProgress) -> contextlib.AbstractContextManager[None]:
         return self._progress("universes", progress.total)
 
-    def step(self, progress: Progress) -> None:
+    def step(self, progress: CampaignProgress) -> None:
         fired = sum(progress.faults.values())
         facts = f"{progress.rate:.1f}/s, {fired} faults of {len(progress.faults)} classes"
         self._update(progress.done, facts)
@@ -92,7 +92,7 @@ class TextReport:
             seed, promise = campaign.failing.seed, campaign.failing.promise
             print_styled(f"Universe {seed} has failed ({promise}). Looking for the faults that matter ...")
 
-    def finding(self, finding: Finding) -> None:
+    def finding(self, finding: ShrunkFailure) -> None:
         result = finding.result
         print_styled("")
         if result.verdict == "ok":
@@ -123,10 +123,10 @@ class JsonReport:
         self._trial = trial
         self._facts: dict[str, Any] = {}
 
-    def exploring(self, progress: Progress) -> contextlib.AbstractContextManager[None]:
+    def exploring(self, progress: CampaignProgress) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
-    def step(self, progress: Progress) -> None: ...
+    def step(self, progress: CampaignProgress) -> None: ...
 
     def shrinking(self, budget: int) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
@@ -161,7 +161,7 @@ class JsonReport:
         if campaign.failing is None:
             print_json(self._facts)
 
-    def finding(self, finding: Finding) -> None:
+    def finding(self, finding: ShrunkFailure) -> None:
         result = finding.result
         facts = {
             "seed": result.seed,
@@ -199,7 +199,7 @@ def _counts(what: str, counts: dict[str, int]) -> str:
     return f"{total:,} {what} ({counts.get('ok', 0):,} ok, {counts.get('unknown', 0):,} unknown)"
 
 
-def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator[str]:
+def _summary(progress: CampaignProgress, trial: Trial, *, interrupted: bool) -> Iterator[str]:
     of = f" of {progress.total:,}" if interrupted or progress.done < progress.total else ""
     yield (
         f"{progress.done:,}{of} universes, {progress.time_s / 3600:.2f} h of virtual time "
@@ -239,13 +239,13 @@ def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator
         yield f"universe {result.seed} could not be judged: {result.message}"
 
 
-def _verdict(progress: Progress) -> str:
+def _verdict(progress: CampaignProgress) -> str:
     if doubts := progress.doubts():
         return f"No promise was seen broken, but {', and '.join(doubts)}."
     return "Every promise was kept."
 
 
-def _parts(finding: Finding) -> Iterator[tuple[str, list[str]]]:
+def _parts(finding: ShrunkFailure) -> Iterator[tuple[str, list[str]]]:
     result = finding.result
     more = len(finding.first.fired) > len(result.fired)
     shrunk = f", of {len(finding.first.fired)} after {finding.runs} runs" if more else ""
@@ -279,7 +279,7 @@ def _writes(result: Result) -> list[dict[str, Any]]:
     return [{"at_s": round(event.time_s, 6), "host": event.host, **event.detail} for event in events]
 
 
-def save(target: str, trial: Trial, finding: Finding) -> dict[str, str]:
+def save(target: str, trial: Trial, finding: ShrunkFailure) -> dict[str, str]:
     """Keep the recipe and the diagram of a universe; return where they are, and how to run it again."""
     result = finding.result
     _FOLDER.mkdir(parents=True, exist_ok=True)

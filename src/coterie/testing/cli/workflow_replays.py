@@ -8,7 +8,7 @@ from typing import Annotated
 
 import click
 
-from coterie._core.cli.generator import Program, command
+from coterie._core.cli.generator import CliProgram, command
 from coterie._core.cli.options import as_json, engine_options
 from coterie._core.cli.output import echo, print_json, print_line, visible
 from coterie._core.gateway.admin.registry import Cli
@@ -29,7 +29,7 @@ _GOOD = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNIN
 
 @command("workflows export", (engine_options,), acts=True)
 def export(
-    program: Program,
+    program: CliProgram,
     paths: Paths = (),
     *,
     statuses: Statuses = (),
@@ -62,7 +62,7 @@ def export(
 
 
 @command("workflows replay", (as_json,))
-def replay(program: Program, files: Annotated[tuple[str, ...], Cli(metavar="FILE")]) -> None:
+def replay(program: CliProgram, files: Annotated[tuple[str, ...], Cli(metavar="FILE")]) -> None:
     """Show whether the code of TARGET could continue the runs in FILE. No step is done.
 
     Exits with 1 if it could not continue one: then declare a new version beside the old one.

@@ -5,7 +5,7 @@ A history is a sequence of records shaped like Jepsen's, from `Recorder` or a fi
 """
 
 from .jsonlines import decode_history, encode_history, merge_histories, read_history, write_history
-from .operations import NEVER, History, Interval, Operation
+from .operations import NEVER, History, HistoryRecord, Interval
 from .recorder import Recorder
 from .registry import MODELS, Model, check
 from .verdict import Verdict
@@ -14,9 +14,9 @@ __all__ = [
     "MODELS",
     "NEVER",
     "History",
+    "HistoryRecord",
     "Interval",
     "Model",
-    "Operation",
     "Recorder",
     "Verdict",
     "check",

@@ -1,4 +1,4 @@
-"""Histories as JSON lines: one record a line, the fields of `Operation`, others ignored."""
+"""Histories as JSON lines: one record a line, the fields of `HistoryRecord`, others ignored."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import msgspec
 
 from coterie.errors import InvalidArgument
 
-from .operations import History, Operation
+from .operations import History, HistoryRecord
 
 __all__ = ["decode_history", "encode_history", "merge_histories", "read_history", "write_history"]
 
@@ -20,7 +20,7 @@ _EXPECTED = (
     'expected an object such as {"process": 0, "type": "invoke", "f": "write", "key": "x", "value": 1,'
     ' "time": 1000}; type is invoke, ok, fail or info'
 )
-_decoder = msgspec.json.Decoder(Operation)
+_decoder = msgspec.json.Decoder(HistoryRecord)
 _encoder = msgspec.json.Encoder()
 
 
@@ -53,14 +53,14 @@ def decode_history(data: bytes | str, *, source: str = "history") -> History:
     return History(records, source=source, lines=[number for number, _ in numbered])
 
 
-def _decode_line(line: bytes, number: int, source: str) -> Operation:
+def _decode_line(line: bytes, number: int, source: str) -> HistoryRecord:
     try:
         return _decoder.decode(line)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgument(f"{source}, line {number}: {error}", hint=_EXPECTED) from error
 
 
-def encode_history(operations: Iterable[Operation]) -> bytes:
+def encode_history(operations: Iterable[HistoryRecord]) -> bytes:
     """Return the records as JSON lines. Raises `InvalidArgument` for a value that is not JSON."""
     lines = []
     for position, operation in enumerate(operations):
@@ -71,12 +71,12 @@ def encode_history(operations: Iterable[Operation]) -> bytes:
     return b"".join(line + b"\n" for line in lines)
 
 
-def write_history(path: str | Path, operations: Iterable[Operation]) -> None:
+def write_history(path: str | Path, operations: Iterable[HistoryRecord]) -> None:
     """Write the records to a file as JSON lines."""
     Path(path).write_bytes(encode_history(operations))
 
 
-def merge_histories(*histories: Iterable[Operation]) -> History:
+def merge_histories(*histories: Iterable[HistoryRecord]) -> History:
     """Return one history with all records sorted by `time`, for clients that recorded separately.
 
     Their clocks must agree. Operations of different processes that touch at one instant count as concurrent,
@@ -88,7 +88,7 @@ def merge_histories(*histories: Iterable[Operation]) -> History:
         raise InvalidArgument(
             "histories without times cannot be merged", hint="record the `time` of each operation, in ns"
         )
-    merged: list[Operation] = []
+    merged: list[HistoryRecord] = []
     moments: list[int] = []
     for _, instant in groupby(records, attrgetter("time")):
         ordered, ambiguous = _order(list(instant))
@@ -101,12 +101,12 @@ def merge_histories(*histories: Iterable[Operation]) -> History:
     return History(merged, source="merged history", moments=moments)
 
 
-def _order(records: list[Operation]) -> tuple[list[Operation], bool]:
+def _order(records: list[HistoryRecord]) -> tuple[list[HistoryRecord], bool]:
     """Order the records of one instant: each process keeps its own order, and begins before others end.
 
     Also returns whether no order does that, since several processes end one operation and begin another.
     """
-    waiting: dict[int | str, deque[Operation]] = {}
+    waiting: dict[int | str, deque[HistoryRecord]] = {}
     for record in records:
         waiting.setdefault(record.process, deque()).append(record)
     ambiguous = sum(len(mine) > 1 for mine in waiting.values()) > 1

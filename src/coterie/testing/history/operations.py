@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from coterie.errors import InvalidArgument
 
-__all__ = ["NEVER", "History", "Interval", "Operation", "Outcome", "RecordType"]
+__all__ = ["NEVER", "History", "HistoryRecord", "Interval", "Outcome", "RecordType"]
 
 RecordType = Literal["invoke", "ok", "fail", "info"]
 Outcome = Literal["ok", "fail", "unknown"]
@@ -26,7 +26,7 @@ NEVER = sys.maxsize
 """The end of an interval whose outcome is unknown: it may take effect at any later time."""
 
 
-class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """One record of a history: a process begins or ends an operation.
 
     `f` names what is done (`read`, `write`, `cas` ...), `key` what it is done to, and `value` is the
@@ -82,13 +82,13 @@ class History:
 
     def __init__(
         self,
-        operations: Iterable[Operation],
+        operations: Iterable[HistoryRecord],
         *,
         source: str = "history",
         lines: Sequence[int] | None = None,
         moments: Sequence[int] | None = None,
     ) -> None:
-        self.operations: tuple[Operation, ...] = tuple(operations)
+        self.operations: tuple[HistoryRecord, ...] = tuple(operations)
         self.source: str = source
         self.lines: Sequence[int] | None = lines
         self.moments: Sequence[int] | None = moments
@@ -97,7 +97,7 @@ class History:
     def __len__(self) -> int:
         return len(self.operations)
 
-    def __iter__(self) -> Iterator[Operation]:
+    def __iter__(self) -> Iterator[HistoryRecord]:
         return iter(self.operations)
 
     @property
@@ -190,7 +190,7 @@ _BACK = "time goes back from {before} to {now} ns"
 _SORT = "the order of the lines is the real-time order; merge_histories sorts records by time"
 
 
-def _interval(operations: Sequence[Operation], start: int, end: int | None) -> Interval:
+def _interval(operations: Sequence[HistoryRecord], start: int, end: int | None) -> Interval:
     begun = operations[start]
     at = begun.process, begun.f, begun.key, begun.value
     if end is None:
@@ -203,7 +203,7 @@ def _interval(operations: Sequence[Operation], start: int, end: int | None) -> I
     return Interval(*at, None, "unknown", start, NEVER, begun.time, done.time, done.error)
 
 
-def _name(operation: Operation) -> str:
+def _name(operation: HistoryRecord) -> str:
     return operation.f if operation.key is None else f"{operation.f} {show(operation.key)}"
 
 

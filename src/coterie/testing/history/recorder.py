@@ -8,7 +8,7 @@ from typing import Any
 
 from coterie.errors import CoterieError, InvalidArgument, Outcome, Overloaded
 
-from .operations import History, Operation, RecordType
+from .operations import History, HistoryRecord, RecordType
 
 __all__ = ["Recorder", "Running"]
 
@@ -25,8 +25,8 @@ class Recorder:
             raise InvalidArgument(f"limit is {limit}; expected at least 2 records")
         self._clock = clock
         self._limit = limit
-        self._records: list[Operation] = []
-        self._open: dict[int | str, Operation] = {}
+        self._records: list[HistoryRecord] = []
+        self._open: dict[int | str, HistoryRecord] = {}
 
     def __len__(self) -> int:
         return len(self._records)
@@ -46,7 +46,7 @@ class Recorder:
             )
         if len(self._records) + len(self._open) + 2 > self._limit:
             raise Overloaded(f"the history is full: {self._limit} records")
-        record = Operation(process=process, type="invoke", f=f, key=key, value=value, time=self._clock())
+        record = HistoryRecord(process=process, type="invoke", f=f, key=key, value=value, time=self._clock())
         self._open[process] = record
         self._records.append(record)
 
@@ -86,7 +86,7 @@ class Recorder:
         if begun is None:
             raise InvalidArgument(f"process {process!r} completes an operation that it did not invoke")
         self._records.append(
-            Operation(
+            HistoryRecord(
                 process=process,
                 type=type_,
                 f=begun.f,

@@ -24,7 +24,7 @@ from .checkers.sets import check_set
 from .checkers.topics import check_topic
 from .checkers.workflows import check_workflow
 from .evidence import Evidence
-from .operations import History, Operation
+from .operations import History, HistoryRecord
 from .verdict import Verdict, inconclusive
 
 __all__ = ["MODELS", "Model", "check"]
@@ -128,7 +128,7 @@ MODELS: Mapping[str, Model] = MappingProxyType({model.name: model for model in _
 """All the models by name."""
 
 
-def check(history: History | Iterable[Operation], model: str, **options: Any) -> Verdict:
+def check(history: History | Iterable[HistoryRecord], model: str, **options: Any) -> Verdict:
     """Return whether the history keeps what `model` promises.
 
     A history in which nothing was read, or nothing was changed, is inconclusive.

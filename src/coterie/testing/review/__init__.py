@@ -12,20 +12,20 @@ from coterie._core.kernel import NodeConfig
 from coterie._core.node import App
 
 from .engine import look_at_engine
-from .findings import Finding
+from .findings import DesignFinding
 from .mistakes import RULES
-from .program import Program
-from .questions import Answer, answers
+from .program import ReviewedProgram
+from .questions import DesignAnswer, answers
 
-__all__ = ["Answer", "Finding", "Review", "review"]
+__all__ = ["DesignAnswer", "DesignFinding", "Review", "review"]
 
 
 class Review(NamedTuple):
     """What a review says about a program."""
 
-    answers: list[Answer]
-    findings: list[Finding]
-    silenced: list[Finding]
+    answers: list[DesignAnswer]
+    findings: list[DesignFinding]
+    silenced: list[DesignFinding]
     unread: list[str]
     """The parts whose source was not found, so that their mistakes were not looked for."""
 
@@ -33,8 +33,8 @@ class Review(NamedTuple):
 async def review(app: App, config: NodeConfig) -> Review:
     """Review an app with its settings. An engine on a server is asked what it guarantees, if it answers."""
     engine = await look_at_engine(config.store or config.engine_url(app.name))
-    program = Program(app, config, engine.store)
-    distinct: dict[object, Finding] = {}  # Many parts may share a helper.
+    program = ReviewedProgram(app, config, engine.store)
+    distinct: dict[object, DesignFinding] = {}  # Many parts may share a helper.
     rules = (*RULES, *(support.findings for support in program.supports))
     for finding in (each for rule in rules for each in rule(program)):
         distinct.setdefault((finding.place, finding.rule), finding)

@@ -12,10 +12,10 @@ from coterie._core.ports.codec import parts
 
 from .type_changes import unreadable
 
-__all__ = ["Change", "Verdict", "changes_of_type", "outline"]
+__all__ = ["Compatibility", "DeclarationChange", "changes_of_type", "outline"]
 
 
-class Verdict(enum.StrEnum):
+class Compatibility(enum.StrEnum):
     """What a change means while both versions run."""
 
     COMPATIBLE = "compatible"
@@ -25,33 +25,35 @@ class Verdict(enum.StrEnum):
     """The new version cannot read what the old one has written."""
 
 
-class Change(msgspec.Struct, frozen=True):
+class DeclarationChange(msgspec.Struct, frozen=True):
     """A difference between the declarations of two versions."""
 
-    verdict: Verdict
+    verdict: Compatibility
     what: str
     """What has changed: `Shop.buy(count)` or `the map 'stock'`."""
     reason: str
 
 
-def changes_of_type(what: str, old: Any, new: Any, further: str = "") -> Iterator[Change]:
+def changes_of_type(what: str, old: Any, new: Any, further: str = "") -> Iterator[DeclarationChange]:
     for problem in unreadable(new, old):
         hint = "declare something new beside it, and copy what is there"
-        yield Change(
-            Verdict.BREAKS, what, f"the new version cannot read what the old one writes: {problem}; {hint}"
+        yield DeclarationChange(
+            Compatibility.BREAKS,
+            what,
+            f"the new version cannot read what the old one writes: {problem}; {hint}",
         )
         return
     for problem in unreadable(old, new):
         hint = "first release a version that can read it and does not write it yet"
-        yield Change(
-            Verdict.TWO_STEPS,
+        yield DeclarationChange(
+            Compatibility.TWO_STEPS,
             what,
             f"the old version cannot read what the new one may write: {problem}; {hint}",
         )
         return
     if outline(old) != outline(new):
         reason = f"its type has changed, and each version reads what the other writes{further}"
-        yield Change(Verdict.COMPATIBLE, what, reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
 
 
 def outline(info: Any) -> list[tuple[str, str]]:

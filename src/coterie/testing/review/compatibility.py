@@ -12,14 +12,14 @@ from coterie._core.state.strong import StrongMap
 from coterie._core.work.schedules import Schedule
 from coterie._core.work.workflows import Output, Query, Queue, Signal, Workflow
 
-from .changes import Change, Verdict, changes_of_type, outline
+from .changes import Compatibility, DeclarationChange, changes_of_type, outline
 from .program import supports_for
 from .type_changes import unreadable
 
-__all__ = ["Change", "Verdict", "compare"]
+__all__ = ["Compatibility", "DeclarationChange", "compare"]
 
 
-def compare(old: App, new: App) -> list[Change]:
+def compare(old: App, new: App) -> list[DeclarationChange]:
     """Return what has changed from `old` to `new`, the worst first."""
     parts = (
         _names,
@@ -34,27 +34,27 @@ def compare(old: App, new: App) -> list[Change]:
         *(support.changes for support in supports_for(old, new)),
     )
     changes = [change for part in parts for change in part(old, new)]
-    order = list(Verdict)
+    order = list(Compatibility)
     return sorted(changes, key=lambda change: (-order.index(change.verdict), change.what))
 
 
-def _names(old: App, new: App) -> Iterator[Change]:
+def _names(old: App, new: App) -> Iterator[DeclarationChange]:
     if old.name != new.name:
         reason = f"it was {old.name!r}: the new version finds neither the old nodes nor their data"
-        yield Change(Verdict.BREAKS, f"the name of the app, {new.name!r}", reason)
+        yield DeclarationChange(Compatibility.BREAKS, f"the name of the app, {new.name!r}", reason)
 
 
-def _payload_codec(old: App, new: App) -> Iterator[Change]:
+def _payload_codec(old: App, new: App) -> Iterator[DeclarationChange]:
     if new.payload_hook.is_active and not old.payload_hook.is_active:
         reason = "it is new, and old nodes cannot read what new ones write: stop all old nodes first"
-        yield Change(Verdict.BREAKS, "the payload codec", reason)
+        yield DeclarationChange(Compatibility.BREAKS, "the payload codec", reason)
     elif old.payload_hook.is_active and not new.payload_hook.is_active:
-        yield Change(
-            Verdict.BREAKS, "the payload codec", "it is gone, so all that it has encoded is unreadable"
+        yield DeclarationChange(
+            Compatibility.BREAKS, "the payload codec", "it is gone, so all that it has encoded is unreadable"
         )
 
 
-def _maps(old: App, new: App) -> Iterator[Change]:
+def _maps(old: App, new: App) -> Iterator[DeclarationChange]:
     before, after = (
         {name: each.codec.info for name, each in app.declared(StrongMap).items()} for app in (old, new)
     )
@@ -62,19 +62,23 @@ def _maps(old: App, new: App) -> Iterator[Change]:
     yield from _stored("map", before, after, put)
 
 
-def _stored(kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: str = "") -> Iterator[Change]:
+def _stored(
+    kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: str = ""
+) -> Iterator[DeclarationChange]:
     """Compare things that keep values, given the types of the values by name."""
     for name in old.keys() | new.keys():
         what = f"the {kind} {name!r}"
         if name not in new:
-            yield Change(Verdict.COMPATIBLE, what, "it is gone; its data stays in the engine")
+            yield DeclarationChange(
+                Compatibility.COMPATIBLE, what, "it is gone; its data stays in the engine"
+            )
         elif name not in old:
-            yield Change(Verdict.COMPATIBLE, what, "it is new")
+            yield DeclarationChange(Compatibility.COMPATIBLE, what, "it is new")
         else:
             yield from changes_of_type(what, old[name], new[name], further)
 
 
-def _functions(old: App, new: App) -> Iterator[Change]:
+def _functions(old: App, new: App) -> Iterator[DeclarationChange]:
     """Compare the functions that run on a schedule, or on a leader."""
     before, after = old.declared(Schedule), new.declared(Schedule)
     for had, has in (
@@ -84,53 +88,55 @@ def _functions(old: App, new: App) -> Iterator[Change]:
         for name in had ^ has:
             version, state = ("old", "gone") if name in had else ("new", "new")
             reason = f"it is {state}: until the end of the upgrade, the {version} nodes run it"
-            yield Change(Verdict.COMPATIBLE, f"the function {name!r}", reason)
+            yield DeclarationChange(Compatibility.COMPATIBLE, f"the function {name!r}", reason)
     for name in before.keys() & after.keys():
         one, other, what = before[name], after[name], f"the function {name!r}"
         if str(one.timing) != str(other.timing):
             reason = "its schedule has changed: until the end of the upgrade, it runs at the times of both"
-            yield Change(Verdict.COMPATIBLE, what, reason)
+            yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
         if one.policy != other.policy:
             reason = "its policy has changed: until the end of the upgrade, it depends on the node"
-            yield Change(Verdict.COMPATIBLE, what, reason)
+            yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
 
 
-def _workflows(old: App, new: App) -> Iterator[Change]:
+def _workflows(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in old.declared(Workflow).keys() - new.declared(Workflow).keys():
         version = name if "@" in name else f"{name}@1"
         reason = (
             "its runs under way need it: first release a version that starts none, and remove it when the "
             f"last one has ended: `coterie workflows TARGET --workflow {version}` lists them"
         )
-        yield Change(Verdict.TWO_STEPS, f"the {old.declared(Workflow)[name].kind} {name!r}", reason)
+        yield DeclarationChange(
+            Compatibility.TWO_STEPS, f"the {old.declared(Workflow)[name].kind} {name!r}", reason
+        )
     for name in new.declared(Workflow).keys() - old.declared(Workflow).keys():
         what = f"the {new.declared(Workflow)[name].kind} {name!r}"
-        yield Change(Verdict.COMPATIBLE, what, "it is new: only new nodes run it")
+        yield DeclarationChange(Compatibility.COMPATIBLE, what, "it is new: only new nodes run it")
     for name in old.declared(Workflow).keys() & new.declared(Workflow).keys():
         what = f"the {new.declared(Workflow)[name].kind} {name!r}"
         yield from _workflow(what, old.declared(Workflow)[name], new.declared(Workflow)[name])
 
 
-def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> Iterator[Change]:
+def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> Iterator[DeclarationChange]:
     for patch in sorted(set(old.patches) - set(new.patches)):
         reason = f"the patch {patch!r} is gone: remove it when the last run has ended that began with it"
-        yield Change(Verdict.TWO_STEPS, what, reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     if problem := next(unreadable(new.arguments.info, old.arguments.info), ""):
         beside = f"declare the new one beside it: @app.{new.kind}(name={old.base!r}, version=...)"
         reason = f"the new version cannot go on with runs of the old one: {problem}; {beside}"
-        yield Change(Verdict.BREAKS, what, reason)
+        yield DeclarationChange(Compatibility.BREAKS, what, reason)
     elif outline(old.arguments.info) != outline(new.arguments.info) or set(new.patches) - set(old.patches):
         reason = "its parameters or patches have changed: old nodes leave runs of the new version to new ones"
-        yield Change(Verdict.COMPATIBLE, what, reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
     yield from changes_of_type(f"the result of {what}", old.result.info, new.result.info)
 
 
-def _signals_and_queries(old: App, new: App) -> Iterator[Change]:
+def _signals_and_queries(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in old.declared(Signal).keys() - new.declared(Signal).keys():
         reason = "runs under way may wait for it: remove it when the last one has ended"
-        yield Change(Verdict.TWO_STEPS, f"the signal {name!r}", reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, f"the signal {name!r}", reason)
     for name in new.declared(Signal).keys() - old.declared(Signal).keys():
-        yield Change(Verdict.COMPATIBLE, f"the signal {name!r}", "it is new")
+        yield DeclarationChange(Compatibility.COMPATIBLE, f"the signal {name!r}", "it is new")
     for name in old.declared(Signal).keys() & new.declared(Signal).keys():
         before, after = old.declared(Signal)[name].codec.info, new.declared(Signal)[name].codec.info
         yield from changes_of_type(f"the signal {name!r}", before, after)
@@ -144,37 +150,41 @@ def _signals_and_queries(old: App, new: App) -> Iterator[Change]:
     yield from _stored("output", shown, shows)
 
 
-def _queues(old: App, new: App) -> Iterator[Change]:
+def _queues(old: App, new: App) -> Iterator[DeclarationChange]:
     before, after = (app.declared(Queue) for app in (old, new))
     for name in before.keys() - after.keys():
         reason = "runs may wait in it: first release a version that starts none in it, then remove it"
-        yield Change(Verdict.TWO_STEPS, f"the queue {name!r}", reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, f"the queue {name!r}", reason)
     for name in after.keys() - before.keys():
-        yield Change(Verdict.COMPATIBLE, f"the queue {name!r}", "it is new: only new nodes take runs from it")
+        yield DeclarationChange(
+            Compatibility.COMPATIBLE, f"the queue {name!r}", "it is new: only new nodes take runs from it"
+        )
     for name in before.keys() & after.keys():
         if vars(before[name]) != vars(after[name]):
             reason = "its limits have changed: until the end of the upgrade, each version goes by its own"
-            yield Change(Verdict.COMPATIBLE, f"the queue {name!r}", reason)
+            yield DeclarationChange(Compatibility.COMPATIBLE, f"the queue {name!r}", reason)
 
 
-def _locks(old: App, new: App) -> Iterator[Change]:
+def _locks(old: App, new: App) -> Iterator[DeclarationChange]:
     """Compare the locks that both versions name when they are imported."""
     for name in old.state(NamedLocks).keys() - new.state(NamedLocks).keys():
         reason = (
             "new nodes do not wait for it while old ones hold it: first release a version that takes both"
         )
-        yield Change(Verdict.TWO_STEPS, f"the {name}", reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, f"the {name}", reason)
     for name in new.state(NamedLocks).keys() - old.state(NamedLocks).keys():
-        yield Change(Verdict.COMPATIBLE, f"the {name}", "it is new: old nodes do not wait for it")
+        yield DeclarationChange(
+            Compatibility.COMPATIBLE, f"the {name}", "it is new: old nodes do not wait for it"
+        )
     for name in old.state(NamedLocks).keys() & new.state(NamedLocks).keys():
         before, after = (getattr(app.state(NamedLocks)[name], "places", None) for app in (old, new))
         if before != after:
             reason = f"each version goes by its own number of places, {before} and {after}"
-            yield Change(Verdict.COMPATIBLE, f"the {name}", reason)
+            yield DeclarationChange(Compatibility.COMPATIBLE, f"the {name}", reason)
 
 
-def _errors(old: App, new: App) -> Iterator[Change]:
+def _errors(old: App, new: App) -> Iterator[DeclarationChange]:
     before, after = ({name for name, _, _ in app.errors.declared()} for app in (old, new))
     for name in before ^ after:
         reason = "callers of the other version get it as a `RemoteError`"
-        yield Change(Verdict.COMPATIBLE, f"the error {name}", reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, f"the error {name}", reason)

@@ -10,9 +10,9 @@ from coterie._core.engines import configurations, find_storage, load_reference
 from coterie._core.node import open_engine
 from coterie._core.ports import StoreGuarantees, mask_url
 from coterie._core.ports.engine import DescribeEngine
-from coterie._core.ports.guarantees import Scope
+from coterie._core.ports.guarantees import SharingScope
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie._core.ports.usage import Connections
+from coterie._core.ports.usage import ConnectionUsage
 from coterie.errors import CoterieError
 
 __all__ = ["EngineFacts", "look_at_engine"]
@@ -24,7 +24,7 @@ class EngineFacts(NamedTuple):
     """What the engine guarantees, or else the `trouble` that kept it from saying so."""
 
     store: StoreGuarantees | None = None
-    connections: Connections | None = None
+    connections: ConnectionUsage | None = None
     trouble: str = ""
 
 
@@ -33,7 +33,7 @@ async def look_at_engine(url: str) -> EngineFacts:
     kind = find_storage(url)
     for ports in configurations(kind).values():
         for each in ports:
-            if isinstance(each, StoreGuarantees) and each.scope < Scope.NETWORK:
+            if isinstance(each, StoreGuarantees) and each.scope < SharingScope.NETWORK:
                 return EngineFacts(each)
     try:
         async with AsyncExitStack() as stack, asyncio.timeout(_PATIENCE_S):

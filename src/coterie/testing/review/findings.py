@@ -1,4 +1,4 @@
-"""`Finding`: a mistake, its place and its remedy; and the comment that silences one."""
+"""`DesignFinding`: a mistake, its place and its remedy; and the comment that silences one."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import re
 from typing import NamedTuple
 
-__all__ = ["Finding", "Place"]
+__all__ = ["DesignFinding", "Place"]
 
 _COMMENT = re.compile(r"#\s*coterie:\s*ignore\[([^\]]*)\]([^#]*)")
 
@@ -24,7 +24,7 @@ class Place(NamedTuple):
         return f"{self.file if relative.startswith('..') else relative}:{self.line}"
 
 
-class Finding(NamedTuple):
+class DesignFinding(NamedTuple):
     """A mistake in the design of a program."""
 
     rule: str

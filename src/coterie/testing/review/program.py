@@ -21,17 +21,17 @@ from coterie._core.work.workflows import Task, Workflow, step
 from coterie.errors import CoterieError
 
 from ..extensions import modules_for
-from .changes import Change
-from .findings import Finding, Place
+from .changes import DeclarationChange
+from .findings import DesignFinding, Place
 from .source import Code, code_of, function_of, is_installed, is_ours, library_of
 
 __all__ = [
-    "ActorType",
     "Callee",
+    "DeclaredActor",
     "DeclaredPart",
     "Part",
     "Place",
-    "Program",
+    "ReviewedProgram",
     "Support",
     "Use",
     "catches_outages",
@@ -54,7 +54,7 @@ def catches_outages(code: Code, caught: ast.expr | None) -> bool:
     return caught is None or any(code.value_of(caught) is each for each in broad)
 
 
-class Method(Protocol):
+class DeclaredMethod(Protocol):
     """A method of a service or an actor."""
 
     @property
@@ -67,7 +67,7 @@ class Method(Protocol):
     def streaming(self) -> bool: ...
 
 
-class ActorType(NamedTuple):
+class DeclaredActor(NamedTuple):
     """The class of an actor, and whether the program says that its messages may run again from the top."""
 
     cls: type
@@ -77,7 +77,7 @@ class ActorType(NamedTuple):
 class Callee(NamedTuple):
     """A method of a service or an actor, as one client calls it."""
 
-    method: Method
+    method: DeclaredMethod
     runs: str
     """`here` for a service of this app, which each node calls in process; `actor`; or `elsewhere`."""
     attempts: int
@@ -143,7 +143,7 @@ class Part:
     timeout_s: float | None = None
     is_repeatable: bool = False
     """Whether the program says that it may run again from the top, with all its effects."""
-    method: Method | None = None
+    method: DeclaredMethod | None = None
     attempts: int = 1
     """How often its callers try it, unless their client has a policy of its own."""
     codes: list[Code] = field(default_factory=list)
@@ -175,15 +175,15 @@ class Support:
     batches: Sequence[tuple[type, str, str]] = ()
     """Classes of handles, each with a method for one item and the method for many."""
 
-    def actors(self, app: App) -> Mapping[str, ActorType]:
+    def actors(self, app: App) -> Mapping[str, DeclaredActor]:
         """Return the services that are types of actors, by name."""
         return {}
 
-    def parts(self, program: Program) -> Iterable[DeclaredPart]:
+    def parts(self, program: ReviewedProgram) -> Iterable[DeclaredPart]:
         """Return the functions of the program that the extension runs."""
         return ()
 
-    def callee(self, program: Program, target: object) -> Callee | None:
+    def callee(self, program: ReviewedProgram, target: object) -> Callee | None:
         """Return the remote method that a call of `target` reaches, if there is one."""
         return None
 
@@ -195,11 +195,11 @@ class Support:
         """Return whether the app keeps events in the engine's Log."""
         return False
 
-    def findings(self, program: Program) -> Iterable[Finding]:
+    def findings(self, program: ReviewedProgram) -> Iterable[DesignFinding]:
         """Return the mistakes that only a program with this extension can have."""
         return ()
 
-    def changes(self, old: App, new: App) -> Iterable[Change]:
+    def changes(self, old: App, new: App) -> Iterable[DeclarationChange]:
         """Return how the extension's declarations differ between two versions."""
         return ()
 
@@ -209,7 +209,7 @@ def supports_for(*apps: App) -> list[Support]:
     return [module.SUPPORT for module in modules_for(f"{__package__}.extensions", *apps)]
 
 
-class Program:
+class ReviewedProgram:
     """An app with its settings. `store` is what its engine guarantees, if that is known."""
 
     def __init__(self, app: App, config: NodeConfig, store: StoreGuarantees | None) -> None:
@@ -217,7 +217,7 @@ class Program:
         self.config: NodeConfig = config
         self.store: StoreGuarantees | None = store
         self.supports: list[Support] = supports_for(app)
-        self.actors: dict[str, ActorType] = {}
+        self.actors: dict[str, DeclaredActor] = {}
         for support in self.supports:
             self.actors |= support.actors(app)
         self.parts: list[Part] = []

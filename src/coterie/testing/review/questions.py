@@ -17,17 +17,17 @@ from coterie._core.kernel.deadlines import deadline
 from coterie._core.kernel.executions import remember
 from coterie._core.kernel.telemetry import otlp
 from coterie._core.kernel.telemetry.tracing import is_tracing
-from coterie._core.ports.guarantees import Durability, Scope
+from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.state.strong import StrongMap
 from coterie._core.work.tables import BaseTables
 
-from ..declarations import Declared
+from ..declarations import SimulationDeclarations
 from .engine import EngineFacts
 from .mistakes.clocks import is_unique
-from .program import Part, Program, Use, catches_outages
-from .source import Instance, is_installed, library_of
+from .program import Part, ReviewedProgram, Use, catches_outages
+from .source import SelfPlaceholder, is_installed, library_of
 
-__all__ = ["Answer", "answers"]
+__all__ = ["DesignAnswer", "answers"]
 
 _UNKNOWN = "cannot tell"
 _NETWORK = {"ftplib", "http", "smtplib", "socket", "sqlite3", "_sqlite3", "subprocess", "urllib"}
@@ -42,7 +42,7 @@ _IN_A_PARTITION = {
 }
 
 
-class Answer(NamedTuple):
+class DesignAnswer(NamedTuple):
     """A question, a few words that answer it, and the facts behind them."""
 
     question: str
@@ -55,7 +55,7 @@ class Answer(NamedTuple):
 _Said = tuple[str, Iterable[str]]
 
 
-def answers(program: Program, engine: EngineFacts) -> list[Answer]:
+def answers(program: ReviewedProgram, engine: EngineFacts) -> list[DesignAnswer]:
     """Answer all questions."""
     missing = [f"the source of {each} was not found" for each in program.unread]
     said = {
@@ -85,12 +85,12 @@ def answers(program: Program, engine: EngineFacts) -> list[Answer]:
         ),
     }
     return [
-        Answer(question, answer, [*dict.fromkeys(facts)], "; ".join((unseen, *missing)))
+        DesignAnswer(question, answer, [*dict.fromkeys(facts)], "; ".join((unseen, *missing)))
         for question, ((answer, facts), unseen) in said.items()
     ]
 
 
-def _isolation(program: Program) -> _Said:
+def _isolation(program: ReviewedProgram) -> _Said:
     coupled = []
     for part, use in program.uses("method", "message"):
         if any(map(_is_caught, use.chain())):
@@ -116,12 +116,12 @@ def _within(use: Use, manager: object) -> Iterator[ast.expr]:
             yield from call.args
 
 
-def _single_point(program: Program, engine: EngineFacts) -> _Said:
+def _single_point(program: ReviewedProgram, engine: EngineFacts) -> _Said:
     if (store := engine.store) is None:
         return _UNKNOWN, [engine.trouble]
     has_topics = any(support.has_topics(program.app) for support in program.supports)
     log = ["the engine for events was not asked"] if program.config.events and has_topics else []
-    if store.scope < Scope.NETWORK:
+    if store.scope < SharingScope.NETWORK:
         return f"one {store.scope}", [f"{store.engine} keeps the state, so all nodes must share it", *log]
     if store.durability < Durability.MACHINE_LOSS:
         return "the engine", [f"{store.engine} does not outlive the loss of a machine", *store.notes, *log]
@@ -129,7 +129,7 @@ def _single_point(program: Program, engine: EngineFacts) -> _Said:
     return _UNKNOWN, [replicated, *store.notes, *log]
 
 
-def _repeats(program: Program) -> _Said:
+def _repeats(program: ReviewedProgram) -> _Said:
     retried = [part for part in program.parts if part.is_retried]
     doubts = [doubt for part in retried for doubt in _doubts(program, part)]
     facts = ["what tasks, steps, handlers, schedules and idempotent methods do through handles happens once"]
@@ -140,7 +140,7 @@ def _repeats(program: Program) -> _Said:
     return _UNKNOWN, [*facts, "no call of another system was found"] if retried else ["nothing is retried"]
 
 
-def _doubts(program: Program, part: Part) -> Iterator[str]:
+def _doubts(program: ReviewedProgram, part: Part) -> Iterator[str]:
     """Yield the first effect of a part, or of the methods that it calls, which Coterie cannot make once."""
     reached = [part]
     for each in reached:
@@ -165,7 +165,7 @@ def _may_leave(use: Use) -> bool:
         return use.callee.runs == "elsewhere" and not use.callee.method.idempotent
     if use.target is None:  # What only works on a local value, as `name.title()` does, is no doubt.
         root, *path = ast.unparse(use.function).split(".")
-        is_of_self = isinstance(use.code.value_of(ast.Name(root)), Instance) and path[:1] != ["state"]
+        is_of_self = isinstance(use.code.value_of(ast.Name(root)), SelfPlaceholder) and path[:1] != ["state"]
         is_shared = root.isidentifier() and (is_of_self or not use.code.is_local(root))
         return is_shared or isinstance(use.around[0], ast.Await)
     library = library_of(use.target)
@@ -174,7 +174,7 @@ def _may_leave(use: Use) -> bool:
     return is_installed(library)
 
 
-def _deadlines(program: Program) -> _Said:
+def _deadlines(program: ReviewedProgram) -> _Said:
     cut, open_ended = [], []
     for part, use in program.uses():
         inner_s = use.callee.timeout_s if use.callee else None
@@ -193,7 +193,7 @@ def _deadlines(program: Program) -> _Said:
     return "no" if cut else _UNKNOWN, [*cut, *open_ended, inherited]
 
 
-def _fallbacks(program: Program) -> _Said:
+def _fallbacks(program: ReviewedProgram) -> _Said:
     calls = [(part, use, callee) for part, use, callee in program.calls() if not callee.has_fallback]
     if not calls:
         return _UNKNOWN, ["no part calls a service or an actor without one"]
@@ -202,7 +202,7 @@ def _fallbacks(program: Program) -> _Said:
     ]
 
 
-def _monitoring(program: Program) -> _Said:
+def _monitoring(program: ReviewedProgram) -> _Said:
     config = program.config
     is_served, is_pushed, is_traced = config.http != "off", otlp.wanted(), is_tracing()
     metrics = "metrics are at /metrics of each node"
@@ -216,7 +216,7 @@ def _monitoring(program: Program) -> _Said:
 def _capacity(engine: EngineFacts) -> _Said:
     if engine.store is None:
         return _UNKNOWN, [engine.trouble]
-    if engine.store.scope < Scope.NETWORK:
+    if engine.store.scope < SharingScope.NETWORK:
         return f"those of one {engine.store.scope}", [f"{engine.store.engine} is embedded"]
     if engine.connections is None:
         return _UNKNOWN, [f"{engine.store.engine} names no limit; measure it under your load"]
@@ -227,7 +227,7 @@ def _capacity(engine: EngineFacts) -> _Said:
     ]
 
 
-def _partitions(program: Program) -> _Said:
+def _partitions(program: ReviewedProgram) -> _Said:
     kinds = dict.fromkeys(program.app.declared(StrongMap), "strong")
     for support in program.supports:
         kinds |= support.maps(program.app)
@@ -237,11 +237,11 @@ def _partitions(program: Program) -> _Said:
     return counts or "there is none", told or ["the app declares no map"]
 
 
-def _simulated(program: Program) -> _Said:
+def _simulated(program: ReviewedProgram) -> _Said:
     app = program.app
     if app.presence.target.startswith("coterie.django"):
         return _UNKNOWN, ["only `manage.py coterie sim` loads the simulation.py of a Django project"]
-    own = app.state(Declared)
+    own = app.state(SimulationDeclarations)
     if not own.workloads:
         return "no", ["it declares no @sim.workload, so `coterie sim` has no users to try it with"]
     declared = f"workloads: {len(own.workloads)}, promises: {len(own.invariants) + len(own.goals)}"

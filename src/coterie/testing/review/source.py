@@ -22,7 +22,7 @@ from coterie.errors import CoterieError
 
 __all__ = [
     "Code",
-    "Instance",
+    "SelfPlaceholder",
     "code_of",
     "function_of",
     "is_installed",
@@ -151,7 +151,7 @@ class Code:
         return _OURS if library_of(maker) == "coterie" else None
 
 
-class Instance:
+class SelfPlaceholder:
     """Stands for `self` in the methods of a class."""
 
     def __init__(self, cls: type) -> None:
@@ -214,7 +214,7 @@ def library_of(value: object) -> str:
     if isinstance(value, partial):
         return library_of(value.func)
     owner = getattr(value, "__self__", None) if inspect.isroutine(value) else None
-    value = function_of(value) if owner is None or isinstance(owner, Instance | ModuleType) else owner
+    value = function_of(value) if owner is None or isinstance(owner, SelfPlaceholder | ModuleType) else owner
     named = value if inspect.isroutine(value) or isinstance(value, type) else type(value)
     return str(getattr(named, "__module__", "")).partition(".")[0]
 
@@ -273,7 +273,7 @@ def _walk(node: ast.AST, around: tuple[ast.AST, ...]) -> Iterator[tuple[ast.AST,
 
 
 def _attribute(owner: object, name: str) -> object:
-    if isinstance(owner, Instance):
+    if isinstance(owner, SelfPlaceholder):
         return owner.attribute(name)
     if owner is None or owner is _OURS or (name == "sync" and library_of(owner) == "coterie"):
         return owner

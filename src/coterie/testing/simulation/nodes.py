@@ -34,7 +34,7 @@ from .host.process import Process
 from .network.loop import SimulationLoop
 from .standin import StandIn
 
-__all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_edge", "run_node"]
+__all__ = ["WIRE_PORT", "HostWatcher", "connected", "load_app", "open_ports", "run_edge", "run_node"]
 
 WIRE_PORT = 7400
 DATA = "/simulated"
@@ -42,7 +42,7 @@ DATA = "/simulated"
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class HostWatcher:
     """What watches the app on one host."""
 
     ports: Callable[[Ports], Ports] = lambda ports: ports
@@ -120,7 +120,7 @@ async def run_node(
     app: App | str,
     *,
     lease_s: float = 3.0,
-    watch: Watch | None = None,
+    watch: HostWatcher | None = None,
     edge_maps: str = "",
 ) -> None:
     """Run one node until it is told to stop, as `coterie run` does; start it again when it cannot start.
@@ -139,7 +139,7 @@ async def run_node(
         data=DATA,
         cluster_key=_CLUSTER_KEY,
     )
-    await _run(engine, loaded, config, watch or Watch())
+    await _run(engine, loaded, config, watch or HostWatcher())
 
 
 async def run_edge(
@@ -149,7 +149,7 @@ async def run_edge(
     sync: str,
     *,
     every_s: float = 0,
-    watch: Watch | None = None,
+    watch: HostWatcher | None = None,
 ) -> None:
     """Run an edge node of the hosts `centre`, as `coterie run --edge` does. It never talks to the engine.
 
@@ -159,10 +159,10 @@ async def run_edge(
     config = NodeConfig(name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", gossip_s=0)
     loaded = load_app(engine, app)
     extensions = settings_for(loaded, edge=urls, edge_token=_EDGE_TOKEN, sync=sync, sync_every_s=every_s)
-    await _run(None, loaded, replace(config, data=DATA, extensions=extensions), watch or Watch())
+    await _run(None, loaded, replace(config, data=DATA, extensions=extensions), watch or HostWatcher())
 
 
-async def _run(engine: StandIn | None, app: App, config: NodeConfig, watch: Watch) -> None:
+async def _run(engine: StandIn | None, app: App, config: NodeConfig, watch: HostWatcher) -> None:
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     while not stopping.is_set():
@@ -189,7 +189,7 @@ async def _run(engine: StandIn | None, app: App, config: NodeConfig, watch: Watc
 
 
 @asynccontextmanager
-async def _forgiving(watch: Watch) -> AsyncGenerator[None, None]:
+async def _forgiving(watch: HostWatcher) -> AsyncGenerator[None, None]:
     try:
         yield
     except Exception as error:
@@ -200,10 +200,10 @@ async def _forgiving(watch: Watch) -> AsyncGenerator[None, None]:
 
 @asynccontextmanager
 async def connected(
-    engine: StandIn, app: App | str, *, watch: Watch | None = None
+    engine: StandIn, app: App | str, *, watch: HostWatcher | None = None
 ) -> AsyncGenerator[App, None]:
     """Let the app's handles work in this block. The caller does not join the cluster."""
-    loaded, watch = load_app(engine, app), watch or Watch()
+    loaded, watch = load_app(engine, app), watch or HostWatcher()
     async with open_ports(engine) as ports:
         config = NodeConfig(name=socket.gethostname(), http="off", cluster_key=_CLUSTER_KEY)
         while True:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from .universes.decorator import OPTIONS, Options, UniverseFailed
+from .universes.decorator import OPTIONS, PytestOptions, UniverseFailed
 
 __all__ = ["pytest_addoption", "pytest_runtest_call", "pytest_runtest_makereport"]
 
@@ -62,7 +62,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, Any]:
     """Pass the options of the command line to tests in universes."""
     config = item.config
     token = OPTIONS.set(
-        Options(
+        PytestOptions(
             test=item.nodeid,
             universes=config.getoption("universes"),
             seed=config.getoption("universe_seed"),

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
-__all__ = ["Event", "Trace"]
+__all__ = ["Trace", "TraceEvent"]
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class TraceEvent:
     """Something that happened: for diagrams and for finding where two runs part."""
 
     time_s: float
@@ -37,18 +37,18 @@ class Trace:
     def __init__(self, keep: int = 0) -> None:
         self.hash: int = 0
         self.recording: bool = keep > 0
-        self.events: deque[Event] = deque(maxlen=keep or None)
+        self.events: deque[TraceEvent] = deque(maxlen=keep or None)
 
     def mark(self, time_s: float, host: str, kind: str, **detail: Any) -> None:
         """Mix in an event, and keep it when the trace is recorded. Details do not enter the hash."""
         self.hash = hash((self.hash, time_s, crc32(host.encode()), crc32(kind.encode())))
         if self.recording:
-            self.events.append(Event(time_s, host, kind, detail))
+            self.events.append(TraceEvent(time_s, host, kind, detail))
 
     def note(self, time_s: float, host: str, kind: str, **detail: Any) -> None:
         """Keep an event without mixing it into the hash. On a hot path, check `recording` first."""
         if self.recording:
-            self.events.append(Event(time_s, host, kind, detail))
+            self.events.append(TraceEvent(time_s, host, kind, detail))
 
     def mix(self, number: float) -> None:
         """Mix in a number."""

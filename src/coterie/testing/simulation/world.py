@@ -30,10 +30,10 @@ from coterie.errors import InvalidArgument
 from .errors import ProcessFailed
 from .host.install import installed
 from .host.modules import PrivateModules
-from .host.process import Host, Main, Process, State, freeze
+from .host.process import Host, Main, Process, ProcessState, freeze
 from .host.seal import keeping_in
 from .host.sqlite_files import SqliteFiles
-from .loop.scope import Scope
+from .loop.scope import ProcessScope
 from .loop.tasks import pending_tasks
 from .network.fabric import Fabric
 from .network.links import Conditions, Cut
@@ -164,7 +164,7 @@ class World:
         host = self.host(name)
         self.note("kill", name)
         for process in host.running:
-            process.end(State.KILLED)
+            process.end(ProcessState.KILLED)
 
     def crash(self, name: str) -> None:
         """Cut the power of a host: peers hear nothing, and what was not synced may be lost."""
@@ -172,7 +172,7 @@ class World:
         self.note("crash", name)
         host.stack.lose_power()
         for process in host.running:
-            process.end(State.KILLED)
+            process.end(ProcessState.KILLED)
         host.disk.lose_power()
 
     def restart(self, name: str, *, path: Iterable[str] | None = None) -> None:
@@ -237,13 +237,13 @@ class World:
         for process in self.host(name).running:
             await asyncio.shield(process.ended)
 
-    def _exited(self, scope: Scope, error: BaseException) -> None:
+    def _exited(self, scope: ProcessScope, error: BaseException) -> None:
         """A process called `sys.exit`."""
         process = self.loop.environments[scope]
         if isinstance(process, Process):
             if not isinstance(error, SystemExit) or error.code not in {0, None}:
                 process.error = error
-            process.end(State.ENDED)
+            process.end(ProcessState.ENDED)
 
     # Clocks.
 

@@ -11,7 +11,7 @@ import pytest
 from lab import servers as lab
 from postgres_tools import QUICK, engine_at
 
-from coterie._core.engines.postgres.log import _APPEND, _APPEND_HERE, Append, pack_appends, pack_here
+from coterie._core.engines.postgres.log import _APPEND, _APPEND_HERE, PendingAppend, pack_appends, pack_here
 
 pytestmark = pytest.mark.servers("postgres")
 
@@ -61,21 +61,24 @@ async def database() -> AsyncIterator[Database]:
 
 
 async def test_appends_to_one_place_are_what_append_makes_of_them(database: Database) -> None:
-    async def append(*appends: Append) -> tuple[Any, ...]:
+    async def append(*appends: PendingAppend) -> tuple[Any, ...]:
         here = pack_here(appends)
         assert here is not None
         return await database.both((_APPEND_HERE, here), (_APPEND, pack_appends(appends)))
 
-    assert await append(Append("topic", 1, [b"a"])) == ([0], [0])
-    assert await append(Append("topic", 1, [b"b", b"c"]), Append("topic", 1, [b"d"])) == ([0], [1])
-    assert await append(Append("topic", 0, [b"e"])) == ([0], [0])
-    assert await append(Append("topic", 2, [b"f"])) == ([1], [2])
-    assert await append(Append("nothing", 0, [b"g"])) == ([1], [0])
+    assert await append(PendingAppend("topic", 1, [b"a"])) == ([0], [0])
+    assert await append(PendingAppend("topic", 1, [b"b", b"c"]), PendingAppend("topic", 1, [b"d"])) == (
+        [0],
+        [1],
+    )
+    assert await append(PendingAppend("topic", 0, [b"e"])) == ([0], [0])
+    assert await append(PendingAppend("topic", 2, [b"f"])) == ([1], [2])
+    assert await append(PendingAppend("nothing", 0, [b"g"])) == ([1], [0])
     before = await database.everything("short")
     assert before == await database.everything("general")
     assert [row["record"] for row in before["records"]] == [b"e", b"a", b"b", b"c", b"d"]
     for place in ("topic", "nothing"):
-        values = pack_here([Append(place, 1, [b"h"])])
+        values = pack_here([PendingAppend(place, 1, [b"h"])])
         assert values is not None
         with pytest.raises(asyncpg.PostgresError) as raised:
             await database.ask("short", _APPEND_HERE, values)
@@ -84,5 +87,5 @@ async def test_appends_to_one_place_are_what_append_makes_of_them(database: Data
 
 
 def test_appends_to_two_places_are_not_taken_for_one() -> None:
-    assert pack_here([Append("a", 0, []), Append("a", 1, [])]) is None
-    assert pack_here([Append("a", 0, []), Append("b", 0, [])]) is None
+    assert pack_here([PendingAppend("a", 0, []), PendingAppend("a", 1, [])]) is None
+    assert pack_here([PendingAppend("a", 0, []), PendingAppend("b", 0, [])]) is None

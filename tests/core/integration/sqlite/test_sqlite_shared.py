@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from sqlite_process import Process, processes
 
-from coterie._core.engines.sqlite.connection import Join, Notification, Submit, Subscribed
+from coterie._core.engines.sqlite.connection import JoinSession, Notification, Submit, Subscribed
 from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie._core.engines.sqlite.follower import Follower
 from coterie._core.engines.sqlite.notifier import Notifier
@@ -105,7 +105,7 @@ async def test_the_writer_says_from_when_on_it_tells_of_records(tmp_path: Path, 
     leader = await open_at(tmp_path / "a.db")
     await leader.log.create("t", 1)
     reader, writer = await asyncio.open_unix_connection(tmp_path / "a.db-writer.sock")
-    join = msgspec.msgpack.encode(Join("x"))
+    join = msgspec.msgpack.encode(JoinSession("x"))
     writer.write(struct.pack(">I", len(join)) + join)
     async with asyncio.timeout(300):
         answer = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big"))
@@ -178,10 +178,12 @@ async def test_garbage_on_the_socket_harms_nobody(tmp_path: Path, open_at: Open)
     chance = random.Random(4)
     encode = msgspec.msgpack.encode
     frames = [encode(Submit(1, 0, DoCommit(Commit((Put("stolen", b""),)))))]  # Nobody joined.
-    frames += [encode(Join("x")) + b"?", encode([9, 9]), encode({"a": 1}), b"", encode([1, 2])]
+    frames += [encode(JoinSession("x")) + b"?", encode([9, 9]), encode({"a": 1}), b"", encode([1, 2])]
     garbage = [struct.pack(">I", len(frame)) + frame for frame in frames]
     garbage.append(
-        b"".join(struct.pack(">I", len(f)) + f for f in (encode(Join("x")), encode(Submit(1, 0, Expire()))))
+        b"".join(
+            struct.pack(">I", len(f)) + f for f in (encode(JoinSession("x")), encode(Submit(1, 0, Expire())))
+        )
     )
     garbage += [b"\xff" * 8, b"GET / HTTP/1.1\r\n\r\n", *(chance.randbytes(200) for _ in range(20))]
     for data in garbage:

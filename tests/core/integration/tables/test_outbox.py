@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from coterie import receive
 from coterie._core.gateway.admin.diagnosis import Finding
 from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.node_requests import TIMEOUT_S
 from coterie._core.work.tables import TablesBlock, relay
 from coterie.errors import InvalidArgument, NotFound, TooLarge
 

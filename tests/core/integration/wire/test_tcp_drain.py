@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from wire_tools import Wires, call, eventually, framed, packed
 
-from coterie._core.engines.common.calls import Goodbye, Refused, Reply, Request
+from coterie._core.engines.common.calls import CallReply, CallRequest, Goodbye, Refusal
 from coterie._core.engines.tcp.messages import Ping, Pong, Reject, Welcome
 from coterie.errors import Outcome, Unavailable
 
@@ -20,25 +20,25 @@ LARGE = packed(b"x" * 1_000_000)
 async def test_draining_answers_what_was_accepted(wires: Wires) -> None:
     await wires.listen()
     raw, channel = await wires.raw(), wires.channel()
-    await raw.send(Request(1, "wait", None, ONE))
+    await raw.send(CallRequest(1, "wait", None, ONE))
     kept = asyncio.ensure_future(call(channel, "kept", "wait"))
     await eventually(lambda: wires.answers.started == 2)
     draining = asyncio.ensure_future(wires.listener.drain(20))
     assert await raw.receive() == Goodbye()
-    await raw.send(Request(2, "echo", None, ONE), Request(3, "count", None, ONE, None, 5), Goodbye())
-    assert await raw.receive() == Refused(2, "unavailable", "the node is draining")
-    assert await raw.receive() == Refused(3, "unavailable", "the node is draining")
+    await raw.send(CallRequest(2, "echo", None, ONE), CallRequest(3, "count", None, ONE, None, 5), Goodbye())
+    assert await raw.receive() == Refusal(2, "unavailable", "the node is draining")
+    assert await raw.receive() == Refusal(3, "unavailable", "the node is draining")
     late = await wires.raw()
-    await late.send(Request(4, "echo", None, ONE))
+    await late.send(CallRequest(4, "echo", None, ONE))
     assert await late.receive() == Goodbye()
-    assert await late.receive() == Refused(4, "unavailable", "the node is draining")
+    assert await late.receive() == Refusal(4, "unavailable", "the node is draining")
     await late.send(Goodbye())
     with pytest.raises(Unavailable, match="drain") as caught:
         await call(channel)
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert not draining.done()
     wires.answers.release.set()
-    assert await raw.receive() == Reply(1, ONE)
+    assert await raw.receive() == CallReply(1, ONE)
     assert await kept == "kept"
     assert await draining == 0
 
@@ -47,7 +47,7 @@ async def test_what_is_answered_at_the_last_moment_still_leaves(wires: Wires) ->
     """The reply is given to the socket before the connection is closed."""
     await wires.listen()
     raw = await wires.raw()
-    await raw.send(Request(1, "wait", None, ONE), Request(2, "wait", None, LARGE))
+    await raw.send(CallRequest(1, "wait", None, ONE), CallRequest(2, "wait", None, LARGE))
     await eventually(lambda: wires.answers.started == 2)
     draining = asyncio.ensure_future(wires.listener.drain(20))
     assert await raw.receive() == Goodbye()
@@ -55,7 +55,10 @@ async def test_what_is_answered_at_the_last_moment_still_leaves(wires: Wires) ->
     wires.answers.release.set()
     assert await draining == 0
     await wires.listener.close()
-    assert [m for m in await raw.rest() if isinstance(m, Reply)] == [Reply(1, ONE), Reply(2, LARGE)]
+    assert [m for m in await raw.rest() if isinstance(m, CallReply)] == [
+        CallReply(1, ONE),
+        CallReply(2, LARGE),
+    ]
 
 
 async def test_a_drain_waits_until_each_caller_knows(wires: Wires) -> None:
@@ -68,10 +71,10 @@ async def test_a_drain_waits_until_each_caller_knows(wires: Wires) -> None:
     await quick.send(Goodbye(), Ping())
     assert await quick.receive() == Pong()
     assert not draining.done()
-    await slow.send(Request(1, "echo", None, ONE), Goodbye())
+    await slow.send(CallRequest(1, "echo", None, ONE), Goodbye())
     assert await draining == 0
     await wires.listener.close()
-    assert await slow.rest() == [Refused(1, "unavailable", "the node is draining")]
+    assert await slow.rest() == [Refusal(1, "unavailable", "the node is draining")]
 
 
 async def test_a_caller_that_never_answers_does_not_hold_a_drain_up_beyond_its_time(wires: Wires) -> None:
@@ -96,9 +99,9 @@ async def test_a_drain_waits_for_the_proof_of_who_was_welcomed(
     assert isinstance(welcome, Welcome)
     draining = asyncio.ensure_future(wires.listener.drain(20))
     await eventually(lambda: wires.listener.draining)
-    await raw.send(handshake.receive(welcome), Request(1, "echo", None, ONE))  # type: ignore[arg-type]
+    await raw.send(handshake.receive(welcome), CallRequest(1, "echo", None, ONE))  # type: ignore[arg-type]
     assert await raw.receive() == Goodbye()
-    assert await raw.receive() == Refused(1, "unavailable", "the node is draining")
+    assert await raw.receive() == Refusal(1, "unavailable", "the node is draining")
     assert not draining.done()
     await raw.send(Goodbye())
     assert await draining == 0

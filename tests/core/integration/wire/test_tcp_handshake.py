@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from wire_tools import Raw, Wires, call, eventually, from_key, packed
 
-from coterie._core.engines.common.calls import Reply, Request
+from coterie._core.engines.common.calls import CallReply, CallRequest
 from coterie._core.engines.tcp._handshake import CallerHandshake, ListenerHandshake
 from coterie._core.engines.tcp.config import WireConfig
-from coterie._core.engines.tcp.messages import MAGIC, VERSION, Hello, Message, Proof, Reject, Welcome
+from coterie._core.engines.tcp.messages import MAGIC, VERSION, Hello, KeyProof, Message, Reject, Welcome
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 
 KEY = "a key of some length"
@@ -53,14 +53,14 @@ async def test_another_key_or_none(wires: Wires, listener: str, caller: str, say
 async def test_a_caller_that_skips_or_forges_the_proof(wires: Wires, proof: bytes) -> None:
     await wires.listen(cluster_key=KEY)
     raw = await wires.stranger()
-    await raw.send(Hello(MAGIC, VERSION, b"n" * 16), Proof(proof), Request(1, "echo", None, ONE))
+    await raw.send(Hello(MAGIC, VERSION, b"n" * 16), KeyProof(proof), CallRequest(1, "echo", None, ONE))
     assert isinstance(await raw.receive(), Welcome)
     assert await raw.receive() == Reject(
         "permission_denied", "the caller did not prove that it knows the cluster key"
     )
     assert await raw.receive() is None
     raw = await wires.stranger()
-    await raw.send(Hello(MAGIC, VERSION, b"n" * 16), Request(1, "echo", None, ONE))
+    await raw.send(Hello(MAGIC, VERSION, b"n" * 16), CallRequest(1, "echo", None, ONE))
     assert isinstance(await raw.receive(), Welcome)
     assert isinstance(await raw.receive(), Reject)
     assert wires.answers.started == 0
@@ -75,14 +75,14 @@ async def test_a_proof_cannot_be_replayed_or_reflected(wires: Wires) -> None:
     assert isinstance(welcome, Welcome)
     proof = handshake.receive(welcome)
     assert proof is not None
-    await first.send(proof, Request(1, "echo", None, ONE))
-    assert await first.receive() == Reply(1, ONE)
+    await first.send(proof, CallRequest(1, "echo", None, ONE))
+    assert await first.receive() == CallReply(1, ONE)
     for replayed in (True, False):
         raw = await wires.stranger()
         await raw.send(handshake.hello())
         welcome = await raw.receive()
         assert isinstance(welcome, Welcome)
-        await raw.send(proof if replayed else Proof(welcome.proof), Request(1, "echo", None, ONE))
+        await raw.send(proof if replayed else KeyProof(welcome.proof), CallRequest(1, "echo", None, ONE))
         assert isinstance(await raw.receive(), Reject)
 
 
@@ -96,8 +96,8 @@ async def test_a_handshake_cannot_be_relayed(wires: Wires) -> None:
     server.close()
     for source, target in ((caller, living), (living, caller), (caller, living)):
         await target.send(await source.receive())
-    await living.send(Request(1, "echo", None, ONE))
-    assert await living.receive() != Reply(1, ONE)
+    await living.send(CallRequest(1, "echo", None, ONE))
+    assert await living.receive() != CallReply(1, ONE)
 
 
 async def test_the_key_works_on_a_unix_socket(wires: Wires) -> None:
@@ -114,9 +114,9 @@ async def test_the_key_and_the_first_call_may_come_together(wires: Wires) -> Non
     proof = handshake.receive(await raw.receive())  # type: ignore[arg-type]
     assert proof is not None
     large = packed(b"x" * 100_000)
-    await raw.send(proof, Request(1, "echo", None, large))
+    await raw.send(proof, CallRequest(1, "echo", None, large))
     answer = await raw.receive()
-    assert answer == Reply(1, large)
+    assert answer == CallReply(1, large)
 
 
 def relay(caller: CallerHandshake, listener: ListenerHandshake) -> None:
@@ -179,7 +179,7 @@ class Deaf:
         ((Welcome(7, b"n" * 16, b""),), False, "version 7"),
         ((Welcome(VERSION, b"", b""),), False, "nonce"),
         ((Reject("protocol_error", "version 1 is not spoken here"),), True, "version 1 is not spoken here"),
-        ((Request(1, "echo", None, ONE),), False, "began with ReceivedRequest"),
+        ((CallRequest(1, "echo", None, ONE),), False, "began with ReceivedRequest"),
     ],
     ids=["silent", "closes", "version", "nonce", "reject", "request"],
 )

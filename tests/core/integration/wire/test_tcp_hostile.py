@@ -10,16 +10,16 @@ import pytest
 from wire_tools import Raw, Wires, call, eventually, framed, packed
 
 from coterie._core.engines.common.calls import (
+    CallReply,
+    CallRequest,
     Cancel,
     Credit,
     Datagram,
     End,
-    Failed,
+    ErrorReply,
     Goodbye,
-    Item,
-    Refused,
-    Reply,
-    Request,
+    Refusal,
+    StreamItem,
 )
 from coterie._core.engines.tcp.config import WireConfig
 from coterie._core.engines.tcp.messages import (
@@ -27,9 +27,9 @@ from coterie._core.engines.tcp.messages import (
     MAX_MESSAGES,
     VERSION,
     Hello,
+    KeyProof,
     Ping,
     Pong,
-    Proof,
     Reject,
     Welcome,
     encode,
@@ -82,11 +82,11 @@ async def test_garbage(wires: Wires, good: Any, data: bytes, greeted: bool) -> N
 
 
 BEFORE_THE_HELLO = [
-    Request(1, "echo", None, ONE),
-    Request(1, "count", None, ONE, None, 5),
+    CallRequest(1, "echo", None, ONE),
+    CallRequest(1, "count", None, ONE, None, 5),
     Datagram(b""),
     Ping(),
-    Proof(b""),
+    KeyProof(b""),
     Welcome(VERSION, b"n" * 16, b""),
     Cancel(1),
 ]
@@ -118,9 +118,11 @@ async def test_a_bad_hello(wires: Wires, good: Any, hello: Hello, why: str) -> N
 
 async def test_a_hello_may_have_fields_of_a_later_version(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
-    await raw.send(packed([[0, MAGIC, VERSION, b"n" * 16, {"more": True}]]), Request(1, "echo", None, ONE))
+    await raw.send(
+        packed([[0, MAGIC, VERSION, b"n" * 16, {"more": True}]]), CallRequest(1, "echo", None, ONE)
+    )
     assert isinstance(await raw.receive(), Welcome)
-    assert await raw.receive() == Reply(1, ONE)
+    assert await raw.receive() == CallReply(1, ONE)
 
 
 async def test_a_hello_larger_than_a_hello_is_refused_by_its_length(wires: Wires, good: Any) -> None:
@@ -132,11 +134,11 @@ async def test_a_hello_larger_than_a_hello_is_refused_by_its_length(wires: Wires
 UNEXPECTED = [
     Hello(MAGIC, VERSION, b"n" * 16),
     Welcome(VERSION, b"n" * 16, b""),
-    Proof(b""),
-    Reply(1, ONE),
-    Failed(1, "c", "m", "", "unknown", b"", ""),
-    Refused(1, "c", "m"),
-    Item(1, ONE),
+    KeyProof(b""),
+    CallReply(1, ONE),
+    ErrorReply(1, "c", "m", "", "unknown", b"", ""),
+    Refusal(1, "c", "m"),
+    StreamItem(1, ONE),
     End(1),
     Goodbye(),
 ]
@@ -179,8 +181,8 @@ MALFORMED = [
 @pytest.mark.parametrize("content", MALFORMED, ids=range(len(MALFORMED)))
 async def test_a_malformed_frame(wires: Wires, good: Any, content: bytes) -> None:
     raw = await wires.raw()
-    await raw.send(Request(1, "echo", None, ONE))
-    assert await raw.receive() == Reply(1, ONE)
+    await raw.send(CallRequest(1, "echo", None, ONE))
+    assert await raw.receive() == CallReply(1, ONE)
     await raw.send(content)
     assert (await reason(raw)).startswith("protocol_error: a malformed frame: ")
 
@@ -196,9 +198,9 @@ async def test_an_oversized_frame_is_refused_by_its_length(wires: Wires, good: A
 
 async def test_calls_before_the_malformed_frame_are_answered(wires: Wires, good: Any) -> None:
     raw = await wires.raw()
-    await raw.send(*(Request(index, "echo", None, ONE) for index in range(100)), b"\xc1")
+    await raw.send(*(CallRequest(index, "echo", None, ONE) for index in range(100)), b"\xc1")
     messages = await raw.rest()
-    assert messages[:100] == [Reply(index, ONE) for index in range(100)]
+    assert messages[:100] == [CallReply(index, ONE) for index in range(100)]
     assert isinstance(messages[100], Reject)
     assert len(messages) == 101
 
@@ -206,25 +208,25 @@ async def test_calls_before_the_malformed_frame_are_answered(wires: Wires, good:
 async def test_one_byte_at_a_time(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
     raw.writer.get_extra_info("socket").setsockopt(6, 1, 1)  # no delay
-    calls = [Request(number, "echo", None, ONE) for number in (1, 2)]
+    calls = [CallRequest(number, "echo", None, ONE) for number in (1, 2)]
     for byte in b"".join(map(framed, (Hello(MAGIC, VERSION, b"n" * 16), *calls))):
         await raw.write(bytes([byte]))
         await asyncio.sleep(0)
     assert isinstance(await raw.receive(), Welcome)
-    assert [await raw.receive(), await raw.receive()] == [Reply(1, ONE), Reply(2, ONE)]
+    assert [await raw.receive(), await raw.receive()] == [CallReply(1, ONE), CallReply(2, ONE)]
 
 
 async def test_everything_at_once(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
     hello = Hello(MAGIC, VERSION, b"n" * 16)
-    await raw.send(hello, *(Request(index, "echo", None, ONE) for index in range(1000)))
+    await raw.send(hello, *(CallRequest(index, "echo", None, ONE) for index in range(1000)))
     assert isinstance(await raw.receive(), Welcome)
-    assert [await raw.receive() for _ in range(1000)] == [Reply(index, ONE) for index in range(1000)]
+    assert [await raw.receive() for _ in range(1000)] == [CallReply(index, ONE) for index in range(1000)]
 
 
 async def test_an_id_that_is_under_way(wires: Wires, good: Any) -> None:
-    for second in (Request(1, "wait", None, ONE), Request(1, "count", None, ONE, None, 5)):
-        for first in (Request(1, "wait", None, ONE), Request(1, "endless", None, ONE, None, 1)):
+    for second in (CallRequest(1, "wait", None, ONE), CallRequest(1, "count", None, ONE, None, 5)):
+        for first in (CallRequest(1, "wait", None, ONE), CallRequest(1, "endless", None, ONE, None, 1)):
             raw = await wires.raw()
             await raw.send(first, second)
             assert "the call 1 is under way already" in await reason(raw)
@@ -232,16 +234,16 @@ async def test_an_id_that_is_under_way(wires: Wires, good: Any) -> None:
 
 async def test_what_ended_or_never_was_may_be_cancelled(wires: Wires, good: Any) -> None:
     raw = await wires.raw()
-    await raw.send(Request(1, "echo", None, ONE), Cancel(1), Cancel(77), Credit(1, 5), Credit(78, 5))
-    assert await raw.receive() == Reply(1, ONE)
-    await raw.send(Request(1, "echo", None, ONE))
-    assert await raw.receive() == Reply(1, ONE)
+    await raw.send(CallRequest(1, "echo", None, ONE), Cancel(1), Cancel(77), Credit(1, 5), Credit(78, 5))
+    assert await raw.receive() == CallReply(1, ONE)
+    await raw.send(CallRequest(1, "echo", None, ONE))
+    assert await raw.receive() == CallReply(1, ONE)
 
 
 @pytest.mark.parametrize("credit", [0, -1, -(2**63)])
 async def test_credit_below_one_lets_nothing_through(wires: Wires, good: Any, credit: int) -> None:
     raw = await wires.raw()
-    await raw.send(Request(1, "endless", None, ONE, None, credit), Credit(1, -5), Ping())
+    await raw.send(CallRequest(1, "endless", None, ONE, None, credit), Credit(1, -5), Ping())
     assert await raw.receive() == Pong()
     await raw.send(Ping())
     assert await raw.receive() == Pong()
@@ -251,7 +253,7 @@ async def test_credit_below_one_lets_nothing_through(wires: Wires, good: Any, cr
 @pytest.mark.parametrize("credit", [65, 2**63, 2**64 - 1])
 async def test_credit_above_the_limit_is_the_limit(wires: Wires, good: Any, credit: int) -> None:
     raw = await wires.raw()
-    for message in (Request(1, "endless", None, ONE, None, credit), Credit(1, credit)):
+    for message in (CallRequest(1, "endless", None, ONE, None, credit), Credit(1, credit)):
         await raw.send(message, Ping())
         assert await items_until_pong(raw) <= 64
         await raw.send(Ping())
@@ -261,7 +263,7 @@ async def test_credit_above_the_limit_is_the_limit(wires: Wires, good: Any, cred
 async def items_until_pong(raw: Raw) -> int:
     count = 0
     while (message := await raw.receive()) != Pong():
-        assert isinstance(message, Item)
+        assert isinstance(message, StreamItem)
         count += 1
     return count
 
@@ -273,23 +275,23 @@ NUMBERS = [0, -1, 2**31, 2**63 - 1, 2**63, 2**64 - 1, -(2**63)]
 async def test_any_number_as_an_id_or_a_timeout(wires: Wires, good: Any, number: int) -> None:
     raw = await wires.raw()
     for message in (
-        Request(number, "echo", None, ONE),
-        Request(1, "echo", number, ONE),
-        Request(2, "grow", number, ONE),
-        Request(number, "count", number, ONE, None, 5),
+        CallRequest(number, "echo", None, ONE),
+        CallRequest(1, "echo", number, ONE),
+        CallRequest(2, "grow", number, ONE),
+        CallRequest(number, "count", number, ONE, None, 5),
     ):
         await raw.send(message)
         answer = await raw.receive()
-        assert isinstance(answer, Reply | Failed | Refused | Item | Reject)
+        assert isinstance(answer, CallReply | ErrorReply | Refusal | StreamItem | Reject)
         if isinstance(answer, Reject):
             raw = await wires.raw()
 
 
 async def test_the_largest_float_as_a_timeout(wires: Wires, good: Any) -> None:
     raw = await wires.raw()
-    await raw.send(Request(1, "count", 1e308, ONE, None, 0))  # It waits for credit.
-    await raw.send(Request(2, "echo", None, ONE))
-    assert await raw.receive() == Reply(2, ONE)
+    await raw.send(CallRequest(1, "count", 1e308, ONE, None, 0))  # It waits for credit.
+    await raw.send(CallRequest(2, "echo", None, ONE))
+    assert await raw.receive() == CallReply(2, ONE)
 
 
 async def test_a_body_of_the_limit_arrives_and_one_above_does_not(wires: Wires, good: Any) -> None:
@@ -309,9 +311,9 @@ async def test_a_request_beyond_the_body_limit_but_within_the_frame(wires: Wires
     await wires.listen(max_body_bytes=1024)
     raw = await wires.raw()
     body = packed(b"x" * 2000)
-    await raw.send(Request(1, "echo", None, body), Ping())
+    await raw.send(CallRequest(1, "echo", None, body), Ping())
     answer = await raw.receive()
-    assert isinstance(answer, Failed)
+    assert isinstance(answer, ErrorReply)
     assert answer.code == "too_large"
     assert await raw.receive() == Pong()
 
@@ -319,16 +321,16 @@ async def test_a_request_beyond_the_body_limit_but_within_the_frame(wires: Wires
 async def test_many_calls_at_once_are_refused_beyond_the_limit(wires: Wires) -> None:
     await wires.listen(max_in_flight=10)
     raw = await wires.raw()
-    await raw.send(*(Request(index, "wait", None, ONE) for index in range(15)))
+    await raw.send(*(CallRequest(index, "wait", None, ONE) for index in range(15)))
     refused = [await raw.receive() for _ in range(5)]
     assert [(m.id, m.code) for m in refused] == [(i, "overloaded") for i in range(10, 15)]  # type: ignore[union-attr]
     assert wires.answers.started == 10
     wires.answers.release.set()
-    assert [await raw.receive() for _ in range(10)] == [Reply(index, ONE) for index in range(10)]
+    assert [await raw.receive() for _ in range(10)] == [CallReply(index, ONE) for index in range(10)]
 
 
 async def test_a_listener_that_breaks_the_protocol_is_left(wires: Wires) -> None:
-    answers = [b"\xc1", encode([Request(1, "echo", None, ONE)]), b"\x91\x92\x00\x00", b"x" * 5000]
+    answers = [b"\xc1", encode([CallRequest(1, "echo", None, ONE)]), b"\x91\x92\x00\x00", b"x" * 5000]
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         raw = Raw(reader, writer)
@@ -356,10 +358,10 @@ async def test_a_handler_whose_error_cannot_be_sent_is_still_answered(wires: Wir
     raw = await wires.raw()
     for text in ("a file \udcff", "x" * 20_000_000):
         wires.answers.error = text
-        await raw.send(Request(1, "error", None, ONE), Request(2, "error", None, ONE, None, 1))
+        await raw.send(CallRequest(1, "error", None, ONE), CallRequest(2, "error", None, ONE, None, 1))
         for id_ in (1, 2):
             answer = await raw.receive()
-            assert isinstance(answer, Failed)
+            assert isinstance(answer, ErrorReply)
             assert (answer.id, answer.code) == (id_, "remote_error")
             assert answer.message[:3] == text[:3]
 
@@ -390,7 +392,7 @@ async def test_the_text_of_a_refusal_is_escaped_for_the_caller(wires: Wires) -> 
 
     answers: list[Any] = [
         Welcome(VERSION, b"l" * 16, b""),
-        Refused(1, "unavailable", "go\naway\x1b[2J"),
+        Refusal(1, "unavailable", "go\naway\x1b[2J"),
         Reject("protocol_error", "go\naway\x1b[2J"),
     ]
     server = await asyncio.start_server(serve, "127.0.0.1", 0)

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from wire_tools import Raw, Wires, call, eventually, framed, packed
 
-from coterie._core.engines.common.calls import Failed, Item, Reply, Request
+from coterie._core.engines.common.calls import CallReply, CallRequest, ErrorReply, StreamItem
 from coterie._core.engines.tcp.messages import Ping, Pong, Reject
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
 
@@ -41,7 +41,7 @@ async def test_a_peer_that_never_proves_the_key_is_dropped(wires: Wires) -> None
 async def test_a_silent_peer_is_asked_and_dropped(wires: Wires) -> None:
     await wires.listen(keepalive_s=0.05)
     raw = await wires.raw()
-    await raw.send(Request(1, "wait", None, ONE))
+    await raw.send(CallRequest(1, "wait", None, ONE))
     assert await raw.receive() == Ping()
     assert await raw.receive() is None
     await eventually(lambda: wires.answers.cancelled == 1)
@@ -51,14 +51,14 @@ async def test_a_silent_peer_is_asked_and_dropped(wires: Wires) -> None:
 async def test_a_peer_that_answers_pings_is_kept(wires: Wires) -> None:
     await wires.listen(keepalive_s=0.2)
     raw = await wires.raw()
-    await raw.send(Request(1, "wait", None, ONE))
+    await raw.send(CallRequest(1, "wait", None, ONE))
     for _ in range(3):
         assert await raw.receive() == Ping()
         await raw.send(Pong())
     wires.answers.release.set()
     while (message := await raw.receive()) == Ping():
         await raw.send(Pong())
-    assert message == Reply(1, ONE)
+    assert message == CallReply(1, ONE)
 
 
 async def test_an_idle_channel_stays_connected(wires: Wires) -> None:
@@ -113,7 +113,8 @@ async def test_a_peer_that_vanishes_cancels_its_calls(wires: Wires) -> None:
     await wires.listen()
     raw = await wires.raw()
     await raw.send(
-        *(Request(index, "wait", None, ONE) for index in range(5)), Request(9, "endless", None, ONE, None, 1)
+        *(CallRequest(index, "wait", None, ONE) for index in range(5)),
+        CallRequest(9, "endless", None, ONE, None, 1),
     )
     await eventually(lambda: wires.listener.pending == 6)
     raw.vanish()
@@ -124,7 +125,7 @@ async def test_a_peer_that_vanishes_cancels_its_calls(wires: Wires) -> None:
 async def test_a_peer_that_shuts_its_sending_end_is_done(wires: Wires) -> None:
     await wires.listen()
     raw = await wires.raw()
-    await raw.send(Request(1, "wait", None, ONE))
+    await raw.send(CallRequest(1, "wait", None, ONE))
     await eventually(lambda: wires.answers.started == 1)
     raw.writer.write_eof()
     assert await raw.rest() == []
@@ -136,11 +137,11 @@ async def test_from_a_reader_that_stops_nothing_more_is_taken_and_then_it_is_dro
     channel = wires.channel()
     raw = await wires.raw()
     raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
-    await raw.send(*(Request(index, "grow", None, SIZE) for index in range(20)))
+    await raw.send(*(CallRequest(index, "grow", None, SIZE) for index in range(20)))
     await eventually(lambda: any(c.congested for c in wires.listener.connections))
     await round_trips(channel)
     before = wires.answers.started
-    raw.writer.write(b"".join(framed(Request(index, "echo", None, ONE)) for index in range(100, 200)))
+    raw.writer.write(b"".join(framed(CallRequest(index, "echo", None, ONE)) for index in range(100, 200)))
     await round_trips(channel)
     assert wires.answers.started == before + 20
     await eventually(lambda: len(wires.listener.connections) == 1)
@@ -154,9 +155,9 @@ async def test_replies_to_a_peer_that_never_reads_are_bounded(wires: Wires) -> N
     (connection,) = wires.listener.connections
     body = packed(b"x" * LARGE)
     for index in range(30):
-        await raw.send(Request(index, "wait", None, body))
+        await raw.send(CallRequest(index, "wait", None, body))
     for index in range(30, 40):
-        await raw.send(Request(index, "fail after", None, body))
+        await raw.send(CallRequest(index, "fail after", None, body))
     await eventually(lambda: wires.answers.started == 40)
     raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
     wires.answers.release.set()
@@ -165,13 +166,13 @@ async def test_replies_to_a_peer_that_never_reads_are_bounded(wires: Wires) -> N
     raw.writer.transport.resume_reading()  # type: ignore[attr-defined]
     answers = [cast("Any", await raw.receive()) for _ in range(40)]
     assert {answer.id for answer in answers} == set(range(40))
-    dropped = [answer for answer in answers if isinstance(answer, Failed) and answer.id < 30]
+    dropped = [answer for answer in answers if isinstance(answer, ErrorReply) and answer.id < 30]
     assert len(dropped) >= 15
     for answer in dropped:
         assert (answer.code, answer.outcome) == ("overloaded", "unknown")
         assert "wait for the caller to read" in answer.message
-    await raw.send(Request(50, "echo", None, ONE))
-    assert await raw.receive() == Reply(50, ONE)
+    await raw.send(CallRequest(50, "echo", None, ONE))
+    assert await raw.receive() == CallReply(50, ONE)
 
 
 async def test_streams_to_a_peer_that_reads_slowly_are_bounded(wires: Wires) -> None:
@@ -179,10 +180,10 @@ async def test_streams_to_a_peer_that_reads_slowly_are_bounded(wires: Wires) -> 
     await wires.listen(write_buffer_bytes=LARGE)
     raw = await wires.raw()
     (connection,) = wires.listener.connections
-    await raw.send(*(Request(index, "endless", None, SIZE, None, 64) for index in range(30)))
+    await raw.send(*(CallRequest(index, "endless", None, SIZE, None, 64) for index in range(30)))
     most = 0
     for _ in range(60):
-        assert isinstance(await raw.receive(), Item)
+        assert isinstance(await raw.receive(), StreamItem)
         most = max(most, connection.unread_bytes)
     assert LARGE <= most < 4 * LARGE
 
@@ -197,7 +198,7 @@ async def test_a_stream_to_a_reader_that_stops_waits_for_it(wires: Wires) -> Non
     await wires.listen(write_buffer_bytes=65536)
     raw = await wires.raw()
     raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
-    await raw.send(Request(1, "endless", None, SIZE, None, 64))
+    await raw.send(CallRequest(1, "endless", None, SIZE, None, 64))
     await eventually(lambda: wires.answers.produced)
     for _ in range(20):
         await asyncio.sleep(0.005)
@@ -205,7 +206,7 @@ async def test_a_stream_to_a_reader_that_stops_waits_for_it(wires: Wires) -> Non
     assert produced < 30, "it buffers megabytes for a peer that does not read"
     raw.writer.transport.resume_reading()  # type: ignore[attr-defined]
     for _ in range(10):
-        assert isinstance(await raw.receive(), Item)
+        assert isinstance(await raw.receive(), StreamItem)
 
 
 async def test_a_channel_does_not_send_to_a_listener_that_does_not_read(wires: Wires) -> None:
@@ -236,7 +237,7 @@ async def test_closing_is_not_held_up_by_a_peer_that_does_not_read(wires: Wires)
     await wires.listen(write_buffer_bytes=65536)
     raw = await wires.raw()
     raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
-    await raw.send(*(Request(index, "grow", None, SIZE) for index in range(20)))
+    await raw.send(*(CallRequest(index, "grow", None, SIZE) for index in range(20)))
     await eventually(lambda: any(c.congested for c in wires.listener.connections))
     async with asyncio.timeout(300):
         await wires.listener.close()
@@ -252,7 +253,7 @@ async def test_closing_is_not_held_up_by_a_peer_that_reads_a_little(wires: Wires
         for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):  # Little fits between the two.
             end.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, option, 16384)
     raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
-    await raw.send(*(Request(index, "grow", None, SIZE) for index in range(20)))
+    await raw.send(*(CallRequest(index, "grow", None, SIZE) for index in range(20)))
     await eventually(lambda: connection.congested)
     closing = asyncio.ensure_future(wires.listener.close())
     await eventually(lambda: connection.reason is not None)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from wire_tools import Pki, Wires, call, eventually, foreign_pki, from_key, packed
 
-from coterie._core.engines.common.calls import ReceivedRequest, Reply
+from coterie._core.engines.common.calls import CallReply, ReceivedRequest
 from coterie._core.engines.tcp import tls
 from coterie._core.engines.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
 from coterie._core.ports.system import SystemClock, SystemEntropy
@@ -63,7 +63,7 @@ async def test_a_caller_cannot_claim_an_identity(wires: Wires) -> None:
     await wires.listen()
     raw = await wires.raw()
     await raw.send(ReceivedRequest(1, "who", None, packed(0), identity="spiffe://coterie/app/shop/node/a"))
-    assert await raw.receive() == Reply(1, packed(""))
+    assert await raw.receive() == CallReply(1, packed(""))
 
 
 async def test_the_cluster_key_gives_certificates(wires: Wires) -> None:

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from itertools import count
 
 from coterie._core.kernel.detection.config import DetectionConfig
-from coterie._core.kernel.detection.gossip import Gossip, Send
-from coterie._core.kernel.detection.messages import State
+from coterie._core.kernel.detection.gossip import Gossip, OutgoingMessage
+from coterie._core.kernel.detection.messages import NodeHealth
 from coterie._core.kernel.detection.table import Known
 
 __all__ = ["Network", "name"]
@@ -42,9 +42,9 @@ class Network:
         self.latency_s: Callable[[str, str], float] = lambda sender, to: 0.001 + self.random.random() / 500
         self.sent: Counter[str] = Counter()
         self.largest = 0
-        self.heard: list[tuple[float, str, str, State | None]] = []
+        self.heard: list[tuple[float, str, str, NodeHealth | None]] = []
         """When which node changed its mind about whom."""
-        self.on_send: Callable[[float, str, Send], None] = lambda now, sender, send: None
+        self.on_send: Callable[[float, str, OutgoingMessage], None] = lambda now, sender, send: None
         self._events: list[tuple[float, int, str, object]] = []
         self._order = count()
         known = {name(i): Known(name(i), name(i), f"{name(i)}:1") for i in range(size)}
@@ -66,7 +66,7 @@ class Network:
     def _wake(self, id_: str, node: Gossip) -> None:
         heapq.heappush(self._events, (node.next_at, next(self._order), id_, None))
 
-    def send(self, sender: str, sends: Iterable[Send]) -> None:
+    def send(self, sender: str, sends: Iterable[OutgoingMessage]) -> None:
         for send in sends:
             self.sent[sender] += 1
             self.largest = max(self.largest, len(send.message.rumors) + len(send.message.loads))
@@ -116,10 +116,10 @@ class Network:
     def live(self) -> list[Gossip]:
         return [node for id_, node in self.nodes.items() if id_ not in self.down]
 
-    def all_say(self, about: str, *states: State | None) -> bool:
+    def all_say(self, about: str, *states: NodeHealth | None) -> bool:
         """Whether all live nodes but itself hold a node to be in one of these states."""
         return all(node.state(about) in states for node in self.live() if node.me.id != about)
 
     def blamed(self) -> set[str]:
         """Return who was suspected, or held to be dead, by anybody so far."""
-        return {about for _, _, about, state in self.heard if state in {State.SUSPECT, State.DEAD}}
+        return {about for _, _, about, state in self.heard if state in {NodeHealth.SUSPECT, NodeHealth.DEAD}}

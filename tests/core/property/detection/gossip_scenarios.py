@@ -8,7 +8,7 @@ from gossip_network import Network, name
 
 from coterie._core.kernel.detection.config import DetectionConfig
 from coterie._core.kernel.detection.gossip import Gossip
-from coterie._core.kernel.detection.messages import Heartbeat, Rumor, State
+from coterie._core.kernel.detection.messages import Heartbeat, NodeHealth, Rumor
 from coterie._core.kernel.detection.table import Known
 
 __all__ = [
@@ -28,13 +28,13 @@ DEFAULTS = DetectionConfig()
 def all_come_to_the_same_view(config: DetectionConfig, heard: list[Rumor]) -> None:
     """Whatever the order of the news."""
 
-    def view(order: list[Rumor]) -> dict[str, tuple[State, int]]:
+    def view(order: list[Rumor]) -> dict[str, tuple[NodeHealth, int]]:
         node = Gossip(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
         node.sync({id_: Known(id_, "x", "x:1") for id_ in "abcd"})
         for rumor in order:
             node.received(Heartbeat("c", (), (rumor,)), 0.0)
         return {
-            id_: (known.state, 0 if known.state is State.LEFT else known.incarnation)
+            id_: (known.state, 0 if known.state is NodeHealth.LEFT else known.incarnation)
             for id_, known in node.table.members.items()
         }
 
@@ -48,10 +48,12 @@ def a_death_is_noticed(config: DetectionConfig, size: int = 50, seed: int = 4) -
     network.run(3.0)
     network.kill(name(1))
     began = network.now
-    network.run(5.0, until=lambda: network.all_say(name(1), State.SUSPECT, State.DEAD))
+    network.run(5.0, until=lambda: network.all_say(name(1), NodeHealth.SUSPECT, NodeHealth.DEAD))
     assert network.now - began < 2.5
-    network.run(2.5 + 2 * config.suspicion_s(size)[0], until=lambda: network.all_say(name(1), State.DEAD))
-    assert network.all_say(name(1), State.DEAD)
+    network.run(
+        2.5 + 2 * config.suspicion_s(size)[0], until=lambda: network.all_say(name(1), NodeHealth.DEAD)
+    )
+    assert network.all_say(name(1), NodeHealth.DEAD)
     assert network.blamed() == {name(1)}
 
 
@@ -66,7 +68,7 @@ def slow_nodes_blame_nobody(config: DetectionConfig) -> None:
     network.latency_s = latency_s
     network.run(20.0)
     assert len(network.blamed() - slow) / (200 - len(slow)) < 0.01, "of the healthy nodes, in 40 periods"
-    assert not {about for _, _, about, state in network.heard if state is State.DEAD} - slow
+    assert not {about for _, _, about, state in network.heard if state is NodeHealth.DEAD} - slow
 
 
 def halves_find_together(config: DetectionConfig) -> None:
@@ -78,7 +80,7 @@ def halves_find_together(config: DetectionConfig) -> None:
 
     def apart() -> bool:
         return all(
-            node.state(id_) is State.DEAD
+            node.state(id_) is NodeHealth.DEAD
             for id_ in network.nodes
             for other, node in network.nodes.items()
             if (other in half) != (id_ in half)
@@ -87,8 +89,8 @@ def halves_find_together(config: DetectionConfig) -> None:
     network.run(30.0, until=apart)
     assert apart()
     network.cut = lambda sender, to: False
-    network.run(30.0, until=lambda: all(network.all_say(id_, State.ALIVE) for id_ in network.nodes))
-    assert all(network.all_say(id_, State.ALIVE) for id_ in network.nodes)
+    network.run(30.0, until=lambda: all(network.all_say(id_, NodeHealth.ALIVE) for id_ in network.nodes))
+    assert all(network.all_say(id_, NodeHealth.ALIVE) for id_ in network.nodes)
 
 
 def a_cut_link_is_no_death(config: DetectionConfig) -> None:
@@ -106,8 +108,8 @@ def the_pause_was_its_own(config: DetectionConfig) -> None:
     network.kill(name(2))
     network.run(4.0)
     network.resume(name(2))
-    network.run(10.0, until=lambda: network.all_say(name(2), State.ALIVE))
-    assert network.all_say(name(2), State.ALIVE)
+    network.run(10.0, until=lambda: network.all_say(name(2), NodeHealth.ALIVE))
+    assert network.all_say(name(2), NodeHealth.ALIVE)
     assert network.blamed() == {name(2)}
 
 
@@ -115,9 +117,9 @@ def a_sleeper_buries_nobody(config: DetectionConfig) -> None:
     """A suspicion that a node had when it was paused goes on from there: nobody could refute it to it."""
     node = Gossip(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
     node.sync({id_: Known(id_, "x", f"{id_}:1") for id_ in "abcd"})
-    node.received(Heartbeat("b", (), (Rumor("a", State.SUSPECT, 0, "b"),)), 0.1)
+    node.received(Heartbeat("b", (), (Rumor("a", NodeHealth.SUSPECT, 0, "b"),)), 0.1)
     node.tick(60.0)
-    assert node.state("a") is State.SUSPECT
+    assert node.state("a") is NodeHealth.SUSPECT
 
 
 def messages_stay_small(config: DetectionConfig) -> None:

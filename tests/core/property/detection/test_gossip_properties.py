@@ -20,14 +20,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie._core.kernel.detection.config import DetectionConfig
-from coterie._core.kernel.detection.messages import Rumor, State
+from coterie._core.kernel.detection.messages import NodeHealth, Rumor
 from coterie._core.kernel.detection.table import Known
 
 CONFIG = DetectionConfig()
 rumors = st.builds(
     Rumor,
     st.sampled_from("ab"),
-    st.sampled_from(State),
+    st.sampled_from(NodeHealth),
     st.integers(0, 3),
     st.sampled_from("cd"),
     st.just("x"),
@@ -47,7 +47,7 @@ def rounds_until_all_know(size: int, *, loss: float, seed: int) -> float:
     new = network.start(Known("new", "new", "new:1"))
     new.sync({name(0): network.nodes[name(0)].me})
     began = network.now
-    network.run(20, until=lambda: network.all_say("new", State.ALIVE, State.SUSPECT))
+    network.run(20, until=lambda: network.all_say("new", NodeHealth.ALIVE, NodeHealth.SUSPECT))
     return (network.now - began) / network.config.period_s
 
 

@@ -33,7 +33,7 @@ metadata = st.none() | st.builds(
     Metadata, texts, st.none() | texts, st.none() | st.binary(max_size=5), numbers
 )
 messages = st.one_of(
-    st.builds(calls.Request, ids, texts, times, bodies, metadata, st.none() | numbers),
+    st.builds(calls.CallRequest, ids, texts, times, bodies, metadata, st.none() | numbers),
     st.builds(calls.Cancel, ids),
     st.builds(calls.Credit, ids, numbers),
     st.builds(calls.Datagram, st.binary(max_size=10)),
@@ -41,7 +41,7 @@ messages = st.one_of(
     st.builds(m.Ping),
     st.builds(m.Pong),
     st.builds(m.Hello, texts, numbers, st.binary(max_size=17)),
-    st.builds(calls.Reply, ids, bodies),
+    st.builds(calls.CallReply, ids, bodies),
     st.builds(m.Reject, texts, texts),
 )
 sound = st.lists(messages, min_size=1, max_size=3).map(m.encode)

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 from seeds import few_or_all
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 pytestmark = pytest.mark.slow
 
 FILE = Path(__file__).parent / "leader_scenarios.py"
 
 
-def seeds(count: int) -> list[Request]:
-    return [Request(seed=seed) for seed in range(count)]
+def seeds(count: int) -> list[UniverseRequest]:
+    return [UniverseRequest(seed=seed) for seed in range(count)]
 
 
 def test_a_new_leader_leads_within_a_lease_and_a_fifth() -> None:

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 from lock_scenarios import MUTANTS
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 pytestmark = pytest.mark.slow
 
 FILE = Path(__file__).parent / "lock_scenarios.py"
 
 
-def seeds(count: int) -> list[Request]:
-    return [Request(seed=seed) for seed in range(count)]
+def seeds(count: int) -> list[UniverseRequest]:
+    return [UniverseRequest(seed=seed) for seed in range(count)]
 
 
 def test_locks_exclude_by_their_fences_under_faults() -> None:

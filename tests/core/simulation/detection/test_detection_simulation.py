@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 SCENARIOS = Path(__file__).with_name("detection_scenarios.py")
 
 
 def verdicts(file: Path, scenario: str, universes: int) -> list[tuple[Verdict, str]]:
     target = Target(f"{file}:{scenario}", None, tuple(sys.path))
-    found = explore_pinned(target, [Request(seed=seed) for seed in range(universes)], jobs=2)
+    found = explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(universes)], jobs=2)
     return [(result.verdict, f"seed {result.seed}: {result.message}\n{result.detail}") for result in found]
 
 

@@ -14,7 +14,7 @@ from coterie import App, CoterieError, Transaction
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.kernel.reading import read_all
 from coterie._core.ports.context import current
-from coterie._core.state.strong.catalog import Catalog
+from coterie._core.state.strong.catalog import MapCatalog
 from coterie.errors import Unavailable
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
@@ -92,7 +92,7 @@ def simulate(scenario: Any, seed: int = 0) -> Any:
 
 
 def runtime() -> Any:
-    return current().bindings[Catalog].runtime
+    return current().bindings[MapCatalog].runtime
 
 
 async def expiry_in_a_storm(u: Universe) -> None:

@@ -26,7 +26,7 @@ from coterie._core.kernel import Ports
 from coterie._core.ports.store import Commit
 from coterie.errors import Cancelled, Conflict, Parked
 from coterie.testing.simulation import World
-from coterie.testing.simulation.nodes import Watch, run_node
+from coterie.testing.simulation.nodes import HostWatcher, run_node
 from coterie.testing.simulation.standin import StandIn
 
 DAY_S = 86400.0
@@ -142,7 +142,7 @@ def scenario(name: str, *switched_off: str) -> Callable[[World], Any]:
         program = Program(engine := StandIn(world))
         await engine.start()
         for number in range(count):
-            node = partial(run_node, watch=Watch(ports=program.counting_conflicts))
+            node = partial(run_node, watch=HostWatcher(ports=program.counting_conflicts))
             await world.start(f"node-{number}", node, engine, program.app)
 
         async def main() -> None:

@@ -9,7 +9,7 @@ import pytest
 from ownership_scenarios import SCENARIOS
 from seeds import few_or_all
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 FILE = Path(__file__).parent / "workflow_scenarios.py"
 QUEUES = Path(__file__).parent / "queue_scenarios.py"
@@ -21,7 +21,7 @@ OWNERSHIP = Path(__file__).parent / "ownership_scenarios.py"
 def test_every_trip_completes_or_is_undone(universes: int) -> None:
     trips = 0
     for result in explore_pinned(
-        Target(f"{FILE}:under_faults"), [Request(seed=seed) for seed in range(universes)], jobs=2
+        Target(f"{FILE}:under_faults"), [UniverseRequest(seed=seed) for seed in range(universes)], jobs=2
     ):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
         trips += result.value["trips"]
@@ -31,13 +31,15 @@ def test_every_trip_completes_or_is_undone(universes: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["paused_owner", "racing_signals"])
 def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) -> None:
-    for result in explore_pinned(Target(f"{FILE}:{scenario}"), [Request(seed=seed) for seed in range(3)]):
+    for result in explore_pinned(
+        Target(f"{FILE}:{scenario}"), [UniverseRequest(seed=seed) for seed in range(3)]
+    ):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
 @pytest.mark.slow
 def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
-    requests = [Request(seed=seed) for seed in range(12)]
+    requests = [UniverseRequest(seed=seed) for seed in range(12)]
     for result in explore_pinned(Target(f"{QUEUES}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
@@ -45,7 +47,7 @@ def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_runs_change_hands_safely(name: str) -> None:
-    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [Request(seed=1)])
+    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [UniverseRequest(seed=1)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
@@ -58,6 +60,6 @@ def test_runs_change_hands_safely(name: str) -> None:
     ],
 )
 def test_a_careless_change_of_hands_is_found(safeguard: str, name: str) -> None:
-    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name, safeguard)), [Request(seed=1)])
+    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name, safeguard)), [UniverseRequest(seed=1)])
     assert result.verdict is not Verdict.OK
     assert re.search("AssertionError|TimeoutError|Parked", f"{result.message}{result.detail}"), result.message

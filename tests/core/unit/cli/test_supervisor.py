@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.cli.supervisor import Child, Restarts, Supervisor, _event, _lines, _reason
+from coterie._core.cli.supervisor import NodeProcess, ProcessSupervisor, Restarts, _event, _lines, _reason
 
 
 def test_the_wait_doubles_up_to_a_bound() -> None:
@@ -50,8 +50,8 @@ async def test_a_node_that_cannot_end_is_killed(signals: int) -> None:
     never_s = 3600.0
     shown: list[tuple[str, dict[str, Any]]] = []
     deaf = asyncio.Event()
-    supervisor = Supervisor(
-        [Child(name="shop-1", arguments=(sys.executable, "-c", DEAF), environment={})],
+    supervisor = ProcessSupervisor(
+        [NodeProcess(name="shop-1", arguments=(sys.executable, "-c", DEAF), environment={})],
         restart=True,
         show=lambda _, event, **facts: shown.append((event, facts)),
         note=lambda _, __: deaf.set(),
@@ -66,8 +66,8 @@ async def test_a_node_that_cannot_end_is_killed(signals: int) -> None:
     assert shown[-1] == ("stopped", {"code": -9, "reason": "it was killed by SIGKILL"})
 
 
-def a_child() -> Child:
-    child = Child(name="shop-1", arguments=(), environment={})
+def a_child() -> NodeProcess:
+    child = NodeProcess(name="shop-1", arguments=(), environment={})
     child.pid = 7
     return child
 
@@ -119,10 +119,10 @@ print(helper.pid, end="")
 
 
 async def test_a_death_is_noticed_although_a_program_that_the_node_has_started_lives_on() -> None:
-    child = Child(name="a", arguments=(sys.executable, "-c", LEAVES_A_HELPER), environment={})
+    child = NodeProcess(name="a", arguments=(sys.executable, "-c", LEAVES_A_HELPER), environment={})
     child.restarts = Restarts(limit=2)
     helpers: list[int] = []
-    supervisor = Supervisor(
+    supervisor = ProcessSupervisor(
         [child], restart=True, show=lambda *_, **__: None, note=lambda _, text: helpers.append(int(text))
     )
     try:

@@ -8,16 +8,16 @@ import pytest
 from coterie._core.cli.workflow_timeline import lines
 from coterie._core.gateway.admin.timeline import steps_of
 from coterie._core.kernel import StepRecord
-from coterie._core.work.workflows import Head, Status
-from coterie._core.work.workflows.records import Cause, Detail, encode
+from coterie._core.work.workflows import RunHead, Status
+from coterie._core.work.workflows.records import Cause, StepDetail, encode
 from coterie._core.work.workflows.replay import Replayed
 from coterie.errors import Outcome
 
 BEGAN = 1_000_000_000.0
 
 
-def head(status: Status, **facts: object) -> Head:
-    return Head(
+def head(status: Status, **facts: object) -> RunHead:
+    return RunHead(
         workflow="trip", id="1", status=status, arguments=b"", digest=b"", created=BEGAN, began=BEGAN, **facts
     )  # type: ignore[arg-type]
 
@@ -25,11 +25,11 @@ def head(status: Status, **facts: object) -> Head:
 def record(
     name: str, at: float, took_s: float = 0.0, *, result: bytes = b"\xc0", **detail: object
 ) -> StepRecord:
-    return StepRecord(name, result, encode(Detail(BEGAN + at, b"arguments", took_s=took_s, **detail)))  # type: ignore[arg-type]
+    return StepRecord(name, result, encode(StepDetail(BEGAN + at, b"arguments", took_s=took_s, **detail)))  # type: ignore[arg-type]
 
 
 def call(name: str, at: float, result: bytes) -> StepRecord:
-    return StepRecord(name, result, encode(Detail(BEGAN + at)))
+    return StepRecord(name, result, encode(StepDetail(BEGAN + at)))
 
 
 def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
@@ -39,7 +39,7 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
         "flight.1": record("book flight", 4, 4),
         "signal.guests.1": call("signal guests", 6, b"\x02"),
         "seat.1": record("book seat", 10, 2, attempts=3),
-        "timer.4.1": StepRecord("sleep", b"", encode(Detail(BEGAN + 20, took_s=10))),
+        "timer.4.1": StepRecord("sleep", b"", encode(StepDetail(BEGAN + 20, took_s=10))),
         "charge.1": record("charge", 30, 10, result=b"", cause=declined),
         "charge.1-undo": record("undo charge", 35, 5),
         "reserve.1-undo": record("undo reserve", 40),
@@ -77,7 +77,7 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
     ],
 )
 def test_what_a_run_is_at_follows_its_steps(
-    at: Head, replayed: Replayed, expected: tuple[object, ...]
+    at: RunHead, replayed: Replayed, expected: tuple[object, ...]
 ) -> None:
     last = steps_of(at, {"000001": record("reserve", 4, 1)}, replayed, BEGAN + 9)[-1]
     began = None if last.began is None else last.began - BEGAN

@@ -8,20 +8,20 @@ import pytest
 from coordination_place import Place, app, in_memory, on, start, until
 
 from coterie._core.gateway.admin.locks import release_lock
-from coterie._core.state.coordination.inspection import Queue, deadlocks
-from coterie._core.state.coordination.lock_machine import Mode, Queued, Request
+from coterie._core.state.coordination.inspection import LockQueueState, deadlocks
+from coterie._core.state.coordination.lock_machine import LockRequest, Mode, Queued
 from coterie.errors import InvalidArgument, NotFound
 
 
-def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> Queue:
-    return Queue(
+def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> LockQueueState:
+    return LockQueueState(
         "lock",
         name,
         tuple(
             Queued(
                 f"{name}{n}",
                 n + 1,
-                Request(
+                LockRequest(
                     node="n",
                     owner=owner,
                     task=owner,
@@ -56,7 +56,7 @@ def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> Queue:
         ),
     ],
 )
-def test_cycles_are_found_and_nothing_else(queues: list[Queue], cycles: list[str]) -> None:
+def test_cycles_are_found_and_nothing_else(queues: list[LockQueueState], cycles: list[str]) -> None:
     found = [
         "".join(sorted(waiting.request.owner for waiting, _ in each.cycle)) for each in deadlocks(queues)
     ]

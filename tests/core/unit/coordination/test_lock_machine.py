@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from coterie._core.state.coordination.lock_machine import (
     Granted,
+    LockRequest,
     Mode,
     Queued,
     Removed,
-    Request,
     Waiting,
     decide,
     holders,
@@ -24,7 +24,9 @@ from coterie.errors import CorruptData
 def queue(*modes: str, places: int = 1) -> list[Queued]:
     """Return a queue in its order: x is exclusive, s is shared."""
     kinds = {"x": Mode.EXCLUSIVE, "s": Mode.SHARED}
-    return [Queued(str(n), 10 + n, Request(mode=kinds[mode], places=places)) for n, mode in enumerate(modes)]
+    return [
+        Queued(str(n), 10 + n, LockRequest(mode=kinds[mode], places=places)) for n, mode in enumerate(modes)
+    ]
 
 
 def test_an_exclusive_one_holds_when_it_is_first_and_watches_the_one_before() -> None:
@@ -54,7 +56,7 @@ def test_who_is_not_in_the_queue_is_told_so() -> None:
 
 
 def test_an_entry_that_cannot_be_read_is_named() -> None:
-    assert read_request("a", 3, msgspec.msgpack.encode(Request(node="n"))).request.node == "n"
+    assert read_request("a", 3, msgspec.msgpack.encode(LockRequest(node="n"))).request.node == "n"
     with pytest.raises(CorruptData, match="'a' was not written by this version"):
         read_request("a", 3, b"\xc1")
 

@@ -6,16 +6,16 @@ import msgspec
 import pytest
 
 from coterie._core.kernel.detection.config import DetectionConfig
-from coterie._core.kernel.detection.gossip import Change, Gossip, Send
+from coterie._core.kernel.detection.gossip import Gossip, OutgoingMessage, StateChange
 from coterie._core.kernel.detection.messages import (
     Ack,
     Heartbeat,
     LoadReport,
     Nack,
-    Ping,
+    NodeHealth,
     PingRequest,
+    Probe,
     Rumor,
-    State,
     decode,
     encode,
 )
@@ -37,26 +37,26 @@ def gossip(*others: str, config: DetectionConfig = CONFIG) -> Gossip:
 
 
 def alive(id_: str, incarnation: int = 0) -> Rumor:
-    return Rumor(id_, State.ALIVE, incarnation, "", id_.upper(), f"{id_}:1")
+    return Rumor(id_, NodeHealth.ALIVE, incarnation, "", id_.upper(), f"{id_}:1")
 
 
 def suspect(id_: str, incarnation: int = 0, by: str = "b") -> Rumor:
-    return Rumor(id_, State.SUSPECT, incarnation, by)
+    return Rumor(id_, NodeHealth.SUSPECT, incarnation, by)
 
 
 def dead(id_: str, incarnation: int = 0, by: str = "b") -> Rumor:
-    return Rumor(id_, State.DEAD, incarnation, by)
+    return Rumor(id_, NodeHealth.DEAD, incarnation, by)
 
 
 def beat(sender: str, *rumors: Rumor) -> Heartbeat:
     return Heartbeat(sender, (), rumors)
 
 
-def of(kind: type, sends: list[Send]) -> list[Send]:
+def of(kind: type, sends: list[OutgoingMessage]) -> list[OutgoingMessage]:
     return [send for send in sends if isinstance(send.message, kind)]
 
 
-def run(node: Gossip, until: float) -> list[Send]:
+def run(node: Gossip, until: float) -> list[OutgoingMessage]:
     """Tick on time, without an answer from anybody."""
     sent = []
     while node.next_at <= until:
@@ -66,7 +66,7 @@ def run(node: Gossip, until: float) -> list[Send]:
 
 def test_a_period_is_heartbeats_and_one_probe() -> None:
     sent = gossip("a", "b", "c", "d", "e").tick(0.0)
-    (ping,) = of(Ping, sent)
+    (ping,) = of(Probe, sent)
     beaten = {send.to for send in sent}
     assert beaten >= set(gossip("a", "b", "c", "d", "e").table.after(3)), "a probe is as good as a heartbeat"
     assert len(sent) == len(beaten) <= 4
@@ -76,21 +76,21 @@ def test_a_period_is_heartbeats_and_one_probe() -> None:
 
 def test_a_ping_is_answered_by_whom_it_is_for_only() -> None:
     node = gossip("a")
-    (ack,) = node.received(Ping("a", (), (), 7, "me"), 0.1)
+    (ack,) = node.received(Probe("a", (), (), 7, "me"), 0.1)
     assert (ack.to, ack.message.number) == ("a", 7)  # type: ignore[union-attr]
-    assert node.received(Ping("a", (), (), 7, "who had my address before"), 0.1) == []
+    assert node.received(Probe("a", (), (), 7, "who had my address before"), 0.1) == []
 
 
 def test_an_unknown_node_that_pings_is_taken_in_and_answered() -> None:
     node = gossip()
-    (ack,) = node.received(Ping("x", (), (alive("x"),), 1, "me"), 0.1)
+    (ack,) = node.received(Probe("x", (), (alive("x"),), 1, "me"), 0.1)
     assert ack.address == "x:1"
-    assert node.take_changes() == [Change("x", None, State.ALIVE)]
+    assert node.take_changes() == [StateChange("x", None, NodeHealth.ALIVE)]
 
 
 def test_who_does_not_answer_is_probed_by_others_and_then_suspected() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Ping, node.tick(0.0))
+    (ping,) = of(Probe, node.tick(0.0))
     asks = of(PingRequest, run(node, 0.2))
     assert len(asks) == 3
     assert {ask.message.target for ask in asks} == {ping.to}  # type: ignore[union-attr]
@@ -99,24 +99,24 @@ def test_who_does_not_answer_is_probed_by_others_and_then_suspected() -> None:
     for ask in asks:
         node.received(Nack(ask.to, (), (), number), 0.4)
     run(node, 0.5)
-    assert node.state(ping.to) is State.SUSPECT
+    assert node.state(ping.to) is NodeHealth.SUSPECT
     assert node.health.score == 0
 
 
 def test_an_answer_to_a_helper_is_an_answer() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Ping, node.tick(0.0))
+    (ping,) = of(Probe, node.tick(0.0))
     ask = of(PingRequest, run(node, 0.2))[0]
     node.received(Ack(ask.to, (), (), ping.message.number), 0.4)  # type: ignore[union-attr]
     run(node, 0.49)
-    assert node.state(ping.to) is State.ALIVE
+    assert node.state(ping.to) is NodeHealth.ALIVE
     assert node.statistics.failed == 0
 
 
 def test_a_helper_probes_and_tells_either_way() -> None:
     node = gossip("a", "b", "c")
     (ping,) = node.received(PingRequest("a", (), (), 41, "b"), 0.0)
-    assert (ping.to, type(ping.message)) == ("b", Ping)
+    assert (ping.to, type(ping.message)) == ("b", Probe)
     (ack,) = node.received(Ack("b", (), (), ping.message.number), 0.1)  # type: ignore[union-attr]
     assert (ack.to, type(ack.message), ack.message.number) == ("a", Ack, 41)  # type: ignore[union-attr]
     node.received(PingRequest("a", (), (), 42, "b"), 1.0)
@@ -128,35 +128,35 @@ def test_a_helper_probes_and_tells_either_way() -> None:
 
 def test_silence_from_everybody_speaks_against_oneself_first() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Ping, node.tick(0.0))
-    again = of(Ping, run(node, 0.5))
-    assert node.state(ping.to) is State.ALIVE
+    (ping,) = of(Probe, node.tick(0.0))
+    again = of(Probe, run(node, 0.5))
+    assert node.state(ping.to) is NodeHealth.ALIVE
     assert node.health.score == 1
     assert ping.to in {send.to for send in again}
     run(node, 2.0)
-    assert node.state(ping.to) is State.ALIVE, "it gets more time with each probe"
+    assert node.state(ping.to) is NodeHealth.ALIVE, "it gets more time with each probe"
     run(node, 20.0)
-    assert node.state(ping.to) in {State.SUSPECT, State.DEAD}
+    assert node.state(ping.to) in {NodeHealth.SUSPECT, NodeHealth.DEAD}
 
 
 def test_an_answer_that_comes_late_is_an_answer() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Ping, node.tick(0.0))
+    (ping,) = of(Probe, node.tick(0.0))
     for late in (1.4, 4.9):
         run(node, late)
         node.received(Ack(ping.to, (), (), ping.message.number), late)  # type: ignore[union-attr]
-        again = [send for send in of(Ping, run(node, late + 0.1)) if send.to == ping.to]
+        again = [send for send in of(Probe, run(node, late + 0.1)) if send.to == ping.to]
         ping = again[0] if again else ping
-    assert node.state(ping.to) is State.ALIVE
+    assert node.state(ping.to) is NodeHealth.ALIVE
     assert ping.to not in node._silent
 
 
 def test_without_anybody_to_ask_two_probes_decide() -> None:
     node = gossip("a")
     run(node, 0.5)
-    assert node.state("a") is State.ALIVE
+    assert node.state("a") is NodeHealth.ALIVE
     run(node, 0.7)
-    assert node.state("a") is State.SUSPECT
+    assert node.state("a") is NodeHealth.SUSPECT
 
 
 def test_a_node_refutes_what_is_said_of_it() -> None:
@@ -181,25 +181,25 @@ def test_a_lie_that_could_not_be_refuted_is_ignored() -> None:
     assert [decode(encode(send.message)) for send in sent] == [send.message for send in sent]
     other = gossip("b")
     other.received(beat("c", dead("b", 2**53)), 0.0)
-    assert other.state("b") is State.ALIVE
+    assert other.state("b") is NodeHealth.ALIVE
 
 
 def test_a_suspicion_ends_in_death_unless_it_is_refuted() -> None:
     node = gossip("a", "b", "c")
     node.received(beat("b", suspect("a"), suspect("c")), 0.0)
     node.received(beat("b", alive("c", 1)), 0.1)
-    assert (node.state("a"), node.state("c")) == (State.SUSPECT, State.ALIVE)
+    assert (node.state("a"), node.state("c")) == (NodeHealth.SUSPECT, NodeHealth.ALIVE)
     least_s, most_s = CONFIG.suspicion_s(4)
     assert (least_s, most_s) == (2.0, 12.0)
     node._suspicions["a"].confirm("c")
     node._suspicions["a"].confirm("me")
     assert node._suspicions["a"].until == pytest.approx(2.0)
     node._apply(dead("a"), 2.0)
-    assert node.state("a") is State.DEAD
+    assert node.state("a") is NodeHealth.DEAD
     node.received(beat("b", alive("a", 0)), 2.1)
-    assert node.state("a") is State.DEAD, "old news revives nobody"
+    assert node.state("a") is NodeHealth.DEAD, "old news revives nobody"
     node.received(beat("b", alive("a", 1)), 2.2)
-    assert node.state("a") is State.ALIVE
+    assert node.state("a") is NodeHealth.ALIVE
 
 
 def test_each_confirmation_makes_a_suspicion_shorter() -> None:
@@ -215,17 +215,17 @@ def test_each_confirmation_makes_a_suspicion_shorter() -> None:
 
 def test_who_left_stays_gone() -> None:
     node = gossip("a", "b")
-    node.received(beat("b", Rumor("a", State.LEFT, 0)), 0.0)
+    node.received(beat("b", Rumor("a", NodeHealth.LEFT, 0)), 0.0)
     node.received(beat("b", alive("a", 99), suspect("a", 99), dead("a", 99)), 0.1)
-    assert node.state("a") is State.LEFT
+    assert node.state("a") is NodeHealth.LEFT
 
 
 def test_who_leaves_says_so_and_is_silent() -> None:
     node = gossip("a", "b", "c")
     farewell = node.leave()
     assert len(farewell) == 3
-    assert all(Rumor("me", State.LEFT, 0) in send.message.rumors for send in farewell)
-    assert node.tick(99.0) == node.leave() == node.received(Ping("a", (), (), 1, "me"), 99.0) == []
+    assert all(Rumor("me", NodeHealth.LEFT, 0) in send.message.rumors for send in farewell)
+    assert node.tick(99.0) == node.leave() == node.received(Probe("a", (), (), 1, "me"), 99.0) == []
 
 
 def test_silence_of_heartbeats_calls_for_a_probe_at_once() -> None:
@@ -247,7 +247,7 @@ def test_silence_of_heartbeats_calls_for_a_probe_at_once() -> None:
     node._probes.clear()
     node._plan()
     assert 1050 < node.next_at < 1250
-    assert [send.to for send in of(Ping, node.tick(node.next_at))].count("a") == 1
+    assert [send.to for send in of(Probe, node.tick(node.next_at))].count("a") == 1
 
 
 def test_the_pause_of_a_node_is_not_held_against_the_others() -> None:
@@ -269,10 +269,10 @@ def test_who_is_no_member_is_known_while_it_answers_and_forgotten_when_dead() ->
     node = gossip("a", "b")
     node.sync({"a": None})
     node.tick(0.0)
-    assert node.state("a") is State.ALIVE, "it may be cut off from the Store alone"
+    assert node.state("a") is NodeHealth.ALIVE, "it may be cut off from the Store alone"
     node.received(beat("b", dead("a")), 1.0)
     run(node, 60.0)
-    assert node.state("a") is State.DEAD
+    assert node.state("a") is NodeHealth.DEAD
     run(node, 62.0)
     assert node.state("a") is None
 
@@ -283,7 +283,7 @@ def test_a_dead_member_is_visited_so_that_it_can_say_that_it_lives() -> None:
     visits = [send for send in run(node, 5.0) if send.to == "a"]
     assert visits
     assert all(
-        any(rumor.id == "a" and rumor.state is State.DEAD for rumor in v.message.rumors) for v in visits
+        any(rumor.id == "a" and rumor.state is NodeHealth.DEAD for rumor in v.message.rumors) for v in visits
     )
 
 
@@ -300,7 +300,7 @@ def test_loads_are_told_and_passed_on() -> None:
 
 
 def test_messages_are_bounded_and_foreign_bytes_are_refused() -> None:
-    message = Ping("me", (LoadReport("me", 1, 2),), (alive("a"), suspect("b")), 3, "a")
+    message = Probe("me", (LoadReport("me", 1, 2),), (alive("a"), suspect("b")), 3, "a")
     assert decode(encode(message)) == message
     no_text = b"\x94\x00\xa1\xff\x90\x90"
     for wrong in (b"", b"\x90", no_text, encode((1, "x")), encode((0, "x" * 65, (), ())), encode(9)):  # type: ignore[arg-type]

@@ -11,8 +11,8 @@ from itertools import count
 from pathlib import Path
 
 from coterie._core.kernel.detection.config import DetectionConfig
-from coterie._core.kernel.detection.gossip import Gossip, Send
-from coterie._core.kernel.detection.messages import Ack, Message, Nack, Ping, PingRequest, Rumor
+from coterie._core.kernel.detection.gossip import Gossip, OutgoingMessage
+from coterie._core.kernel.detection.messages import Ack, Message, Nack, PingRequest, Probe, Rumor
 from coterie._core.kernel.detection.table import Known
 
 GOLDEN = Path(__file__).with_name("transcript.txt")
@@ -25,7 +25,7 @@ def said(rumor: Rumor) -> str:
 
 def shown(message: Message) -> str:
     words = [type(message).__name__.lower()]
-    if isinstance(message, Ping | Ack | PingRequest | Nack):
+    if isinstance(message, Probe | Ack | PingRequest | Nack):
         words.append(str(message.number))
     if isinstance(message, PingRequest):
         words.append(f"about {message.target}")
@@ -59,7 +59,7 @@ class Transcript:
     def _push(self, at: float, id_: str, message: Message | None) -> None:
         heapq.heappush(self._events, (at, next(self._order), id_, message))
 
-    def _sent(self, now: float, id_: str, sends: list[Send]) -> None:
+    def _sent(self, now: float, id_: str, sends: list[OutgoingMessage]) -> None:
         for send in sends:
             self.lines.append(f"{now:6.3f}  {id_} -> {send.to}  {shown(send.message)}")
             if send.to not in self.silent:

@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.kernel.members import View
+from coterie._core.kernel.members import MemberView
 from coterie._core.kernel.membership import EventKind, Member, MemberState
 from coterie._core.ports.store import Change, ChangeBatch
 
@@ -31,7 +31,7 @@ def kinds(events: list) -> list[tuple[str, str]]:
 
 
 def test_members_join_change_and_leave() -> None:
-    view = View("app/member/")
+    view = MemberView("app/member/")
     assert kinds(view.apply(ChangeBatch(1, (change(member("a")),), snapshot=True))) == [("joined", "a")]
     draining = member("a", state=MemberState.DRAINING)
     assert kinds(view.apply(ChangeBatch(2, (change(draining),)))) == [("changed", "a")]
@@ -40,14 +40,14 @@ def test_members_join_change_and_leave() -> None:
 
 
 def test_a_snapshot_replaces_what_was_known() -> None:
-    view = View("app/member/")
+    view = MemberView("app/member/")
     view.apply(ChangeBatch(1, (change(member("a")), change(member("b"))), snapshot=True))
     events = view.apply(ChangeBatch(9, (change(member("b")), change(member("c"))), snapshot=True))
     assert kinds(events) == [("left", "a"), ("joined", "c")]
 
 
 def test_a_record_that_cannot_be_read_is_left_out_and_harms_nobody() -> None:
-    view = View("app/member/")
+    view = MemberView("app/member/")
     bad = Change("app/member/x", b"\xc1 nonsense", 1)
     no_text = Change(
         "app/member/y", encode(member("y", name="name")).replace(b"name", b"\xff\xff\xff\xff"), 1
@@ -65,7 +65,7 @@ def test_a_record_that_cannot_be_read_is_left_out_and_harms_nobody() -> None:
     )
 )
 def test_the_view_is_what_a_plain_dict_would_be(steps: list[tuple[str, str]]) -> None:
-    view, model = View("app/member/"), dict[str, Member]()
+    view, model = MemberView("app/member/"), dict[str, Member]()
     for number, (id_, step) in enumerate(steps, 1):
         state = MemberState.DRAINING if step == "drain" else MemberState.SERVING
         if step == "snapshot":
@@ -84,7 +84,7 @@ def test_records_of_other_versions_are_read() -> None:
     """An older node writes no `zone`, and a newer one writes fields that this one does not know."""
     record = msgspec.to_builtins(member("a", zone="east"))
     older = {name: value for name, value in record.items() if name != "zone"}
-    view = View("app/member/")
+    view = MemberView("app/member/")
     for written, zone in ((older, ""), ({**record, "colour": "red"}, "east")):
         view.apply(ChangeBatch(1, (Change("app/member/a", encode(written), 1),)))
         assert view.members == {"a": member("a", zone=zone)}

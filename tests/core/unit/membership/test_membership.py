@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel.membership import Event, Member, MemberState
+from coterie._core.kernel.membership import Member, MemberEvent, MemberState
 from coterie._core.kernel.membership.membership import Membership
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import LeaseLost, Outcome, Unavailable
@@ -25,7 +25,7 @@ class Party:
         self.all: list[Membership] = []
 
     async def start(
-        self, store: Any = None, on_event: Callable[[Event], None] = lambda _: None
+        self, store: Any = None, on_event: Callable[[MemberEvent], None] = lambda _: None
     ) -> Membership:
         membership = Membership(
             store or self.store,
@@ -121,7 +121,7 @@ async def test_news_of_a_member_that_the_store_did_not_take_is_told_again(party:
 async def test_a_view_is_followed_again_after_any_failure(party: Party) -> None:
     failing: list[str] = []
 
-    def on_event(event: Event) -> None:
+    def on_event(event: MemberEvent) -> None:
         if event.member.id == "b" and not failing:
             failing.append("once")
             raise RuntimeError("no good listener")

@@ -2,14 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from coterie._core.ports import Durability, LogGuarantees, Scope
+from coterie._core.ports import Durability, LogGuarantees, SharingScope
 from coterie._core.ports.log import Record, validate_limit, validate_records, validate_topic
 from coterie.errors import InvalidArgument, TooLarge
 
 GIVEN = LogGuarantees(
     engine="test",
     durability=Durability.NONE,
-    scope=Scope.PROCESS,
+    scope=SharingScope.PROCESS,
     max_record_bytes=10,
     max_append_records=3,
     max_partitions=4,

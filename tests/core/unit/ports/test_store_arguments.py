@@ -5,7 +5,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from coterie._core.ports import Consistency, Durability, Scope, StoreGuarantees
+from coterie._core.ports import Consistency, Durability, SharingScope, StoreGuarantees
 from coterie._core.ports.store import (
     Check,
     Commit,
@@ -23,7 +23,7 @@ GIVEN = StoreGuarantees(
     engine="test",
     consistency=Consistency.LINEARIZABLE,
     durability=Durability.NONE,
-    scope=Scope.PROCESS,
+    scope=SharingScope.PROCESS,
     max_key_bytes=8,
     max_value_bytes=8,
     max_commit_keys=4,

@@ -9,7 +9,7 @@ import pytest
 
 from coterie import App
 from coterie._core.cli.up import node_config
-from coterie._core.kernel.questions import PING
+from coterie._core.kernel.node_requests import PING
 from coterie._core.kernel.settings.addresses import advertised
 from coterie._core.node import Node, NodeConfig, connect
 from coterie.errors import InvalidConfiguration

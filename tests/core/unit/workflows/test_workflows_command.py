@@ -19,7 +19,7 @@ from coterie._core.gateway.admin.workflows import notes_of
 from coterie._core.node import NodeConfig, connect, load_app
 from coterie._core.ports.context import current
 from coterie._core.ports.store import ABSENT
-from coterie._core.work.workflows import Head, Runs, Status
+from coterie._core.work.workflows import RunHead, Runs, Status
 from coterie.testing import Cluster
 
 Run = Callable[..., Any]
@@ -192,7 +192,7 @@ def park(count: int, **facts: Any) -> None:
         async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
             runs = current().bindings[Runs]
             heads = (
-                Head(
+                RunHead(
                     workflow="buy",
                     id=f"{number:04}",
                     status=Status.PARKED,
@@ -295,7 +295,7 @@ async def test_a_note_says_what_keeps_a_run() -> None:
 
         async def note(status: Status, **facts: Any) -> str:
             facts = {"workflow": "buy", "began": now} | facts
-            head = Head(id="1", status=status, arguments=b"", digest=b"", created=now - 900, **facts)
+            head = RunHead(id="1", status=status, arguments=b"", digest=b"", created=now - 900, **facts)
             return (await notes_of(runs, [head]))["buy/1"]
 
         while not runs.nodes:

@@ -18,7 +18,7 @@ from coterie._core.ports import Durability
 from coterie._core.ports.log import Record
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.engines.kafka import prefetch
-from coterie.engines.kafka.clients import Appender
+from coterie.engines.kafka.clients import KafkaAppender
 from coterie.engines.kafka.config import KafkaConfig
 from coterie.engines.kafka.engine import KafkaEngine, open_engine
 from coterie.engines.kafka.external import open_topic
@@ -74,7 +74,7 @@ async def test_kafka_stores_each_append_as_one_batch(cluster: lab.Cluster) -> No
 async def test_a_producer_that_does_not_hold_records_back_tears_appends(
     cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(Appender.SETTINGS, "linger.ms", 0)
+    monkeypatch.setitem(KafkaAppender.SETTINGS, "linger.ms", 0)
     for attempt in range(20):  # The producer's thread has to wake up in the middle of an append.
         await write(cluster, topic := f"torn-{attempt}")
         if min(batches(cluster, topic)) < TOGETHER:

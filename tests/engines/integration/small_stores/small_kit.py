@@ -12,8 +12,8 @@ from lab import servers as lab
 from coterie._core.node import open_engine
 from coterie._core.ports import Store
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie.engines.zookeeper.client import Client, ZooKeeperConfig
-from coterie.engines.zookeeper.messages import Failed, Op, Step, multi, results
+from coterie.engines.zookeeper.client import ZooKeeperClient, ZooKeeperConfig
+from coterie.engines.zookeeper.messages import FailedStep, Op, Step, multi, results
 
 SERVERS = ("zookeeper", "consul")
 SECRET = "right-secret"
@@ -34,7 +34,7 @@ async def client(url: str) -> AsyncIterator[Store]:
 
 async def tell_zookeeper(cluster: lab.Cluster, op: Op | int, body: bytes) -> bytes:
     """Send a request with the cluster's own login."""
-    plain = Client(ZooKeeperConfig.from_url(cluster.engine_url), SystemEntropy(), lambda _: None)
+    plain = ZooKeeperClient(ZooKeeperConfig.from_url(cluster.engine_url), SystemEntropy(), lambda _: None)
     try:
         connection = await plain.connection()
         return (await connection.answer(connection.send(op, body)))[1]
@@ -44,7 +44,7 @@ async def tell_zookeeper(cluster: lab.Cluster, op: Op | int, body: bytes) -> byt
 
 async def change_znodes(cluster: lab.Cluster, *steps: Step) -> None:
     done = results(await tell_zookeeper(cluster, Op.MULTI, multi(steps)))
-    assert not any(isinstance(each, Failed) for each in done)
+    assert not any(isinstance(each, FailedStep) for each in done)
 
 
 async def tell_consul(cluster: lab.Cluster, path: str, method: str = "PUT", **body: Any) -> Any:

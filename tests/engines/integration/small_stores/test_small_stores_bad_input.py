@@ -23,7 +23,7 @@ from small_kit import LOGINS, SECRET, SERVERS, change_znodes, client, tell_consu
 
 from coterie._core.ports import Store
 from coterie._core.ports.store import Check, Commit, Put
-from coterie.engines.consul.client import Client
+from coterie.engines.consul.client import ConsulClient
 from coterie.engines.zookeeper.messages import ANY, create, put, sized
 from coterie.errors import (
     CorruptData,
@@ -256,8 +256,8 @@ async def test_a_watch_rests_after_another_program_has_written(
 ) -> None:
     asked: list[str] = []
 
-    @around(monkeypatch, Client, "ask")
-    async def _(ask: Any, self: Client, path: str, *body: bytes, **options: float) -> Any:
+    @around(monkeypatch, ConsulClient, "ask")
+    async def _(ask: Any, self: ConsulClient, path: str, *body: bytes, **options: float) -> Any:
         asked.append(path)
         return await ask(self, path, *body, **options)
 

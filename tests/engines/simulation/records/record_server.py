@@ -9,9 +9,17 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from coterie._core.ports import Consistency, Durability, Scope, StoreGuarantees
+from coterie._core.ports import Consistency, Durability, SharingScope, StoreGuarantees
 from coterie._core.ports.system import SystemEntropy
-from coterie.engines.records import END, KEY, Plan, Record, RecordConfig, RecordStore, Refused
+from coterie.engines.records import (
+    END,
+    KEY,
+    ConditionFailed,
+    RecordConfig,
+    RecordStore,
+    StoredRecord,
+    TransactionPlan,
+)
 from coterie.errors import Outcome, Unavailable
 
 T = TypeVar("T")
@@ -20,7 +28,7 @@ GUARANTEES = StoreGuarantees(
     engine="records",
     consistency=Consistency.LINEARIZABLE,
     durability=Durability.POWER_LOSS,
-    scope=Scope.NETWORK,
+    scope=SharingScope.NETWORK,
     max_commit_keys=48,
 )
 
@@ -35,7 +43,7 @@ class Site:
     """The share of the requests that are lost, come late, or lose their answer."""
     is_down: bool = False
     requests: int = 0
-    records: dict[bytes, Record] = field(default_factory=dict)
+    records: dict[bytes, StoredRecord] = field(default_factory=dict)
     revision: int = 0
     clients: list[RecordStore] = field(default_factory=list)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -57,19 +65,19 @@ class Site:
         while self.clients:
             await self.clients.pop().close()
 
-    async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
+    async def get(self, keys: Sequence[bytes]) -> list[StoredRecord | None]:
         return await self._ask(lambda: [self.records.get(key) for key in keys])
 
-    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
+    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[StoredRecord], int]:
         return await self._ask(lambda: (self._between(start, end)[:limit], self.revision))
 
-    async def owned(self, lease: int) -> list[Record]:
+    async def owned(self, lease: int) -> list[StoredRecord]:
         return await self._ask(lambda: [each for each in self.records.values() if each.lease == lease])
 
-    async def apply(self, plan: Plan) -> int:
+    async def apply(self, plan: TransactionPlan) -> int:
         return await self._ask(lambda: self._apply(plan))
 
-    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
+    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
         while True:
             changed = self.changed
             yield await self.scan(prefix, prefix + END, None)
@@ -77,24 +85,24 @@ class Site:
 
     async def close(self) -> None: ...
 
-    def _between(self, start: bytes, end: bytes) -> list[Record]:
+    def _between(self, start: bytes, end: bytes) -> list[StoredRecord]:
         return sorted(each for each in self.records.values() if start <= each.key < end)
 
-    def _apply(self, plan: Plan) -> int:
+    def _apply(self, plan: TransactionPlan) -> int:
         assert self.checks_ranges or not plan.ranges
         for key, version in plan.guards.items():
             if (self.records[key].version if key in self.records else 0) != version:
-                raise Refused(key)
+                raise ConditionFailed(key)
         for key in plan.present:
             if key not in self.records:
-                raise Refused(key)
+                raise ConditionFailed(key)
         if any(len(self._between(start, end)) != count for start, end, count in plan.ranges):
-            raise Refused(KEY)
+            raise ConditionFailed(KEY)
         self.revision += bool(plan.writes)
         for key, write in plan.writes.items():
             self.records.pop(key, None)
             if write is not None:
-                self.records[key] = Record(key, write[0], self.revision, write[1])
+                self.records[key] = StoredRecord(key, write[0], self.revision, write[1])
         if any(key.startswith(KEY) for key in plan.writes):
             self.changed.set()
             self.changed = asyncio.Event()
@@ -104,7 +112,7 @@ class Site:
         def unheard() -> None:
             try:
                 answer()
-            except Refused:
+            except ConditionFailed:
                 return
 
         self.requests += 1

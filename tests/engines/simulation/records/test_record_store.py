@@ -15,7 +15,7 @@ from virtual import simulate, virtual
 
 from coterie._core.ports.store import Check as Expect
 from coterie._core.ports.store import Commit, Fence, KeyRange, Put, Store
-from coterie.engines.records import Record
+from coterie.engines.records import StoredRecord
 from coterie.errors import CorruptData, CoterieError, LeaseLost, Outcome, Unavailable
 
 
@@ -145,5 +145,5 @@ async def test_idle_clients_ask_little_and_only_one_ends_a_lease() -> None:
 @virtual
 async def test_data_of_another_format_is_refused() -> None:
     with pytest.raises(CorruptData, match="format"):
-        async with running(Site(records={b"v": Record(b"v", b"2", 1, 0)})):
+        async with running(Site(records={b"v": StoredRecord(b"v", b"2", 1, 0)})):
             pass

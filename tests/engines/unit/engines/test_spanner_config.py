@@ -6,7 +6,7 @@ import pytest
 from google.auth.credentials import AnonymousCredentials
 from google.auth.exceptions import DefaultCredentialsError
 
-from coterie.engines.spanner.client import Client
+from coterie.engines.spanner.client import SpannerClient
 from coterie.engines.spanner.config import SpannerConfig
 from coterie.errors import InvalidConfiguration
 
@@ -57,6 +57,6 @@ async def test_spanner_itself_takes_the_default_credentials(monkeypatch: pytest.
     config = SpannerConfig.from_url(f"spanner://{DATABASE}")
     monkeypatch.setattr("google.auth.default", none)
     with pytest.raises(InvalidConfiguration, match="GOOGLE_APPLICATION_CREDENTIALS"):
-        await Client.connect(config)
+        await SpannerClient.connect(config)
     monkeypatch.setattr("google.auth.default", lambda _scopes: (AnonymousCredentials(), None))
-    await (await Client.connect(config)).close()  # Without a call, it connects to nothing.
+    await (await SpannerClient.connect(config)).close()  # Without a call, it connects to nothing.

@@ -9,19 +9,19 @@ from struct import pack
 
 import pytest
 
-from coterie.engines.zookeeper.client import Connection, ZooKeeperConfig
+from coterie.engines.zookeeper.client import ZooKeeperConfig, ZooKeeperConnection
 from coterie.engines.zookeeper.messages import Op, sized
 from coterie.errors import Outcome, Unavailable
 
 
 @pytest.fixture
-async def opened() -> AsyncIterator[tuple[Connection, asyncio.WriteTransport]]:
+async def opened() -> AsyncIterator[tuple[ZooKeeperConnection, asyncio.WriteTransport]]:
     """A connection with a session, and its transport."""
     ours, servers = socket.socketpair()
     with servers:
         servers.sendall(sized(pack(">iiq", 0, 30_000, 1)))
         reader, writer = await asyncio.open_connection(sock=ours)
-        connection = Connection(
+        connection = ZooKeeperConnection(
             ZooKeeperConfig.from_url("zookeeper://host"), (reader, writer), lambda _: None
         )
         await connection.begin()
@@ -32,7 +32,7 @@ async def opened() -> AsyncIterator[tuple[Connection, asyncio.WriteTransport]]:
 
 @pytest.mark.parametrize("turns", range(3))
 async def test_a_request_on_a_closed_transport_is_not_applied(
-    opened: tuple[Connection, asyncio.WriteTransport], turns: int
+    opened: tuple[ZooKeeperConnection, asyncio.WriteTransport], turns: int
 ) -> None:
     connection, transport = opened
     transport.abort()
@@ -45,7 +45,7 @@ async def test_a_request_on_a_closed_transport_is_not_applied(
 
 @pytest.mark.parametrize("turns", range(3))
 async def test_closing_after_the_transport_fails_the_requests_that_wait(
-    opened: tuple[Connection, asyncio.WriteTransport], turns: int
+    opened: tuple[ZooKeeperConnection, asyncio.WriteTransport], turns: int
 ) -> None:
     connection, transport = opened
     sent = connection.send(Op.GET_ACL, sized("/"))

@@ -11,7 +11,7 @@ import pytest
 from oracle_mutants import MUTANTS
 from seeds import exhaustive
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 
 HERE = Path(__file__).parent
@@ -45,6 +45,6 @@ def test_topics_keep_their_promises(app: str, universes: int) -> None:
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'oracle_mutants.py'}:mutated", (name,), PATH)
-    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(40)], jobs=1)
+    results: Any = explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(40)], jobs=1)
     with closing(results):
         assert f"topics: {MUTANTS[name].anomaly}" in (result.promise for result in results)

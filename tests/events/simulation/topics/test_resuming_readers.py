@@ -11,7 +11,7 @@ import pytest
 from coterie import App, CoterieError
 from coterie.events import Event, Topic
 from coterie.events.reading import Position
-from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
 
@@ -69,6 +69,6 @@ async def resuming(world: World) -> None:
 @pytest.mark.slow
 def test_readers_resume_under_faults() -> None:
     for result in explore_pinned(
-        Target(f"{__file__}:resuming"), [Request(seed=n) for n in range(12)], jobs=1
+        Target(f"{__file__}:resuming"), [UniverseRequest(seed=n) for n in range(12)], jobs=1
     ):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from seeds import few_or_all
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 FILE = Path(__file__).parent / "topic_scenarios.py"
 
@@ -15,12 +15,12 @@ FILE = Path(__file__).parent / "topic_scenarios.py"
 @pytest.mark.slow
 @few_or_all("universes", 5, 20)
 def test_effects_happen_once_and_in_order(universes: int) -> None:
-    requests = [Request(seed=seed) for seed in range(universes)]
+    requests = [UniverseRequest(seed=seed) for seed in range(universes)]
     for result in explore_pinned(Target(f"{FILE}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
 @pytest.mark.slow
 def test_external_topics_stay_inside_the_universe() -> None:
-    (result,) = explore_pinned(Target(f"{FILE}:with_an_external_topic"), [Request(seed=1)], jobs=1)
+    (result,) = explore_pinned(Target(f"{FILE}:with_an_external_topic"), [UniverseRequest(seed=1)], jobs=1)
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from seeds import exhaustive
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 pytestmark = pytest.mark.slow
 
 
 def universes(count: int, scenario: str, *arguments: object) -> Any:
     target = Target(f"{Path(__file__).with_name('view_scenarios.py')}:{scenario}", arguments or None)
-    return explore_pinned(target, [Request(seed=seed) for seed in range(count)], jobs=1)
+    return explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(count)], jobs=1)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 from coterie._core.ports.log import Record, Segment, Stored
 from coterie.events.events import NUMBER, ONLY, encode
-from coterie.events.progress import Cursor, Progress, read_cursor
+from coterie.events.progress import Cursor, GroupProgress, read_cursor
 
 
 def partition(random: Random) -> tuple[list[Stored], list[Stored]]:
@@ -26,7 +26,7 @@ def partition(random: Random) -> tuple[list[Stored], list[Stored]]:
     return log, wanted
 
 
-def check(seed: int, kind: type[Progress] = Progress) -> None:
+def check(seed: int, kind: type[GroupProgress] = GroupProgress) -> None:
     random = Random(seed)
     log, wanted = partition(random)
     progress, handled = kind(Cursor(0), "mine"), []
@@ -67,7 +67,7 @@ def test_each_event_is_handled_once_and_in_order() -> None:
 
 
 def test_headers_count_towards_the_memory_of_a_consumer() -> None:
-    progress = Progress(Cursor(0))
+    progress = GroupProgress(Cursor(0))
     for offset in range(10):
         progress.add(Stored(offset, Record(b"", "", (("padding", "x" * 900_000),)), 0))
     assert progress.load > 1

@@ -11,7 +11,7 @@ from lab.verify.judge import judge, judge_progress
 from lab.verify.terms import Terms
 
 from coterie._core.ports import Consistency, Durability
-from coterie.testing.history import History, Operation
+from coterie.testing.history import History, HistoryRecord
 
 FULL = Terms(store_durability=Durability.MACHINE_LOSS, log_durability=Durability.MACHINE_LOSS)
 SYNCED = Terms(store_durability=Durability.POWER_LOSS, log_durability=Durability.POWER_LOSS)
@@ -23,8 +23,12 @@ def history(*operations: tuple[str, str, object]) -> History:
     records = []
     for number, (f, argument, result) in enumerate(operations):
         value = argument or None
-        records.append(Operation(process=number, type="invoke", f=f, key="k", value=value, time=2 * number))
-        records.append(Operation(process=number, type="ok", f=f, key="k", value=result, time=2 * number + 1))
+        records.append(
+            HistoryRecord(process=number, type="invoke", f=f, key="k", value=value, time=2 * number)
+        )
+        records.append(
+            HistoryRecord(process=number, type="ok", f=f, key="k", value=result, time=2 * number + 1)
+        )
     return History(records)
 
 
@@ -68,7 +72,7 @@ def test_a_reason_names_the_fault_and_what_it_would_take() -> None:
 def txns(*values: list[list[object]]) -> History:
     """Return transactions that all begin before any ends."""
     begun = [
-        Operation(
+        HistoryRecord(
             process=number,
             type="invoke",
             f="txn",
@@ -77,7 +81,7 @@ def txns(*values: list[list[object]]) -> History:
         for number, steps in enumerate(values)
     ]
     ended = [
-        Operation(process=number, type="ok", f="txn", value=steps) for number, steps in enumerate(values)
+        HistoryRecord(process=number, type="ok", f="txn", value=steps) for number, steps in enumerate(values)
     ]
     return History([*begun, *ended])
 
@@ -103,8 +107,8 @@ def test_a_weaker_isolation_is_kept_where_a_stronger_one_is_not() -> None:
 def held_twice(late_write: str) -> History:
     """Return a lock whose first holder writes after the second has: accepted or refused."""
 
-    def record(process: str, type_: str, f: str, value: int | None = None) -> Operation:
-        return Operation(process=process, type=type_, f=f, key="x", value=value)  # type: ignore[arg-type]
+    def record(process: str, type_: str, f: str, value: int | None = None) -> HistoryRecord:
+        return HistoryRecord(process=process, type=type_, f=f, key="x", value=value)  # type: ignore[arg-type]
 
     return History(
         [
@@ -143,15 +147,15 @@ def test_who_forgets_all_at_a_crash_need_not_go_on() -> None:
 
 def test_nothing_decided_is_not_kept() -> None:
     failed = History(
-        [Operation(process=0, type=type_, f="add", key="k", value=1) for type_ in ("invoke", "fail")]
+        [HistoryRecord(process=0, type=type_, f="add", key="k", value=1) for type_ in ("invoke", "fail")]
     )
     for recorded in (History([]), failed):
         [judgement] = judge(WORKLOADS["set"], recorded, FULL, ())
         assert judgement.standing is Standing.UNDECIDED
 
 
-def refused(f: str, value: object) -> list[Operation]:
-    return [Operation(process="r", type=type_, f=f, key="k", value=value) for type_ in ("invoke", "fail")]
+def refused(f: str, value: object) -> list[HistoryRecord]:
+    return [HistoryRecord(process="r", type=type_, f=f, key="k", value=value) for type_ in ("invoke", "fail")]
 
 
 MOVE = {"from": "a", "to": "b", "amount": 1}
@@ -174,14 +178,14 @@ BALANCES = dict.fromkeys("abcde", 100)
     ],
 )
 def test_where_nothing_could_have_shown_a_violation_nothing_is_kept(
-    workload: str, answered: History, failed: list[Operation], never: str
+    workload: str, answered: History, failed: list[HistoryRecord], never: str
 ) -> None:
     for judgement in judge(WORKLOADS[workload], History([*answered, *with_time(answered, failed)]), FULL, ()):
         assert judgement.standing is Standing.UNDECIDED
         assert judgement.verdict.sentence == f"{never} succeeded, so there is nothing to judge"
 
 
-def with_time(before: History, operations: list[Operation]) -> list[Operation]:
+def with_time(before: History, operations: list[HistoryRecord]) -> list[HistoryRecord]:
     last = before.operations[-1].time
     return [msgspec.structs.replace(operation, time=last) for operation in operations]
 

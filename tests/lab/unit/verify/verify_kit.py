@@ -11,7 +11,7 @@ from lab.verify.terms import Terms
 
 from coterie._core.ports import Durability
 from coterie.errors import Outcome, Unavailable
-from coterie.testing.history import History, Operation
+from coterie.testing.history import History, HistoryRecord
 
 TERMS = Terms(
     store_durability=Durability.POWER_LOSS, log_durability=Durability.POWER_LOSS, notes=("A <note>.",)
@@ -23,14 +23,14 @@ def set_history(*, lost: bool) -> History:
     """Return three operations of a set; with `lost` the added element is not read."""
     return History(
         [
-            Operation(process="set-0", type="invoke", f="add", key="s0", value=7, time=1 * SECOND),
-            Operation(process="set-0", type="ok", f="add", key="s0", time=2 * SECOND),
-            Operation(process="set-1", type="invoke", f="add", key="s0", value=8, time=2 * SECOND),
-            Operation(
+            HistoryRecord(process="set-0", type="invoke", f="add", key="s0", value=7, time=1 * SECOND),
+            HistoryRecord(process="set-0", type="ok", f="add", key="s0", time=2 * SECOND),
+            HistoryRecord(process="set-1", type="invoke", f="add", key="s0", value=8, time=2 * SECOND),
+            HistoryRecord(
                 process="set-1", type="info", f="add", key="s0", time=3 * SECOND, error="Unavailable: <x>"
             ),
-            Operation(process="set-2", type="invoke", f="read", key="s0", time=3 * SECOND),
-            Operation(
+            HistoryRecord(process="set-2", type="invoke", f="read", key="s0", time=3 * SECOND),
+            HistoryRecord(
                 process="set-2", type="ok", f="read", key="s0", value=[] if lost else [7], time=4 * SECOND
             ),
         ]

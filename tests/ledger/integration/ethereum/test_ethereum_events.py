@@ -11,7 +11,7 @@ from ethereum_kit import EMITTER, FINAL, STRANGER, Anvil, until
 from coterie import App
 from coterie.events import Topic
 from coterie.ledger.ethereum import ChainLog
-from coterie.ledger.ethereum.logs import Follower
+from coterie.ledger.ethereum.logs import ContractFollower
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
@@ -51,7 +51,7 @@ async def test_only_final_events_arrive_once_and_in_order(anvil: Anvil) -> None:
 async def test_a_node_dies_within_a_block_of_many_events(
     anvil: Anvil, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    declare, commits, hangs = Follower.__init__, [], asyncio.Event()
+    declare, commits, hangs = ContractFollower.__init__, [], asyncio.Event()
 
     def hanging_after_one_commit(self: Any, *arguments: Any, **options: Any) -> None:
         declare(self, *arguments, **options)
@@ -66,7 +66,7 @@ async def test_a_node_dies_within_a_block_of_many_events(
 
         self._publish = published
 
-    monkeypatch.setattr(Follower, "__init__", hanging_after_one_commit)
+    monkeypatch.setattr(ContractFollower, "__init__", hanging_after_one_commit)
     topic = anvil.chain(app := App("shop")).events("emitted", address=EMITTER, start=0)
     async with Cluster(app, nodes=1) as cluster:
         await anvil.emit(1500, tag=1)

@@ -30,7 +30,7 @@ from virtual import deploy
 from coterie import App, step
 from coterie.errors import Conflict, Parked
 from coterie.ledger import Checkpoint
-from coterie.ledger.ethereum import Call, Mined, Rejected
+from coterie.ledger.ethereum import ChainCall, Mined, Rejected
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
@@ -47,7 +47,7 @@ async def test_thirty_equal_payments_make_thirty_transfers(
 
     @app.workflow
     async def pay() -> Mined:
-        return await step(chain.send, Call(BOB, 1000))
+        return await step(chain.send, ChainCall(BOB, 1000))
 
     async with Cluster(app, nodes=3) as cluster:
         for turn in range(5):
@@ -78,7 +78,7 @@ async def test_waiting_transactions_outlast_any_number_of_deaths(anvil: Anvil) -
     chain = anvil.chain(app := App("shop"), max_fee_gwei=2)  # At the cap, no new fee ends the step.
     async with Cluster(app, nodes=1) as cluster:
         for number in range(3):
-            await chain.send.options(id=f"{number}").start(Call(BOB, 1))
+            await chain.send.options(id=f"{number}").start(ChainCall(BOB, 1))
         for _ in range(6):
             for _ in range(3):
                 await anvil.ask("anvil_dropAllTransactions")
@@ -116,7 +116,7 @@ async def test_a_single_step_pays_twice(anvil: Anvil) -> None:
 async def test_a_node_that_stops_hands_its_transaction_over(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=2) as cluster:
-        await chain.send.options(id="a").start(Call(BOB, 1))
+        await chain.send.options(id="a").start(ChainCall(BOB, 1))
         await until(anvil.pool)
         await cluster.stop(0)
         assert (await anvil.mining(chain.send.handle("a").result())).succeeded
@@ -126,7 +126,7 @@ async def test_a_node_that_stops_hands_its_transaction_over(anvil: Anvil) -> Non
 async def test_more_wei_than_64_bits_hold(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=1):
-        await anvil.mining(chain.send(Call(BOB, 500 * ETHER + 1)))
+        await anvil.mining(chain.send(ChainCall(BOB, 500 * ETHER + 1)))
     assert await anvil.balance() == 500 * ETHER + 1
 
 
@@ -138,7 +138,7 @@ async def test_the_fee_rises_up_to_the_cap_under_one_nonce(anvil: Anvil) -> None
         return ("0x0", 5 * GWEI) in offers
 
     async with Cluster(app, nodes=1):
-        run = await chain.send.start(Call(BOB, 1))
+        run = await chain.send.start(ChainCall(BOB, 1))
         await until(offers_the_cap)
         with pytest.raises(Conflict):
             await run.cancel()
@@ -154,7 +154,7 @@ async def test_the_fee_rises_up_to_the_cap_under_one_nonce(anvil: Anvil) -> None
 async def test_a_replaced_transaction_may_still_be_the_one_that_is_mined(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=1) as cluster:
-        await chain.send.options(id="a").start(Call(BOB, 1))
+        await chain.send.options(id="a").start(ChainCall(BOB, 1))
         first = (await until(anvil.pool))[0]["hash"]
         raw = await anvil.ask("eth_getRawTransactionByHash", first)
         while first in [each["hash"] for each in await anvil.pool()]:
@@ -174,7 +174,7 @@ async def test_an_empty_account_does_not_raise_the_fee(
     """Or the transaction would give the whole cap away as a tip, once the account is filled."""
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=1):
-        run = await chain.send.start(Call(BOB, 1))
+        run = await chain.send.start(ChainCall(BOB, 1))
         tip = int((await until(anvil.pool))[0]["maxPriorityFeePerGas"], 16)
         await anvil.ask("anvil_setBalance", ACCOUNT, "0x0")
         await anvil.ask("anvil_dropAllTransactions")
@@ -187,31 +187,31 @@ async def test_an_empty_account_does_not_raise_the_fee(
 @pytest.mark.parametrize(
     ("call", "why"),
     [
-        (Call(REVERTER), "revert"),
-        (Call(BOB, 1001 * ETHER), "(?i)funds|less than"),
-        (Call(BOB, 1000 * ETHER), "(?i)funds|less than"),
-        (Call(NEW_ACCOUNT.swapcase().replace("X", "x")), "typing error"),
+        (ChainCall(REVERTER), "revert"),
+        (ChainCall(BOB, 1001 * ETHER), "(?i)funds|less than"),
+        (ChainCall(BOB, 1000 * ETHER), "(?i)funds|less than"),
+        (ChainCall(NEW_ACCOUNT.swapcase().replace("X", "x")), "typing error"),
     ],
     ids=["reverts", "too much", "nothing left for the fee", "mistyped"],
 )
-async def test_a_call_that_would_fail_takes_no_nonce(anvil: Anvil, call: Call, why: str) -> None:
+async def test_a_call_that_would_fail_takes_no_nonce(anvil: Anvil, call: ChainCall, why: str) -> None:
     chain = anvil.chain(app := App("shop"))
 
     @app.workflow
-    async def attempt(call: Call) -> Mined:
+    async def attempt(call: ChainCall) -> Mined:
         return await step(chain.send, call)
 
     async with Cluster(app, nodes=1):
         with pytest.raises(Rejected, match=why):
             await attempt(call)
-        mined = await anvil.mining(attempt(Call(BOB, 1)))
+        mined = await anvil.mining(attempt(ChainCall(BOB, 1)))
     assert (await anvil.transaction(mined.hash))["nonce"] == "0x0"
 
 
 async def test_a_call_that_is_reverted_on_the_chain_is_not_sent_again(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=1):
-        call = Call(EMITTER, 0, (2).to_bytes(32))
+        call = ChainCall(EMITTER, 0, (2).to_bytes(32))
         assert (await anvil.mining(chain.send(call))).succeeded
         run = await chain.send.start(call)
         await until(anvil.pool)
@@ -224,7 +224,7 @@ async def test_the_nonces_of_terminated_runs_are_filled(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
 
     async with Cluster(app, nodes=1) as cluster:
-        runs = [await chain.send.start(Call(BOB, 1000)) for _ in range(2)]
+        runs = [await chain.send.start(ChainCall(BOB, 1000)) for _ in range(2)]
         await until(lambda: waiting(anvil, 2))
         for run in runs:
             await run.terminate()
@@ -232,7 +232,7 @@ async def test_the_nonces_of_terminated_runs_are_filled(anvil: Anvil) -> None:
         await cluster.stop(0)  # So that no broadcast is under way.
         await anvil.ask("anvil_dropAllTransactions")
         await cluster.add()
-        later = asyncio.gather(*(chain.send(Call(BOB, 1)) for _ in range(3)))
+        later = asyncio.gather(*(chain.send(ChainCall(BOB, 1)) for _ in range(3)))
         await until(lambda: waiting(anvil, 4))
         await asyncio.sleep(1)  # All three find the gap, and more than once.
         await anvil.mining(later)
@@ -243,7 +243,7 @@ async def test_the_nonces_of_terminated_runs_are_filled(anvil: Anvil) -> None:
 async def test_a_foreign_transaction_with_our_nonce_parks_the_run(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"), max_fee_gwei=3)
     async with Cluster(app, nodes=1):
-        run = await chain.send.start(Call(BOB, 1000))
+        run = await chain.send.start(ChainCall(BOB, 1000))
         ours = (await until(anvil.pool))[0]["hash"]
         fees = dict.fromkeys(["maxFeePerGas", "maxPriorityFeePerGas"], hex(50 * GWEI))
         await anvil.ask("eth_sendTransaction", {"from": ACCOUNT, "to": STRANGER, "nonce": "0x0"} | fees)
@@ -252,14 +252,14 @@ async def test_a_foreign_transaction_with_our_nonce_parks_the_run(anvil: Anvil) 
         for part in (ACCOUNT, "the nonce 0", ours, "terminate", "no other program"):
             assert part in str(parked.value)
         await run.terminate()
-        await anvil.mining(chain.send(Call(BOB, 1)))
+        await anvil.mining(chain.send(ChainCall(BOB, 1)))
     assert (await anvil.balance(), await anvil.count()) == (1, 2)
 
 
 async def test_a_run_keeps_its_account_when_the_key_changes(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=1) as cluster:
-        await chain.send.options(id="first").start(Call(BOB, 1))
+        await chain.send.options(id="first").start(ChainCall(BOB, 1))
         await until(anvil.pool)
         chain = anvil.chain(app := App("shop"), keys=(NEW_KEY,))
         await deploy(cluster, app)
@@ -270,7 +270,7 @@ async def test_a_run_keeps_its_account_when_the_key_changes(anvil: Anvil) -> Non
         run = chain.send.handle("first")
         await anvil.ask("anvil_dropAllTransactions")
         await run.resume()
-        await anvil.mining(asyncio.gather(run.result(), chain.send(Call(BOB, 10))))
+        await anvil.mining(asyncio.gather(run.result(), chain.send(ChainCall(BOB, 10))))
     assert (await anvil.balance(), await anvil.count(), await anvil.count(NEW_ACCOUNT)) == (11, 1, 1)
 
 

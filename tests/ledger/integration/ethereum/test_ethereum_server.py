@@ -15,7 +15,7 @@ from virtual import deploy
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
-from coterie.ledger.ethereum import Call, Rejected
+from coterie.ledger.ethereum import ChainCall, Rejected
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
@@ -81,7 +81,7 @@ async def test_outages_only_delay_and_reveal_nothing(
     topic = chain.events("emitted", address=EMITTER, start=0)
     provider.mood = "fails"
     async with Cluster(app, nodes=1):
-        early = await chain.send.start(Call(BOB, 1))
+        early = await chain.send.start(ChainCall(BOB, 1))
         await provider.fail("fails")
         provider.mood = ""
         await until(anvil.pool)
@@ -89,7 +89,7 @@ async def test_outages_only_delay_and_reveal_nothing(
         runs = [early]
         for mood in MOODS:
             provider.mood = mood
-            runs.append(await chain.send.start(Call(BOB, 1)))
+            runs.append(await chain.send.start(ChainCall(BOB, 1)))
             await provider.fail(mood)
         provider.mood = ""
         await anvil.mining(asyncio.gather(*(run.result() for run in runs)))
@@ -98,7 +98,7 @@ async def test_outages_only_delay_and_reveal_nothing(
             break
         provider.mood = "reverts"
         with pytest.raises(Rejected) as rejected:
-            await chain.send(Call(BOB, 1))
+            await chain.send(ChainCall(BOB, 1))
     assert await anvil.balance() == await anvil.count() == len(runs)
     assert "the status 503" in caplog.text
     assert_discreet(caplog.text, rejected.value)
@@ -111,7 +111,7 @@ async def test_a_url_that_leads_nowhere_is_not_revealed(
     chain = anvil.chain(app := App("shop"), url=f"http://ann:{PASSWORD}@{host}/{TOKEN}")
     async with Cluster(app, nodes=1) as cluster:
         caplog.set_level(logging.DEBUG)
-        await chain.send.options(id="first").start(Call(BOB, 1))
+        await chain.send.options(id="first").start(ChainCall(BOB, 1))
         await until(lambda: "will be retried" in caplog.text)
         chain = anvil.chain(app := App("shop"))
         await deploy(cluster, app)

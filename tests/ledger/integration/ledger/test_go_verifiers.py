@@ -18,7 +18,7 @@ from virtual import until
 
 from coterie.errors import CorruptData
 from coterie.ledger import Receipt, verify_receipt
-from coterie.ledger.merkle import Edge, Span, consistency, inclusion, leaf_of, root_of
+from coterie.ledger.merkle import LeafRange, RightEdge, consistency, inclusion, leaf_of, root_of
 from coterie.ledger.notes import Signer
 from coterie.ledger.receipts import EVENT, Proof, entry_of
 
@@ -34,7 +34,7 @@ ODD = [*"\r \n\t+-=0_/A\0\x1c\x7f\x85\xa0é\u0665—\u2028\u200b\ufeff\ufffd😀
 
 def test_tlog_accepts_the_proofs_of_trees_of_many_sizes() -> None:
     chance, entries = random.Random(1), [b"%d" % number for number in range(70_000)]
-    tiles = Edge(0, {}).append([leaf_of(each) for each in entries])
+    tiles = RightEdge(0, {}).append([leaf_of(each) for each in entries])
     borders = {base + step for base in (256, 512, 4096, 65_536, 65_792) for step in (-1, 0, 1)}
     sizes = {70_000, *borders, *chance.sample(range(1, 70_000), 100)}
     pairs = [(old, size) for size in range(1, 34) for old in range(1, size + 1)]
@@ -42,7 +42,10 @@ def test_tlog_accepts_the_proofs_of_trees_of_many_sizes() -> None:
     pairs += [(old, size) for size in borders for old in borders if old < size]
     questions: list[dict[str, object]] = []
     for old, size in pairs:
-        tree, old_root = {"size": size, "root": root_of(Span(0, size), tiles)}, root_of(Span(0, old), tiles)
+        tree, old_root = (
+            {"size": size, "root": root_of(LeafRange(0, size), tiles)},
+            root_of(LeafRange(0, old), tiles),
+        )
         included = [root_of(each, tiles) for each in inclusion(old - 1, size)]
         continued = [root_of(each, tiles) for each in consistency(old, size)]
         questions.append(
@@ -102,9 +105,9 @@ def signed(body: str) -> str:
 def proof_of(position: int, size: int) -> tuple[str, str]:
     """Return the lines before the checkpoint, and its body."""
     entries = [entry_of(EXTRA, DATA) if at == position else b"%d" % at for at in range(size)]
-    tiles = Edge(0, {}).append([leaf_of(each) for each in entries])
+    tiles = RightEdge(0, {}).append([leaf_of(each) for each in entries])
     hashes = [root_of(each, tiles) for each in inclusion(position, size)]
-    return str(Proof(EXTRA, position, hashes, "")), SIGNER.sign(size, root_of(Span(0, size), tiles)).body
+    return str(Proof(EXTRA, position, hashes, "")), SIGNER.sign(size, root_of(LeafRange(0, size), tiles)).body
 
 
 def edits(text: str) -> Iterator[str]:

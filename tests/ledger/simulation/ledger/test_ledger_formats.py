@@ -30,23 +30,23 @@ def root(size: int) -> bytes:
 
 @cache
 def tiles() -> dict[merkle.Tile, bytes]:
-    return merkle.Edge(0, {}).append([merkle.leaf_of(each) for each in ENTRIES])
+    return merkle.RightEdge(0, {}).append([merkle.leaf_of(each) for each in ENTRIES])
 
 
-def hashes(spans: list[merkle.Span]) -> list[bytes]:
+def hashes(spans: list[merkle.LeafRange]) -> list[bytes]:
     return [merkle.root_of(each, tiles()) for each in spans]
 
 
 @pytest.mark.slow
 @given(sizes, st.lists(st.integers(0, 50), max_size=4))
 def test_appends_from_any_edge_give_the_same_tree(size: int, counts: list[int]) -> None:
-    edge = merkle.Edge(size, {each: tiles()[each] for each in merkle.Edge.tiles_of(size)})
+    edge = merkle.RightEdge(size, {each: tiles()[each] for each in merkle.RightEdge.tiles_of(size)})
     assert edge.root() == root(size)
     for count in counts:
         changed = edge.append([merkle.leaf_of(each) for each in ENTRIES[size : size + count]])
         size += count
         assert changed == {each: tiles()[each][: 32 * each.width_in(size)] for each in changed}
-    assert edge.root() == merkle.root_of(merkle.Span(0, size), tiles())
+    assert edge.root() == merkle.root_of(merkle.LeafRange(0, size), tiles())
 
 
 @given(sizes, sizes)

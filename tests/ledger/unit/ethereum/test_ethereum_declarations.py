@@ -12,7 +12,7 @@ import pytest
 
 from coterie import App
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.ledger.ethereum import Call, Ethereum
+from coterie.ledger.ethereum import ChainCall, Ethereum
 from coterie.testing import Cluster
 
 BOB = "0x" + "b0" * 20
@@ -79,7 +79,7 @@ def test_an_app_may_use_several_chains() -> None:
 )
 def test_a_bad_call_is_refused(arguments: tuple[Any, ...]) -> None:
     with pytest.raises(InvalidArgument):
-        Call(*arguments)
+        ChainCall(*arguments)
 
 
 @pytest.mark.parametrize(

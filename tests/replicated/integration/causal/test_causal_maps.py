@@ -21,7 +21,7 @@ from coterie.errors import InvalidArgument, InvalidConfiguration, NotHereYet, Ou
 from coterie.replicated import CausalMap, PNCounter, Register, ReplicationBlock
 from coterie.replicated.crdt import Delta
 from coterie.replicated.merged import frontier
-from coterie.replicated.merged.changes import Change
+from coterie.replicated.merged.changes import ReplicaChange
 from coterie.replicated.merged.spec import CAUSAL
 from coterie.testing import Cluster
 
@@ -222,7 +222,7 @@ async def test_a_token_stays_short_after_hundreds_of_writers(
     wait_for(LONG_S)
     for first in (1000, 2000):  # More writers arrive right after the first compaction.
         dots = [(2**61 + first + n, 1) for n in range(400)]
-        changes = [Change("notes/", dot, Delta(dot, ()).encode()) for dot in dots]
+        changes = [ReplicaChange("notes/", dot, Delta(dot, ()).encode()) for dot in dots]
         assert await replica.adopt(replica.logged.generation, changes)
         token = await written_on(split.nodes[0])
         assert len(token) < 80

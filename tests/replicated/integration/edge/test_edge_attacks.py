@@ -17,7 +17,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError
-from coterie._core.engines.common.calls import Datagram, Request
+from coterie._core.engines.common.calls import CallRequest, Datagram
 from coterie._core.engines.tcp.links import TcpLinks
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.ports.background import cancel_and_wait
@@ -35,15 +35,15 @@ from coterie.replicated.edge.connection import connect as connect_as_edge
 from coterie.replicated.edge.protocol import (
     FIRST_WRITER,
     SYNC,
-    Changes,
-    Exchange,
+    EdgeHello,
     Fetch,
-    Hello,
     Read,
     Scan,
-    Subscribed,
+    StrongWrite,
+    SubscribedMap,
+    SyncReply,
+    SyncRequest,
     Traffic,
-    Write,
 )
 from coterie.replicated.edge.session import EdgeSession
 from coterie.replicated.edge.settings import edge_directory
@@ -67,8 +67,8 @@ class Invoke(NamedTuple):
         return await connection._channel.request(self.target, self.body, timeout_s=60, metadata=self.metadata)
 
 
-def hello(name: str = "counts", prefix: str = "eve/", kind: Any = None) -> Hello:
-    return Hello("halls", "eve", {name: Subscribed([prefix], kind or {}, [], (0, 0))})
+def hello(name: str = "counts", prefix: str = "eve/", kind: Any = None) -> EdgeHello:
+    return EdgeHello("halls", "eve", {name: SubscribedMap([prefix], kind or {}, [], (0, 0))})
 
 
 def upload(
@@ -77,8 +77,8 @@ def upload(
     content: bytes = encode((1, 5)),
     spans: Any = None,
     path: bytes = b"c",
-) -> Exchange:
-    return Exchange("counts", spans or {writer: (0, 1)}, [Patch(key, [(path, writer, 1, content)], [])])
+) -> SyncRequest:
+    return SyncRequest("counts", spans or {writer: (0, 1)}, [Patch(key, [(path, writer, 1, content)], [])])
 
 
 ATTACKS: dict[str, tuple[list[Any], str]] = {
@@ -89,16 +89,16 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
     "skip the hello": ([upload()], "hello first"),
     "write outside the subscription": ([hello(), upload("bob/1")], "does not subscribe"),
     "remove what it may only read": (
-        [hello("tags", ""), Exchange("tags", {}, [Patch("bob/1", [], [(b"a", 1, 1)])])],
+        [hello("tags", ""), SyncRequest("tags", {}, [Patch("bob/1", [], [(b"a", 1, 1)])])],
         "may not write",
     ),
-    "raise the number of a node": ([hello(), Exchange("counts", {5: (0, 10**9)})], "malformed"),
+    "raise the number of a node": ([hello(), SyncRequest("counts", {5: (0, 10**9)})], "malformed"),
     "raise the number of another edge": (
-        [hello(), Exchange("counts", {VICTIM: (0, 10**9)})],
+        [hello(), SyncRequest("counts", {VICTIM: (0, 10**9)})],
         "another principal",
     ),
     "forge a dot": ([hello(), upload(writer=VICTIM, spans={MINE: (0, 1)})], "has not written"),
-    "leave a gap": ([hello(), Exchange("counts", {MINE: (5, 6)})], "gap"),
+    "leave a gap": ([hello(), SyncRequest("counts", {MINE: (5, 6)})], "gap"),
     "store garbage": ([hello(), upload(content=b"\xc1")], "refuses a value"),
     "store what nobody can delete": ([hello(), upload(path=b"z")], "unknown type"),
     "store what only just decodes": (
@@ -117,14 +117,14 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
         "only maps",
     ),
     "stall the node": (
-        [hello(), Exchange("counts", {}, [Patch("eve/1", [], [(b"", 1, 1)] * 50_000)])],
+        [hello(), SyncRequest("counts", {}, [Patch("eve/1", [], [(b"", 1, 1)] * 50_000)])],
         "40,000 entries",
     ),
     "repeat a range": ([hello(), Fetch("counts", [("", "")] * 200, [])], "overlap"),
     "read a strong key": ([hello(), Read("stock", "bob/1")], "may not read"),
     "scan a strong map": ([hello(), Scan("stock", "", "", 10)], "may not read"),
-    "write a strong key": ([hello(), Write("stock", "bob/1", b"\1", None)], "may not write"),
-    "write a wrong type": ([hello(), Write("stock", "eve/1", encode("x"), None)], "stock"),
+    "write a strong key": ([hello(), StrongWrite("stock", "bob/1", b"\1", None)], "may not write"),
+    "write a wrong type": ([hello(), StrongWrite("stock", "eve/1", encode("x"), None)], "stock"),
 }
 
 
@@ -204,7 +204,7 @@ async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.Mo
         with pytest.raises(CoterieError, match="more than 10 bytes"):
             await connection.ask(upload(), object)
         with pytest.raises(PermissionDenied, match="used up"):
-            await connection.ask(Exchange("counts", {MINE + n: (0, 1) for n in range(4)}), object)
+            await connection.ask(SyncRequest("counts", {MINE + n: (0, 1) for n in range(4)}), object)
         assert not c.log("counts").seen
 
 
@@ -213,7 +213,7 @@ async def test_an_edge_without_writers_uploads_once_the_limit_is_raised() -> Non
         async with raw(c, await c.key("eve")) as connection:
             await connection.ask(hello(), object)
             with pytest.raises(PermissionDenied, match="used up"):
-                await connection.ask(Exchange("counts", {MINE + n: (0, 1) for n in range(3)}), object)
+                await connection.ask(SyncRequest("counts", {MINE + n: (0, 1) for n in range(3)}), object)
         edge = await c.sensor("eve", "counts=eve/")
         await on(edge, add("eve/1"))
         with pytest.raises(PermissionDenied, match="max_edge_writers"):
@@ -293,7 +293,7 @@ async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it()
         assert "edge_refused" not in await findings(c)
 
 
-def throttle_of(c: Halls, name: str) -> quotas.Throttle:
+def throttle_of(c: Halls, name: str) -> quotas.TimeBudget:
     return c.nodes[0].runtime.block(CentreBlock).centre.throttles["service", name]
 
 
@@ -313,7 +313,10 @@ async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() 
 
 @pytest.mark.parametrize(
     "frame",
-    [[Request(1, "x", None, b"", credit=1)] * 60, [Datagram(bytes(1 << 20)), Request(1, "x", 0, b"")]],
+    [
+        [CallRequest(1, "x", None, b"", credit=1)] * 60,
+        [Datagram(bytes(1 << 20)), CallRequest(1, "x", 0, b"")],
+    ],
     ids=["many failures", "many bytes"],
 )
 async def test_a_frame_costs_a_principal_more_if_it_holds_more(frame: list[Any]) -> None:
@@ -380,8 +383,8 @@ async def test_the_key_of_an_edge_lasts_while_it_is_used_and_not_revoked() -> No
 
 async def test_an_edge_recovers_from_a_hostile_centre() -> None:
     lies = {
-        "not readable": Changes([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, (0, 0)),
-        "does not subscribe": Changes([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, (0, 0)),
+        "not readable": SyncReply([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, (0, 0)),
+        "does not subscribe": SyncReply([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, (0, 0)),
         "malformed": None,
         r"\x1b[2J": Unavailable("\x1b[2J"),
     }

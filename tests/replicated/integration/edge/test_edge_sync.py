@@ -43,7 +43,7 @@ from coterie.replicated.edge.connection import CentreConnection
 from coterie.replicated.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
 from coterie.replicated.edge.settings import edge_directory
 from coterie.replicated.merged import keeper
-from coterie.replicated.merged.journal import Journal
+from coterie.replicated.merged.journal import FileJournal
 from coterie.testing import Cluster
 
 
@@ -59,7 +59,7 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
             assert (await on(edge, anext(changes))).deleted
         with pytest.raises(InvalidArgument, match="does not sync 'b/secret'"):
             await on(edge, counts.get("b/secret"))
-        records = Journal(edge_directory("halls", edge.config), lambda: None).read()
+        records = FileJournal(edge_directory("halls", edge.config), lambda: None).read()
         stored = b"".join(c.app.payload_hook.decode(record) for _, record in records)
         assert (b"a/1" in stored, b"secret" in stored) == (True, False)
         (listed,) = await edges(c.nodes[0].runtime)

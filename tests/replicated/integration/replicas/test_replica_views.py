@@ -13,7 +13,7 @@ import pytest
 
 from coterie import App
 from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.node_requests import TIMEOUT_S
 from coterie._core.node import Node, connect
 from coterie._core.ports.context import CURRENT
 from coterie.replicated import AddWinsSet, CausalMap, EventualMap, Register

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from state_join import meet, merge
 
 from coterie.replicated import crdt
-from coterie.replicated.crdt import EMPTY, Delta, Entries, VersionVector
+from coterie.replicated.crdt import EMPTY, CrdtEntries, Delta, VersionVector
 
 
 class Inner(crdt.Record):
@@ -93,7 +93,7 @@ def perform(name: str, value: Any, action: str, number: int) -> Any:
 class Replica:
     writer: int
     ended: set[int] = field(default_factory=set)
-    entries: Entries = EMPTY
+    entries: CrdtEntries = EMPTY
     seen: VersionVector = field(default_factory=VersionVector)
 
 
@@ -117,7 +117,7 @@ class History:
                 for each in self.nodes:
                     self.pull(each, node)
             case "join":
-                sent = Entries.decode(other.entries.encode())
+                sent = CrdtEntries.decode(other.entries.encode())
                 node.entries = merge(node.entries, node.seen, sent, other.seen)
                 node.seen.join(other.seen)
             case "restart":
@@ -153,7 +153,7 @@ class History:
         saw = frozenset(edit.id for dot, edit in self.edits if dot == now or node.seen.covers(dot))
         self.edits.append((now, Edit(len(self.edits), name, action, argument, time, saw)))
 
-    def write(self, node: Replica, make: Callable[[crdt.Dot], tuple[Delta | None, Entries]]) -> None:
+    def write(self, node: Replica, make: Callable[[crdt.Dot], tuple[Delta | None, CrdtEntries]]) -> None:
         dot = node.seen.next(node.writer)
         delta, entries = make(dot)
         self.log.append(Delta.decode(dot, delta.encode()) if delta else Delta(dot, ()))
@@ -183,7 +183,7 @@ class History:
                 assert (list(value), len(value), bool(value)) == (found, len(found), bool(found))
             assert found == expected(name, known), name
 
-    def settle(self) -> Entries:
+    def settle(self) -> CrdtEntries:
         """Let the nodes exchange everything and collect garbage; return the entries that they agree on."""
         for at in [0, 1, 2] * 4:
             self.step("collect", at, 0)

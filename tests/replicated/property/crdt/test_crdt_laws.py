@@ -15,12 +15,12 @@ from state_join import merge
 
 from coterie.errors import CorruptData
 from coterie.replicated import crdt
-from coterie.replicated.crdt import Delta, Entries, VersionVector, tree
+from coterie.replicated.crdt import CrdtEntries, Delta, VersionVector, tree
 
 STEPS = st.lists(
     st.sampled_from(list(itertools.product(ACTIONS, range(3), range(100)))), min_size=10, max_size=50
 )
-State = tuple[Entries, VersionVector]
+State = tuple[CrdtEntries, VersionVector]
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -69,13 +69,13 @@ def test_long_histories_agree_with_the_model(name: str) -> None:
 @settings(max_examples=25)
 def test_the_tree_is_a_sorted_set_whose_old_versions_do_not_change(toggles: bytes) -> None:
     model = {(b"a%d" % n, 1, 1, b"") for n in toggles[:40]}
-    root = Entries.of(model).root
+    root = CrdtEntries.of(model).root
     versions = []
     for n in toggles:
         entry = (b"a%d" % n, 1, 1, b"")
         root = tree.remove(root, entry[:3]) if entry in model else tree.insert(root, entry)
         model ^= {entry}
-        versions.append((Entries(root), sorted(model)))
+        versions.append((CrdtEntries(root), sorted(model)))
     for (old, before), (new, after) in zip(versions, versions[1 + toggles[0] % 5 :], strict=False):
         assert list(map(set, tree.difference(old.root, new.root))) == [
             {*before} - {*after},

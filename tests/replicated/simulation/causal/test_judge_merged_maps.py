@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from seeds import exhaustive
 
-from coterie.replicated.crdt import EMPTY, Entries
-from coterie.testing.simulation import Request, Verdict, explore_pinned
+from coterie.replicated.crdt import EMPTY, CrdtEntries
+from coterie.testing.simulation import UniverseRequest, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.evidence import Noted
-from coterie.testing.simulation.program.merged import KeyHistory, Past, Write
+from coterie.testing.simulation.program.merged import DeltaWrite, KeyHistory, Past
 
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
@@ -50,7 +50,7 @@ def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: 
 @pytest.mark.slow
 def test_nodes_come_back_with_empty_and_cloned_replicas() -> None:
     target = Campaign(replace(WANDERERS, faults=("kill", "crash")), path=PATH, seeds=range(6)).target
-    results = list(explore_pinned(target, [Request(seed=seed) for seed in range(6)], jobs=1))
+    results = list(explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(6)], jobs=1))
     assert {each.verdict for each in results} == {Verdict.OK}
     faults = str([each.fired for each in results])
     assert "an empty replica" in faults
@@ -58,7 +58,7 @@ def test_nodes_come_back_with_empty_and_cloned_replicas() -> None:
 
 
 def test_the_oracle_forgets_a_write_whose_dot_is_used_again() -> None:
-    history, (refused, stored) = KeyHistory(), (Entries.of([(path, 7, 1, b"")]) for path in (b"a", b"b"))
+    history, (refused, stored) = KeyHistory(), (CrdtEntries.of([(path, 7, 1, b"")]) for path in (b"a", b"b"))
     history.add((7, 1), EMPTY, refused, 0)
     history.add((7, 1), EMPTY, stored, 1)
     assert history.check(Noted("a", "get", "k", None, 0, 0), stored, history.writes.values()) is None
@@ -66,7 +66,7 @@ def test_the_oracle_forgets_a_write_whose_dot_is_used_again() -> None:
 
 def _after(past: Past, bit: int = 2) -> Past:
     """Return the past of a new session that has read a write made with `past`."""
-    return Past().after_reading(Write(bit, set(), set(), past=past))
+    return Past().after_reading(DeltaWrite(bit, set(), set(), past=past))
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def _after(past: Past, bit: int = 2) -> Past:
 def test_the_oracle_names_the_guarantee(past: Past, guarantee: str) -> None:
     history, written, read = (
         KeyHistory(),
-        Entries.of([(b"path", 7, 1, b"")]),
+        CrdtEntries.of([(b"path", 7, 1, b"")]),
         Noted("a", "get", "k", None, 0, 0),
     )
     history.add((7, 1), EMPTY, written, 0)

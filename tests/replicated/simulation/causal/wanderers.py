@@ -27,7 +27,7 @@ from coterie.replicated import (
     Seen,
 )
 from coterie.replicated.merged import changes, follower, frontier, journal, keeper, replica
-from coterie.replicated.merged.follower import Follower
+from coterie.replicated.merged.follower import ReplicaFollower
 from coterie.services import client, service
 from coterie.testing import Simulation
 
@@ -46,16 +46,16 @@ SMALL_LIMITS: tuple[tuple[Any, dict[str, float]], ...] = (
 
 def delay_replication(longest_s: float) -> None:
     """Let tokens overtake their changes all the time, and not only during a partition."""
-    wait = inspect.unwrap(Follower._wait)
+    wait = inspect.unwrap(ReplicaFollower._wait)
 
     @wraps(wait)
-    async def delayed(self: Follower) -> Any:
+    async def delayed(self: ReplicaFollower) -> Any:
         until = await wait(self)
         if random.random() < 0.4:
             await asyncio.sleep(random.uniform(0, longest_s))
         return until
 
-    Follower._wait = delayed if longest_s else wait
+    ReplicaFollower._wait = delayed if longest_s else wait
 
 
 class Item(Record):

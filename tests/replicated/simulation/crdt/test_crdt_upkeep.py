@@ -19,7 +19,7 @@ from coterie.errors import InvalidConfiguration
 from coterie.replicated import AddWinsSet, PNCounter, Register, RemoveWinsSet, crdt
 from coterie.replicated.merged import keeper
 from coterie.replicated.merged.block import ReplicationBlock
-from coterie.testing.review.compatibility import Verdict, compare
+from coterie.testing.review.compatibility import Compatibility, compare
 
 YEAR_S = 365 * 86_400
 
@@ -262,10 +262,12 @@ def test_counters_stay_exact_in_more_universes(seed: int) -> None:
     ("old", "new", "options", "verdicts"),
     [
         (Old, New, {}, []),
-        (New, Clashing, {}, [Verdict.BREAKS]),
-        (Old, Old, {"consistency": "causal"}, [Verdict.BREAKS]),
-        (Register[int], Register[int | str], {}, [Verdict.TWO_STEPS]),
+        (New, Clashing, {}, [Compatibility.BREAKS]),
+        (Old, Old, {"consistency": "causal"}, [Compatibility.BREAKS]),
+        (Register[int], Register[int | str], {}, [Compatibility.TWO_STEPS]),
     ],
 )
-def test_versions_are_compared(old: Any, new: Any, options: dict[str, Any], verdicts: list[Verdict]) -> None:
+def test_versions_are_compared(
+    old: Any, new: Any, options: dict[str, Any], verdicts: list[Compatibility]
+) -> None:
     assert [each.verdict for each in compare(Nodes(old).app, Nodes(new, **options).app)] == verdicts

@@ -15,7 +15,7 @@ from coterie._core.ports.context import CURRENT, Call
 from coterie.replicated import AddWinsSet, Edge, EventualMap, PNCounter, Record
 from coterie.replicated.edge import client, copy, feeds
 from coterie.testing.simulation import World
-from coterie.testing.simulation.nodes import Watch, run_edge, run_node
+from coterie.testing.simulation.nodes import HostWatcher, run_edge, run_node
 from coterie.testing.simulation.standin import StandIn
 
 CENTRE = ("c1", "c2", "c3")
@@ -61,7 +61,7 @@ class Oracle:
             self.present.add((key, item))
             self.removed |= taken
 
-    def watch(self, pause_s: float) -> Watch:
+    def watch(self, pause_s: float) -> HostWatcher:
         oracle = self
 
         class Writer(Block):
@@ -79,7 +79,7 @@ class Oracle:
             async def close(self) -> None:
                 await cancel_and_wait(self.tasks)
 
-        return Watch(blocks=(Writer,))
+        return HostWatcher(blocks=(Writer,))
 
     async def judge(self) -> None:
         first: dict[str, object] = {}

@@ -8,14 +8,26 @@ from pathlib import Path
 import pytest
 from seeds import exhaustive
 
-from coterie.testing.simulation import Request, Result, Settings, Target, Verdict, explore_pinned
+from coterie.testing.simulation import (
+    Result,
+    Target,
+    UniverseRequest,
+    UniverseSettings,
+    Verdict,
+    explore_pinned,
+)
 from coterie.testing.simulation.program import Trial
 
 
 def universes(scenario: str, count: int) -> Iterator[Result]:
-    path, settings = (str(Path(__file__).parent), *sys.path), Settings(max_time_s=40 * 86400, timeout_s=300)
+    path, settings = (
+        (str(Path(__file__).parent), *sys.path),
+        UniverseSettings(max_time_s=40 * 86400, timeout_s=300),
+    )
     target = Target(f"edge_scenarios:{scenario}", path=path)
-    return explore_pinned(target, (Request(seed=seed) for seed in range(count)), jobs=1, settings=settings)
+    return explore_pinned(
+        target, (UniverseRequest(seed=seed) for seed in range(count)), jobs=1, settings=settings
+    )
 
 
 @pytest.mark.slow
@@ -38,7 +50,9 @@ def test_coterie_sim_runs_and_judges_edges(scenario: str, verdict: Verdict) -> N
         app="edge_tills:app", judges="lab.judges", nodes=2, edges=2, sync="sales", duration_s=10, settle_s=20
     )
     target = Target(f"edge_tills:{scenario}", (trial,), (str(Path(__file__).parent), *sys.path))
-    (result,) = explore_pinned(target, [Request(seed=1)], jobs=1, settings=Settings(timeout_s=300))
+    (result,) = explore_pinned(
+        target, [UniverseRequest(seed=1)], jobs=1, settings=UniverseSettings(timeout_s=300)
+    )
     assert result.verdict is verdict, result.message
     if verdict is Verdict.OK:
         assert result.value["merged"]["writes of edges"]

@@ -20,7 +20,7 @@ from coterie._core.ports.system import SystemEntropy
 from coterie.errors import AlreadyExists, CorruptData, Outcome, ProtocolError, Unavailable
 from coterie.replicated import EventualMap, Register
 from coterie.replicated.crdt import EMPTY, delete
-from coterie.replicated.merged.changes import Change, Layer, Mutator
+from coterie.replicated.merged.changes import Layer, Mutator, ReplicaChange
 from coterie.replicated.merged.gossip import News
 from coterie.replicated.merged.keeper import TIDY_S
 from coterie.replicated.merged.logged import Delivered, Logged
@@ -177,15 +177,15 @@ async def test_files_and_the_engine_are_encrypted_and_need_their_key(site: Site)
         assert await site.contents(host, await start("no", host=host)) == {"secret key": "secret value"}
 
 
-def forgeries() -> list[Change]:
+def forgeries() -> list[ReplicaChange]:
     """Return changes that are unreadable, that lack a cause, and that miscount their counters."""
     delta, _ = adding("forged")(EMPTY, (7, 1))
     assert delta is not None
     return [
-        Change("carts/ann", (7, 1), b"\xc1"),
-        Change("carts/ann", (7, 2), delta.encode()),
-        Change("carts/ann", (7, 1), delta.encode(), (5,)),
-        Change("", (7, 1), b"\xc1"),
+        ReplicaChange("carts/ann", (7, 1), b"\xc1"),
+        ReplicaChange("carts/ann", (7, 2), delta.encode()),
+        ReplicaChange("carts/ann", (7, 1), delta.encode(), (5,)),
+        ReplicaChange("", (7, 1), b"\xc1"),
     ]
 
 

@@ -23,7 +23,7 @@ from coterie.actors import Actor, actor
 from coterie.errors import InvalidArgument, Outcome, Unavailable
 from coterie.events import Topic
 from coterie.replicated import AddWinsSet, EventualMap, MergedMap, PNCounter
-from coterie.replicated.merged.outbox import Outbox
+from coterie.replicated.merged.outbox import ReplicaOutbox
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
@@ -78,7 +78,7 @@ class Interrupted:
         self.site, self.app, self.host = site, App("shop"), ""
         self.counts = EventualMap(self.app, "counts", PNCounter)
         self.events = Topic(self.app, "events", str, partitions=1)
-        commit = Outbox._commit
+        commit = ReplicaOutbox._commit
 
         async def hang(*given: Any, **named: Any) -> Any:
             answer = await commit(*given, **named) if self.host or stored else None
@@ -91,7 +91,7 @@ class Interrupted:
         async def count(key: str) -> None:
             await self.counts.update(key, PNCounter.add)
 
-        monkeypatch.setattr(Outbox, "_commit", hang)
+        monkeypatch.setattr(ReplicaOutbox, "_commit", hang)
 
     async def begin(self, hosts: str) -> None:
         await self.site.start(hosts, self.app)

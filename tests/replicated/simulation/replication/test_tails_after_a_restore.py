@@ -13,7 +13,7 @@ from coterie import App
 from coterie.errors import Overloaded, Unavailable
 from coterie.replicated import EventualMap, PNCounter
 from coterie.replicated.merged import changes, journal
-from coterie.replicated.merged.follower import Follower
+from coterie.replicated.merged.follower import ReplicaFollower
 from coterie.replicated.merged.logged import Redone
 
 with_steps = App("shop")
@@ -81,9 +81,9 @@ async def test_a_fault_in_the_middle_doubles_nothing(
     await site.on("a", like("k"))
     await asyncio.sleep(3)
     await restore()
-    append, sent, late = Follower._append, list[Redone](), list[Redone]()
+    append, sent, late = ReplicaFollower._append, list[Redone](), list[Redone]()
 
-    async def append_badly(follower: Follower, record: Any) -> int:
+    async def append_badly(follower: ReplicaFollower, record: Any) -> int:
         sent.extend([record] if isinstance(record, Redone) else [])
         while late:
             await append(follower, late.pop())
@@ -99,7 +99,7 @@ async def test_a_fault_in_the_middle_doubles_nothing(
         await asyncio.sleep(100 if fault == "crash" else 0)
         raise Unavailable("no answer")
 
-    monkeypatch.setattr(Follower, "_append", append_badly)
+    monkeypatch.setattr(ReplicaFollower, "_append", append_badly)
     site.world.heal()
     await until(lambda: len(sent) >= 2)
     await site.start("ab" if fault == "crash" else "b", spread)
@@ -197,9 +197,9 @@ async def test_the_changes_of_an_unused_replica_outlive_it_too(site: Site) -> No
 
 @simulated
 async def test_so_do_writes_that_wait_for_a_slow_disk(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    flush, has_recovered = journal.Journal._flush, asyncio.Event()
+    flush, has_recovered = journal.FileJournal._flush, asyncio.Event()
 
-    async def flush_late(files: journal.Journal) -> None:
+    async def flush_late(files: journal.FileJournal) -> None:
         await has_recovered.wait()
         await flush(files)
 
@@ -207,7 +207,7 @@ async def test_so_do_writes_that_wait_for_a_slow_disk(site: Site, monkeypatch: p
     await asyncio.sleep(1)
     with monkeypatch.context() as patch:
         patch.setattr(journal, "MAX_PENDING_BYTES", 200)
-        patch.setattr(journal.Journal, "_flush", flush_late)
+        patch.setattr(journal.FileJournal, "_flush", flush_late)
         writes = [site.on("a", like("k")) for _ in range(10)]
         await asyncio.sleep(0.1)
         await restore()
@@ -228,13 +228,13 @@ async def test_and_a_second_restore_that_takes_the_new_generation_back(
     await site.on("a", like("k"))
     await asyncio.sleep(3)
     await restore()
-    begin = Follower._begin
+    begin = ReplicaFollower._begin
 
-    async def begin_in_vain(follower: Follower, logged: Any) -> None:
+    async def begin_in_vain(follower: ReplicaFollower, logged: Any) -> None:
         monkeypatch.undo()
         await begin(follower, logged)
         await restore()
 
-    monkeypatch.setattr(Follower, "_begin", begin_in_vain)
+    monkeypatch.setattr(ReplicaFollower, "_begin", begin_in_vain)
     site.world.heal()
     await site.agree("a", {"k": 1}, likes)

@@ -17,7 +17,7 @@ from state_join import merge
 from coterie._core.ports.codec import codec_for
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.replicated import AddWinsSet, Flag, MultiValue, PNCounter, Record, Register, RemoveWinsSet, crdt
-from coterie.replicated.crdt import EMPTY, Delta, Entries, VersionVector, kind_of
+from coterie.replicated.crdt import EMPTY, CrdtEntries, Delta, VersionVector, kind_of
 from coterie.replicated.crdt.shapes import mismatch, shape_of
 from coterie.services.http.schemas import Schemas
 
@@ -68,7 +68,7 @@ class Key:
     def __init__(self, tp: Any, writer: int = 1) -> None:
         self.kind, self.writer, self.entries, self.seen = kind_of(tp), writer, EMPTY, VersionVector()
 
-    def write(self, make: Callable[[Entries, crdt.Dot], tuple[Delta | None, Entries]]) -> int:
+    def write(self, make: Callable[[CrdtEntries, crdt.Dot], tuple[Delta | None, CrdtEntries]]) -> int:
         """Return the size of the delta."""
         dot = self.seen.next(self.writer)
         delta, self.entries = make(self.entries, dot)

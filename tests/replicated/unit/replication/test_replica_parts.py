@@ -8,10 +8,10 @@ import random
 import pytest
 
 from coterie._core.ports.log import Record, Stored
-from coterie.replicated.crdt import EMPTY, Entries, PNCounter, kind_of, unpack
+from coterie.replicated.crdt import EMPTY, CrdtEntries, PNCounter, kind_of, unpack
 from coterie.replicated.merged import table
 from coterie.replicated.merged.changes import Layer
-from coterie.replicated.merged.logged import Logged, Turn, Uploaded
+from coterie.replicated.merged.logged import KeeperTurn, Logged, Uploaded
 from coterie.replicated.merged.patches import Patch
 
 
@@ -19,7 +19,7 @@ def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.
     monkeypatch.setattr(table, "_PAGE_KEYS", 3)
     rng, kind = random.Random(1), kind_of(PNCounter)
     keys = ["".join(each) for size in (1, 2, 3) for each in itertools.product("\0aé", repeat=size)]
-    copies = [(table.Table(), dict[str, Entries]())]
+    copies = [(table.PagedTable(), dict[str, CrdtEntries]())]
     for step in range(1, 3000):
         actual, model = rng.choice(copies)
         key, prefix, after = rng.choice(keys), rng.choice(keys)[:-1], rng.choice(keys)[:-1]
@@ -43,11 +43,11 @@ def test_an_upload_that_comes_twice_revives_nothing() -> None:
 def test_of_two_keepers_that_relay_the_same_intent_one_loses() -> None:
     logged, kind = Logged(), kind_of(PNCounter)
 
-    def relay(*keys: str) -> Turn:
+    def relay(*keys: str) -> KeeperTurn:
         draft = Layer(logged)
         for key in keys:
             draft.write(key, lambda entries, dot: kind.update(entries, PNCounter.add, dot, 0), logged.keeper)
-        return Turn(0, logged.head.turn, list(draft.changes.values()), list(keys))
+        return KeeperTurn(0, logged.head.turn, list(draft.changes.values()), list(keys))
 
     for offset, turn in enumerate([relay("b"), relay("a", "b")]):
         list(logged.take(Stored(offset, Record(b"%d" % offset), 0), turn))

@@ -26,7 +26,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
 from coterie._core.gateway import GatewayConfig
-from coterie._core.gateway.connection import Connections, HttpConnection
+from coterie._core.gateway.connection import AcceptedConnections, HttpConnection
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
 CONFIG = GatewayConfig(max_head_bytes=1024)
@@ -125,7 +125,7 @@ class Client(asyncio.Transport):
             self.seen.append((scope, received := list[Any]()))
             await app(scope, receiving, send)
 
-        shared = Connections(CONFIG, recording, "/edge".__eq__)
+        shared = AcceptedConnections(CONFIG, recording, "/edge".__eq__)
         http = HttpConnection(shared)
         http.connection_made(self)
         await asyncio.sleep(0)

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from coterie.errors import InvalidConfiguration
 from coterie.services.resilience import (
     Balancer,
+    BalancerTarget,
     ConsistentHash,
     LeastRequests,
     Loads,
@@ -20,15 +21,16 @@ from coterie.services.resilience import (
     PowerOfTwo,
     QueueConfig,
     RoundRobin,
-    Target,
     Weighted,
 )
 from coterie.services.resilience.queue import AdmissionQueue
 
-FIVE = [Target(f"node-{n}", zone="east" if n < 2 else "west") for n in range(5)]
+FIVE = [BalancerTarget(f"node-{n}", zone="east" if n < 2 else "west") for n in range(5)]
 
 
-def shares(balancer: Balancer, targets: list[Target], loads: Loads, calls: int = 5000) -> Counter[str]:
+def shares(
+    balancer: Balancer, targets: list[BalancerTarget], loads: Loads, calls: int = 5000
+) -> Counter[str]:
     """Choose for calls that end at once, and count."""
     chance, chosen = random.Random(1), Counter[str]()
     for n in range(calls):
@@ -77,7 +79,7 @@ def test_a_new_target_starts_slowly_and_those_of_the_start_do_not() -> None:
 
 
 def test_a_canary_gets_its_twentieth() -> None:
-    targets = [Target("stable", weight=95), Target("canary", weight=5)]
+    targets = [BalancerTarget("stable", weight=95), BalancerTarget("canary", weight=5)]
     balancer, loads = Weighted(), Loads()
     picks = [balancer.choose(targets, loads, now=0, chance=0, key=None).address for _ in range(100)]
     assert picks.count("canary") == 5
@@ -87,12 +89,12 @@ def test_a_canary_gets_its_twentieth() -> None:
 
 @given(st.sets(st.text(min_size=1, max_size=8), min_size=2, max_size=12), st.data())
 def test_a_key_stays_when_other_targets_leave(addresses: set[str], data: st.DataObject) -> None:
-    targets = [Target(address) for address in sorted(addresses)]
+    targets = [BalancerTarget(address) for address in sorted(addresses)]
     gone = data.draw(st.sampled_from(targets))
     left = [target for target in targets if target is not gone]
     balancer, loads = ConsistentHash(points=20), Loads()
 
-    def owner(targets: list[Target], key: int) -> Target:
+    def owner(targets: list[BalancerTarget], key: int) -> BalancerTarget:
         return balancer.choose(targets, loads, now=0, chance=0, key=f"key-{key}")
 
     before = [owner(targets, key) for key in range(30)]

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from coterie.errors import InvalidConfiguration
 from coterie.services.resilience import Breaker, BreakerConfig, BreakerState
-from coterie.services.resilience.breaker import Window
+from coterie.services.resilience.breaker import OutcomeWindow
 
 CONFIG = BreakerConfig(min_calls=4, open_s=1.0, longest_open_s=3.0, probes=2, slow_s=0.5, window_s=10.0)
 
@@ -103,7 +103,7 @@ def test_it_always_comes_back_and_never_opens_on_few_calls(calls: list[tuple[flo
 
 @given(st.lists(st.tuples(st.floats(0, 4), st.booleans(), st.booleans()), max_size=60))
 def test_a_window_counts_the_last_ten_slices(calls: list[tuple[float, bool, bool]]) -> None:
-    window, now, seen = Window(10.0), 0.0, []
+    window, now, seen = OutcomeWindow(10.0), 0.0, []
     for gap_s, failed, slow in calls:
         now += gap_s
         window.add(now, failed=failed, slow=slow)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from core.unit.membership.test_machine import change, member
 
-from coterie._core.kernel.members import View
+from coterie._core.kernel.members import MemberView
 from coterie._core.kernel.membership import Member, MemberState
 from coterie._core.ports.store import ChangeBatch
 from coterie.services.directory import ServiceDirectory
@@ -17,7 +17,7 @@ def host(id_: str, service: str = "S", **facts: object) -> Member:
 
 
 def test_only_those_that_serve_are_called() -> None:
-    view = View("app/member/")
+    view = MemberView("app/member/")
     members = [
         host("b"),
         host("a"),

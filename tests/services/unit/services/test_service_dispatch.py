@@ -11,7 +11,7 @@ import pytest
 from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.ports.bindings import Bindings
 from coterie.errors import DeadlineExceeded, Outcome
-from coterie.services.dispatch import Dispatcher
+from coterie.services.dispatch import CallDispatcher
 from coterie.services.spec import describe
 
 
@@ -35,11 +35,13 @@ SLOW = describe(Slow)
 
 
 @pytest.fixture
-async def dispatcher() -> Dispatcher:
-    return Dispatcher("node", {"Slow": SLOW}, {"Slow": Slow()}, bindings=Bindings(), errors=ErrorRegistry())
+async def dispatcher() -> CallDispatcher:
+    return CallDispatcher(
+        "node", {"Slow": SLOW}, {"Slow": Slow()}, bindings=Bindings(), errors=ErrorRegistry()
+    )
 
 
-async def call(dispatcher: Dispatcher, name: str, timeout_s: float) -> None:
+async def call(dispatcher: CallDispatcher, name: str, timeout_s: float) -> None:
     method = SLOW.methods[name]
     arguments: Any = method.arguments_json.type()
     if not method.streaming:
@@ -48,13 +50,13 @@ async def call(dispatcher: Dispatcher, name: str, timeout_s: float) -> None:
         pass
 
 
-def failures(dispatcher: Dispatcher) -> dict[tuple[str, ...], object]:
+def failures(dispatcher: CallDispatcher) -> dict[tuple[str, ...], object]:
     (family,) = [each for each in dispatcher.collect() if each.name == "coterie_calls_failed_total"]
     return {sample.labels: sample.value for sample in family.samples}
 
 
 @pytest.mark.parametrize("name", ["forever", "items_forever"])
-async def test_a_call_whose_time_is_over_is_counted_as_that(dispatcher: Dispatcher, name: str) -> None:
+async def test_a_call_whose_time_is_over_is_counted_as_that(dispatcher: CallDispatcher, name: str) -> None:
     with pytest.raises(DeadlineExceeded, match=rf"deadline of Slow\.{name} was over while it ran") as raised:
         await call(dispatcher, name, 0.01)
     assert raised.value.outcome is Outcome.UNKNOWN
@@ -64,7 +66,7 @@ async def test_a_call_whose_time_is_over_is_counted_as_that(dispatcher: Dispatch
 
 @pytest.mark.parametrize("name", ["own_timeout", "items_timeout"])
 async def test_a_time_that_was_over_further_down_is_an_error_like_any_other(
-    dispatcher: Dispatcher, name: str
+    dispatcher: CallDispatcher, name: str
 ) -> None:
     with pytest.raises(TimeoutError, match="further down"):
         await call(dispatcher, name, 10)

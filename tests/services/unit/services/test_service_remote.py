@@ -10,9 +10,9 @@ import pytest
 from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.ports.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
-from coterie.services.directory import Endpoint
+from coterie.services.directory import ServiceEndpoint
 from coterie.services.plans import MethodPlan
-from coterie.services.remote import Pending, Remote
+from coterie.services.remote import PendingCall, Remote
 from coterie.services.resilience import Breaker, Policy
 from coterie.services.routing import Router
 from coterie.services.spec import describe
@@ -27,7 +27,7 @@ class Fixed:
     """A directory in which nothing changes."""
 
     def __init__(self, names: str) -> None:
-        self.serving = {"Reader": [Endpoint(f"node-{name}", name) for name in names]}
+        self.serving = {"Reader": [ServiceEndpoint(f"node-{name}", name) for name in names]}
 
     async def wait_changed(self) -> None:
         await asyncio.Event().wait()
@@ -59,7 +59,7 @@ async def test_nodes_that_are_too_few_for_a_quorum_are_not_probed() -> None:
     for _ in range(10):
         with pytest.raises(Unavailable, match="2 nodes offer Reader, and 3 are to be asked") as raised:
             await remote.several(
-                Pending(plan, "Reader.read", b"", None, deadline=now + 1, until=now, key=None), 3
+                PendingCall(plan, "Reader.read", b"", None, deadline=now + 1, until=now, key=None), 3
             )
         assert raised.value.outcome is Outcome.NOT_APPLIED
     assert all(breaker.would_admit(now) for breaker in breakers)

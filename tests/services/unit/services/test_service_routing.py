@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.services.directory import Endpoint
+from coterie.services.directory import ServiceEndpoint
 from coterie.services.resilience import BreakerConfig, BreakerState, LeastRequests, PolicyEventKind
 from coterie.services.routing import Peer, Router
 
@@ -25,7 +25,7 @@ ends = st.lists(
 
 def router(names: str | list[str], breaker: BreakerConfig | None = BREAKER, **options: Any) -> Router:
     made = Router(breaker, **options)
-    made.update([Endpoint(f"node-{name}", name) for name in names], 0.0)
+    made.update([ServiceEndpoint(f"node-{name}", name) for name in names], 0.0)
     return made
 
 
@@ -109,10 +109,10 @@ def test_quick_successes_that_were_only_counted_reach_the_breaker() -> None:
 
 def test_what_left_is_forgotten_and_what_comes_starts_slowly() -> None:
     routes = router("ab", balancer=None)
-    routes.update([Endpoint("n", "a")], 1.0)
+    routes.update([ServiceEndpoint("n", "a")], 1.0)
     assert routes.only is not None
     assert routes.only.address == "a"
-    routes.update([Endpoint("n", "a"), Endpoint("n", "b")], 2.0)
+    routes.update([ServiceEndpoint("n", "a"), ServiceEndpoint("n", "b")], 2.0)
     assert routes.only is None
     picks = Counter(routes.choose((), now=2.0, chance=n / 20).address for n in range(20))  # type: ignore[union-attr]
     assert set(picks) == {"a"}, "b has just come"
@@ -128,7 +128,7 @@ def test_few_endpoints(names: str) -> None:
 
 def suspecting(names: str, suspected: str) -> Router:
     made = Router(BREAKER)
-    made.update([Endpoint(f"node-{name}", name, suspected=name in suspected) for name in names], 0.0)
+    made.update([ServiceEndpoint(f"node-{name}", name, suspected=name in suspected) for name in names], 0.0)
     return made
 
 
@@ -151,7 +151,7 @@ def test_when_nearly_all_are_suspected_nobody_is_avoided() -> None:
 
 def test_a_new_node_at_the_address_of_a_dead_one_is_not_avoided() -> None:
     routes = Router(BREAKER)
-    old, new = Endpoint("old", "a", suspected=True), Endpoint("new", "a")
-    routes.update([old, new, Endpoint("other", "b", suspected=True)], 0.0)
+    old, new = ServiceEndpoint("old", "a", suspected=True), ServiceEndpoint("new", "a")
+    routes.update([old, new, ServiceEndpoint("other", "b", suspected=True)], 0.0)
     chosen = {peer.address for n in range(100) if (peer := routes.choose((), now=0.0, chance=n / 100))}
     assert chosen == {"a"}

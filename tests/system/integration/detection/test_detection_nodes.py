@@ -13,7 +13,7 @@ from coterie._core.kernel import Runtime
 from coterie._core.kernel.detection import DetectionBlock
 from coterie._core.kernel.membership import MembershipBlock
 from coterie.services import ServiceBlock
-from coterie.services.directory import Endpoint
+from coterie.services.directory import ServiceEndpoint
 from coterie.services.lowlevel import ServiceBinding, services_of
 
 
@@ -21,7 +21,7 @@ def wires() -> pytest.MarkDecorator:
     return pytest.mark.parametrize("tcp", [False, True], ids=["memory", "tcp"])
 
 
-def endpoints(runtime: Runtime) -> Sequence[Endpoint]:
+def endpoints(runtime: Runtime) -> Sequence[ServiceEndpoint]:
     return runtime.block(ServiceBlock).directory.serving.get("Where", ())
 
 

@@ -28,7 +28,7 @@ from coterie._core.kernel import Runtime
 from coterie._core.kernel.detection import DetectionBlock, health
 from coterie._core.kernel.members import members_of
 from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.node_requests import TIMEOUT_S
 from coterie._core.kernel.secrets import read_secret
 from coterie._core.node import Node, NodeConfig, connect
 from coterie._core.ports.background import cancel_and_wait

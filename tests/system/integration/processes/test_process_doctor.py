@@ -18,7 +18,7 @@ from process_harness import command
 from coterie import App, CoterieError
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.kernel.members import members_of
-from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.node_requests import TIMEOUT_S
 from coterie._core.node import Node, NodeConfig
 from coterie._core.node.connection import connect_without_engine
 from coterie.errors import Unavailable

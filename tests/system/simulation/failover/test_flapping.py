@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from coterie import App, CoterieError, sleep, step
 from coterie._core.gateway.admin.diagnosis import Finding
 from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.node_requests import TIMEOUT_S
 from coterie._core.node import NodeConfig, Ports, connect
 from coterie.actors import Actor, actor
 from coterie.events import Topic
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing.simulation import World, run
-from coterie.testing.simulation.nodes import Watch, open_ports, run_node
+from coterie.testing.simulation.nodes import HostWatcher, open_ports, run_node
 from coterie.testing.simulation.standin import StandIn
 
 FLAPS, SHELVES = 6, 8
@@ -152,7 +152,7 @@ def flap(how: str, away_s: float) -> Seen:
         engine = StandIn(world)
         await engine.start()
         for name in "abc":
-            await world.start(name, lambda: run_node(engine, app, watch=Watch(ports=counted)))
+            await world.start(name, lambda: run_node(engine, app, watch=HostWatcher(ports=counted)))
         await asyncio.sleep(3)
         await world.start("customer", customer, world, engine)
         await world.wait("customer")

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from kill_scenarios import SCENARIOS
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 pytestmark = pytest.mark.slow
 
 
 def universes(victim: str) -> Any:
     target = Target(f"{Path(__file__).with_name('kill_scenarios.py')}:dying", (victim,), tuple(sys.path))
-    return closing(explore_pinned(target, [Request(seed=seed) for seed in range(30)], jobs=1))
+    return closing(explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(30)], jobs=1))
 
 
 @pytest.mark.parametrize("victim", SCENARIOS)

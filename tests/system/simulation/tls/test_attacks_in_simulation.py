@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from seeds import exhaustive
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 
 def universe(seed: int, scenario: str, *arguments: object) -> Any:
     file = Path(__file__).with_name("attack_scenarios.py")
     target = Target(f"{file}:{scenario}", arguments or None, tuple(sys.path))
-    (result,) = explore_pinned(target, [Request(seed=seed)], jobs=1)
+    (result,) = explore_pinned(target, [UniverseRequest(seed=seed)], jobs=1)
     return result
 
 

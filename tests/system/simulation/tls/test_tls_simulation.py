@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from seeds import exhaustive
 
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
 
 @pytest.mark.slow
@@ -24,5 +24,5 @@ from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 )
 def test_rotation(scenario: str, universes: int) -> None:
     target = Target(f"{Path(__file__).with_name('tls_scenarios.py')}:{scenario}", None, tuple(sys.path))
-    for result in explore_pinned(target, [Request(seed=seed) for seed in range(universes)], jobs=2):
+    for result in explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(universes)], jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"

@@ -14,7 +14,15 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from coterie.testing.simulation import Request, Result, Shrunk, Target, Verdict, explore_pinned, shrink
+from coterie.testing.simulation import (
+    Result,
+    Shrunk,
+    Target,
+    UniverseRequest,
+    Verdict,
+    explore_pinned,
+    shrink,
+)
 from coterie.testing.simulation.universes.fork_server import ForkServer
 
 __all__ = ["CLASSICS", "MAX_UNIVERSES", "PAGE", "Classic", "Found", "hunt", "row", "target", "universes"]
@@ -64,7 +72,7 @@ def target(name: str, program: str) -> Target:
 
 def universes(name: str, program: str, count: int, *, jobs: int) -> Generator[Result, None, None]:
     """Run universes of one program; with one job in the order of their seeds."""
-    requests = [Request(seed=seed) for seed in range(count)]
+    requests = [UniverseRequest(seed=seed) for seed in range(count)]
     yield from explore_pinned(target(name, program), requests, jobs=jobs)
 
 

@@ -11,7 +11,7 @@ import os
 import pytest
 from seeds import exhaustive, few_or_all
 
-from coterie.testing.simulation import Request, Verdict, run_pinned
+from coterie.testing.simulation import UniverseRequest, Verdict, run_pinned
 
 from .catalogue import CLASSICS, MAX_UNIVERSES, PAGE, hunt, row, target, universes
 
@@ -33,7 +33,7 @@ def test_the_bug_is_found_and_made_small(name: str) -> None:
     )
     assert found.shrunk.faults <= MAX_FAULTS
     assert smallest.promise == found.first.promise
-    request = Request(seed=smallest.seed, edits=smallest.edits)
+    request = UniverseRequest(seed=smallest.seed, edits=smallest.edits)
     again = run_pinned(target(name, "broken"), request)
     assert (again.verdict, again.message) == (Verdict.VIOLATED, smallest.message)
     assert again.digest == smallest.digest, "the recipe does not replay elsewhere"

@@ -20,7 +20,7 @@ from coterie.testing.simulation import Verdict, World
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.scenario import scenario
 from coterie.testing.simulation.universes.fork_server import ForkServer, Target, explore_pinned
-from coterie.testing.simulation.universes.universe import Request, Result, Scenario
+from coterie.testing.simulation.universes.universe import Result, Scenario, UniverseRequest
 
 pytestmark = pytest.mark.servers("postgres")
 
@@ -54,7 +54,9 @@ def target_of(app: str, **options: Any) -> Target:
 
 
 def results_of(app: str, seeds: list[int], *, jobs: int = 1, **options: Any) -> list[Result]:
-    return [*explore_pinned(target_of(app, **options), [Request(seed=seed) for seed in seeds], jobs=jobs)]
+    return [
+        *explore_pinned(target_of(app, **options), [UniverseRequest(seed=seed) for seed in seeds], jobs=jobs)
+    ]
 
 
 def test_clocks_timeouts_cancellations_and_notifications_are_in_virtual_time() -> None:
@@ -140,11 +142,11 @@ def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: py
     monkeypatch.setenv("BUG", bug)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "bank.settings")
     with ForkServer(target_of(DJANGO, nodes=2, duration_s=10, faults=BRIEF)) as server:
-        results = (server.run(Request(seed=seed)) for seed in range(20))
+        results = (server.run(UniverseRequest(seed=seed)) for seed in range(20))
         failing = next(each for each in results if each.verdict is not Verdict.OK)
         assert failing.promise == promise
         if bug == "lost_update":
-            again = server.run(Request(seed=failing.seed, record=100_000))
+            again = server.run(UniverseRequest(seed=failing.seed, record=100_000))
             assert again.digest == failing.digest
             writes = [str(each.detail) for each in again.record if each.kind == "write"]
             assert any(

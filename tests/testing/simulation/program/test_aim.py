@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coterie.testing.simulation import Request, Verdict, explore_pinned
+from coterie.testing.simulation import UniverseRequest, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 
 pytestmark = pytest.mark.slow
@@ -63,7 +63,7 @@ def test_clients_that_seldom_come_collide_without_any_fault() -> None:
 
 def test_universes_differ_and_leave_quiet_moments() -> None:
     target = campaign("sound", 0, is_length_drawn=True).target
-    results = list(explore_pinned(target, [Request(seed=seed) for seed in range(12)]))
+    results = list(explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(12)]))
     assert {result.verdict for result in results} == {Verdict.OK}
     assert len({round(result.time_s / 10) for result in results}) > 2
     aims = [{fired.kind == "aimed" for fired in result.fired} for result in results]

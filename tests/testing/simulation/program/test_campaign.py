@@ -12,7 +12,7 @@ from seeds import exhaustive
 
 from coterie.errors import InvalidConfiguration
 from coterie.testing.simulation import Verdict
-from coterie.testing.simulation.program import Campaign, Finding, Trial, importable
+from coterie.testing.simulation.program import Campaign, ShrunkFailure, Trial, importable
 
 HERE = Path(__file__).parent
 PROGRAMS = HERE / "programs"
@@ -32,7 +32,7 @@ def explored(app: str, universes: int, **options: Any) -> Campaign:
     return tried
 
 
-def found(app: str, universes: int, *, budget: int = 20, **options: Any) -> Finding:
+def found(app: str, universes: int, *, budget: int = 20, **options: Any) -> ShrunkFailure:
     tried = explored(app, universes, **options)
     assert tried.failing is not None, f"nothing was found: {tried.progress}"
     return tried.find(tried.failing, budget=budget)

@@ -6,12 +6,12 @@ from html.parser import HTMLParser
 
 import pytest
 
-from coterie.testing.simulation import Edits, Request, Result, Verdict
+from coterie.testing.simulation import Edits, Result, UniverseRequest, Verdict
 from coterie.testing.simulation.diagram import render
 from coterie.testing.simulation.diagram.focus import focus
 from coterie.testing.simulation.diagram.scene import compose
 from coterie.testing.simulation.storms import Fired
-from coterie.testing.simulation.trace import Event
+from coterie.testing.simulation.trace import TraceEvent
 from coterie.testing.simulation.universes.forks import run_forked
 
 from .. import scenarios
@@ -49,17 +49,17 @@ class Page(HTMLParser):
         return sum(set(wanted) <= set((each.get("class") or "").split()) for _, each in self.elements)
 
 
-def operation(time_s: float, host: str, f: str, *, witness: bool = False, **detail: object) -> Event:
+def operation(time_s: float, host: str, f: str, *, witness: bool = False, **detail: object) -> TraceEvent:
     plain = {"key": "map/a", "argument": None, "result": None, "outcome": "ok", "error": None}
-    return Event(
+    return TraceEvent(
         time_s, host, "operation", {**plain, "f": f, "end_s": time_s + 0.01, "witness": witness, **detail}
     )
 
 
-def call(time_s: float, host: str, target: str, handled: list[object], **detail: object) -> Event:
+def call(time_s: float, host: str, target: str, handled: list[object], **detail: object) -> TraceEvent:
     plain = {"f": "call", "key": "Shop.buy", "argument": None, "result": None, "outcome": "ok", "error": None}
     more = {"end_s": time_s + 1.0, "witness": False, "target": target, "handled": handled, "quiet": False}
-    return Event(time_s, host, "call", {**plain, **more, **detail})
+    return TraceEvent(time_s, host, "call", {**plain, **more, **detail})
 
 
 RESULT = Result(
@@ -77,9 +77,9 @@ RESULT = Result(
     record=(
         call(1.0, "buyer-1", "node-1", [("node-1", 1.2, 1.6, "ok")]),
         operation(1.3, "node-1", "cas", argument=["1 (write 1)", "2 (write 2)"], witness=True),
-        Event(2.0, "node-1", "kill", {}),
+        TraceEvent(2.0, "node-1", "kill", {}),
         call(3.0, "buyer-1", "node-1", [], outcome="unknown", error="Unavailable"),
-        Event(5.0, "node-1", "start", {"pid": 1}),
+        TraceEvent(5.0, "node-1", "start", {"pid": 1}),
         operation(7.0, "node-2", "get", result="1 (write 1)", witness=True),
         operation(8.0, "node-2", "put", argument="x" * 100, outcome="fail", error="Conflict"),
         operation(9.0, "engine", "get"),
@@ -143,11 +143,11 @@ def _fields(result: Result) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("record", [(), RESULT.record[:1]])
-def test_little_or_nothing_can_be_drawn_too(record: tuple[Event, ...]) -> None:
+def test_little_or_nothing_can_be_drawn_too(record: tuple[TraceEvent, ...]) -> None:
     Page(render(Result(seed=1, edits=Edits(), verdict=Verdict.OK, record=record), title="empty"))
 
 
 def test_a_scenario_by_hand_shows_its_packets() -> None:
-    result = run_forked(scenarios.noisy, Request(seed=3, record=10_000))
+    result = run_forked(scenarios.noisy, UniverseRequest(seed=3, record=10_000))
     page = Page(render(result, title="noisy"))
     assert page.classes("arrow", "packet") > 0

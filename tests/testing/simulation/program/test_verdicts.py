@@ -12,7 +12,7 @@ import pytest
 from coterie import App
 from coterie.errors import InvalidConfiguration
 from coterie.testing import Simulation
-from coterie.testing.simulation import Request, Result, Verdict, run_forked
+from coterie.testing.simulation import Result, UniverseRequest, Verdict, run_forked
 from coterie.testing.simulation.database.drivers import DRIVERS
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
@@ -50,7 +50,7 @@ def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def universe(faults: tuple[str, ...] = (), duration_s: float = 4, app: str = "raising:app") -> Result:
     trial = Trial(app=app, judges="lab.judges", nodes=1, duration_s=duration_s, faults=faults, intensity=10)
-    return run_forked(scenario(trial), Request(seed=1))
+    return run_forked(scenario(trial), UniverseRequest(seed=1))
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from coterie import App
 from coterie.errors import InvalidConfiguration
 from coterie.testing import Simulation
-from coterie.testing.declarations import Declared
+from coterie.testing.declarations import SimulationDeclarations
 
 
 def test_declarations_are_kept_and_leave_the_functions_as_they_are() -> None:
@@ -36,14 +36,14 @@ def test_declarations_are_kept_and_leave_the_functions_as_they_are() -> None:
     def soon() -> bool:
         return True
 
-    first, second = app.state(Declared).workloads
+    first, second = app.state(SimulationDeclarations).workloads
     assert (first.name, first.function, first.clients, first.pause_s, first.numbered) == (
         *("buyer", buyer, 1, 1.0),
         False,
     )
     assert (second.clients, second.pause_s, second.numbered) == (3, 0.5, True)
-    assert [each.function for each in app.state(Declared).invariants] == [balanced, sound]
-    assert [(each.name, each.within_s) for each in app.state(Declared).goals] == [
+    assert [each.function for each in app.state(SimulationDeclarations).invariants] == [balanced, sound]
+    assert [(each.name, each.within_s) for each in app.state(SimulationDeclarations).goals] == [
         ("settled", 30.0),
         ("soon", 5),
     ]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Sequence
 from random import Random
 from typing import Any
 
-from coterie.testing.history import MODELS, History, Interval, Operation, Verdict
+from coterie.testing.history import MODELS, History, HistoryRecord, Interval, Verdict
 
 Apply = Callable[[str, Any, Any], tuple[bool, Any]]
 """Of (f, key, argument): whether it happened, and its result."""
@@ -28,7 +28,7 @@ def simulate(
     With chance `unknown` the client does not learn the outcome: then the effect comes at that
     instant, much later, or (with chance 1 - `late`) never.
     """
-    records: list[Operation] = []
+    records: list[HistoryRecord] = []
     names = itertools.count()
     idle = [next(names) for _ in range(processes)]
     pending: list[tuple[int, str, Any, Any]] = []
@@ -37,7 +37,9 @@ def simulate(
     left = operations
 
     def record(process: int, type_: Any, f: str, key: Any, value: Any) -> None:
-        records.append(Operation(process=process, type=type_, f=f, key=key, value=value, time=len(records)))
+        records.append(
+            HistoryRecord(process=process, type=type_, f=f, key=key, value=value, time=len(records))
+        )
 
     while left or pending or done:
         choices = [
@@ -134,7 +136,7 @@ def register_step(state: Any, op: Interval) -> tuple[Any] | None:
 def history(*rows: tuple[Any, ...]) -> History:
     """Build a history from (process, type, f, key, value) rows."""
     return History(
-        Operation(process=p, type=t, f=f, key=k, value=v, time=index)
+        HistoryRecord(process=p, type=t, f=f, key=k, value=v, time=index)
         for index, (p, t, f, k, v) in enumerate(rows)
     )
 
@@ -143,6 +145,6 @@ def done(*rows: tuple[Any, ...]) -> History:
     """Build a history of operations one after the other: (process, f, key, argument, result)."""
     records = []
     for p, f, k, argument, result in rows:
-        records.append(Operation(process=p, type="invoke", f=f, key=k, value=argument, time=len(records)))
-        records.append(Operation(process=p, type="ok", f=f, key=k, value=result, time=len(records)))
+        records.append(HistoryRecord(process=p, type="invoke", f=f, key=k, value=argument, time=len(records)))
+        records.append(HistoryRecord(process=p, type="ok", f=f, key=k, value=result, time=len(records)))
     return History(records)

@@ -8,7 +8,7 @@ import pytest
 from simulated import done, history
 
 from coterie.errors import InvalidArgument
-from coterie.testing.history import MODELS, History, Operation, check, merge_histories
+from coterie.testing.history import MODELS, History, HistoryRecord, check, merge_histories
 
 CHANGES = {
     "register": ("write", 1, None),
@@ -156,14 +156,14 @@ def test_a_lost_record_is_seen_without_offsets() -> None:
     assert check(done(*two, *seeks), "log").anomaly == "lost-record", "two records have one place"
 
 
-def clients(*answers: Any) -> list[list[Operation]]:
+def clients(*answers: Any) -> list[list[HistoryRecord]]:
     """Each client writes, and reads back within the instant in which its write ended."""
     return [
         [
-            Operation(process=process, type="invoke", f="write", key=process, value=1, time=0),
-            Operation(process=process, type="ok", f="write", key=process, time=5),
-            Operation(process=process, type="invoke", f="read", key=process, time=5),
-            Operation(process=process, type="ok", f="read", key=process, value=answer, time=9),
+            HistoryRecord(process=process, type="invoke", f="write", key=process, value=1, time=0),
+            HistoryRecord(process=process, type="ok", f="write", key=process, time=5),
+            HistoryRecord(process=process, type="invoke", f="read", key=process, time=5),
+            HistoryRecord(process=process, type="ok", f="read", key=process, value=answer, time=9),
         ]
         for process, answer in enumerate(answers)
     ]
@@ -174,8 +174,8 @@ def test_merging_keeps_the_order_of_each_process() -> None:
     assert check(merge_histories(*clients(None)), "register").anomaly == "stale-read"
     assert check(merge_histories(*clients(1, 1)), "register").ok
     one, other = clients(1, 1)
-    elsewhere = [Operation(process=0, type=o.type, f=o.f, key=1, time=o.time) for o in one[2:]]
+    elsewhere = [HistoryRecord(process=0, type=o.type, f=o.f, key=1, time=o.time) for o in one[2:]]
     assert check(merge_histories([*one[:2], *elsewhere], other), "register").ok, "what touches may overlap"
-    timeless = [[Operation(process=p, type="invoke", f="read")] for p in (1, 2)]
+    timeless = [[HistoryRecord(process=p, type="invoke", f="read")] for p in (1, 2)]
     with pytest.raises(InvalidArgument, match="without times"):
         merge_histories(*timeless)

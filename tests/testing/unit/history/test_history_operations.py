@@ -13,7 +13,7 @@ from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Overload
 from coterie.testing.history import (
     NEVER,
     History,
-    Operation,
+    HistoryRecord,
     Recorder,
     check,
     decode_history,
@@ -104,17 +104,17 @@ def test_histories_survive_a_file(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_values_that_are_not_json_are_refused() -> None:
     with pytest.raises(InvalidArgument, match="record 0 of the history is not JSON"):
-        encode_history([Operation(process=0, type="invoke", f="write", value=object())])
+        encode_history([HistoryRecord(process=0, type="invoke", f="write", value=object())])
 
 
 def test_merging_sorts_by_time_and_lets_what_touches_overlap() -> None:
     first = [
-        Operation(process=0, type="invoke", f="write", value=1, time=0),
-        Operation(process=0, type="ok", f="write", time=5),
+        HistoryRecord(process=0, type="invoke", f="write", value=1, time=0),
+        HistoryRecord(process=0, type="ok", f="write", time=5),
     ]
     second = [
-        Operation(process=1, type="invoke", f="read", time=5),
-        Operation(process=1, type="ok", f="read", time=9),
+        HistoryRecord(process=1, type="invoke", f="read", time=5),
+        HistoryRecord(process=1, type="ok", f="read", time=9),
     ]
     assert check([*first, *second], "register").status == "violated"
     merged = merge_histories(second, first)

@@ -10,7 +10,7 @@ import pytest
 from simulated import done, history, simulate
 
 from coterie.errors import InvalidArgument
-from coterie.testing.history import History, Operation, check
+from coterie.testing.history import History, HistoryRecord, check
 
 # --- leases and fencing ---------------------------------------------------------------------------
 
@@ -32,7 +32,7 @@ def test_a_pause_past_the_lease_is_two_holders_unless_writes_are_fenced() -> Non
     assert verdict.anomaly == "stale-write"
     assert [op.argument for op in verdict.witness] == [2, 1]
     refused = [
-        Operation(process=o.process, type="fail", f=o.f, time=o.time) if i == 9 else o
+        HistoryRecord(process=o.process, type="fail", f=o.f, time=o.time) if i == 9 else o
         for i, o in enumerate(PAUSED.operations)
     ]
     assert check(History(refused), "mutex", mode="fenced").ok
@@ -201,5 +201,5 @@ def test_without_times_the_order_of_the_records_counts() -> None:
         (0, "read", "x", None, 2),
         (1, "read", "x", None, 2),
     )
-    timeless = [Operation(process=o.process, type=o.type, f=o.f, key=o.key, value=o.value) for o in early]
+    timeless = [HistoryRecord(process=o.process, type=o.type, f=o.f, key=o.key, value=o.value) for o in early]
     assert check(timeless, "convergence").ok

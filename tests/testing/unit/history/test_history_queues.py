@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from simulated import brute_force, decide, done, history, simulate
 
 from coterie.errors import InvalidArgument
-from coterie.testing.history import History, Interval, Operation, check
+from coterie.testing.history import History, HistoryRecord, Interval, check
 
 seeds = st.integers(0, 2**32)
 E, D = "enqueue", "dequeue"
@@ -208,9 +208,12 @@ def test_each_anomaly_of_a_log_is_named(anomaly: str) -> None:
 
 
 def test_a_record_that_another_reader_saw_must_not_be_passed_over() -> None:
-    unknown = [Operation(process=0, type="invoke", f=A, value="a"), Operation(process=0, type="info", f=A)]
+    unknown = [
+        HistoryRecord(process=0, type="invoke", f=A, value="a"),
+        HistoryRecord(process=0, type="info", f=A),
+    ]
     reads = rows_of((3, A, "b", 1), (1, R, 0, [[0, "a"], [1, "b"]]), (2, R, 0, [[1, "b"]])).operations
-    later = [Operation(process=o.process, type=o.type, f=o.f, value=o.value) for o in reads]
+    later = [HistoryRecord(process=o.process, type=o.type, f=o.f, value=o.value) for o in reads]
     assert check([*unknown, *later], "log").anomaly == "lost-record"
     assert check([*unknown, *later[:2], *later[4:]], "log").ok, "nobody saw that it happened"
 

@@ -29,17 +29,17 @@ from ...ports.wire import Failure
 
 __all__ = [
     "CANCELLED",
+    "CallReply",
+    "CallRequest",
     "Cancel",
     "Credit",
     "Datagram",
     "End",
-    "Failed",
+    "ErrorReply",
     "Goodbye",
-    "Item",
     "ReceivedRequest",
-    "Refused",
-    "Reply",
-    "Request",
+    "Refusal",
+    "StreamItem",
     "as_received",
     "brief",
     "failed",
@@ -53,7 +53,7 @@ Id = Annotated[int, msgspec.Meta(ge=0)]
 """The number of a call on its connection, chosen by the caller. It has 64 bits at most."""
 
 
-class Request(msgspec.Struct, array_like=True, gc=False, tag=4):
+class CallRequest(msgspec.Struct, array_like=True, gc=False, tag=4):
     """Call `target`. `timeout_s` is the time that is left, None for no limit.
 
     `credit` is None for one result. For a stream it says how many items the peer may send for now.
@@ -67,8 +67,8 @@ class Request(msgspec.Struct, array_like=True, gc=False, tag=4):
     credit: int | None = None
 
 
-class ReceivedRequest(Request, tag=4):
-    """A `Request` as its handler gets it. The receiver sets these fields, whatever the caller sent."""
+class ReceivedRequest(CallRequest, tag=4):
+    """A `CallRequest` as its handler gets it. The receiver sets these fields, whatever the caller sent."""
 
     deadline: float | None = None
     peer: str = ""
@@ -76,18 +76,18 @@ class ReceivedRequest(Request, tag=4):
 
 
 def as_received(messages: Any) -> Any:
-    """Return a union of messages with `ReceivedRequest` in the place of `Request`, to decode them."""
-    return reduce(or_, (ReceivedRequest if each is Request else each for each in get_args(messages)))
+    """Return a union of messages with `ReceivedRequest` in the place of `CallRequest`, to decode them."""
+    return reduce(or_, (ReceivedRequest if each is CallRequest else each for each in get_args(messages)))
 
 
-class Reply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
+class CallReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """The result of the request `id`."""
 
     id: Id
     body: bytes
 
 
-class Failed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
+class ErrorReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """The request or stream `id` ended with an error of its handler."""
 
     id: Id
@@ -99,7 +99,7 @@ class Failed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     traceback: str
 
 
-class Refused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
+class Refusal(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
     """The request or stream `id` reached no method.
 
     `code` names the reason, such as `unavailable`, `overloaded` or `deadline_exceeded`. `not_found` and
@@ -118,7 +118,7 @@ class Cancel(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
     id: Id
 
 
-class Item(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
+class StreamItem(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
     """The next item of the stream `id`."""
 
     id: Id
@@ -152,11 +152,11 @@ CANCELLED = Failure(RemoteError.code, "the handler was cancelled")
 """The failure of a handler that cancelled itself."""
 
 
-def failed(id_: int, failure: Failure) -> Failed | Refused:
+def failed(id_: int, failure: Failure) -> ErrorReply | Refusal:
     """Return `failure` as it crosses the wire."""
     if failure.refused:
-        return Refused(id_, failure.code, failure.message, failure.hint)
-    return Failed(
+        return Refusal(id_, failure.code, failure.message, failure.hint)
+    return ErrorReply(
         id_,
         failure.code,
         failure.message,
@@ -167,15 +167,15 @@ def failed(id_: int, failure: Failure) -> Failed | Refused:
     )
 
 
-def brief(failed: Failed | Refused) -> Failed | Refused:
+def brief(failed: ErrorReply | Refusal) -> ErrorReply | Refusal:
     """Return `failed` without what may be too large, or is not valid text and cannot be encoded."""
     message = failed.message[:1000].encode("utf-8", "backslashreplace").decode()
-    if isinstance(failed, Refused):
-        return Refused(failed.id, failed.code, message)
-    return Failed(failed.id, failed.code, message, "", failed.outcome, b"", "")
+    if isinstance(failed, Refusal):
+        return Refusal(failed.id, failed.code, message)
+    return ErrorReply(failed.id, failed.code, message, "", failed.outcome, b"", "")
 
 
-def failure_of(message: Failed) -> Failure:
+def failure_of(message: ErrorReply) -> Failure:
     """Return the failure that `message` carries."""
     outcome = Outcome.NOT_APPLIED if message.outcome == Outcome.NOT_APPLIED.value else Outcome.UNKNOWN
     return Failure(
@@ -188,7 +188,7 @@ def failure_of(message: Failed) -> Failure:
     )
 
 
-def refused(message: Refused) -> Exception:
+def refused(message: Refusal) -> Exception:
     """Return the error for a call that the peer refused."""
     if message.code in {NotFound.code, InvalidArgument.code}:
         return Failure(

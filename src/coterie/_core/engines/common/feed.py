@@ -14,7 +14,7 @@ from typing import Protocol
 from ...errors import Unavailable
 from ...ports.store import Change, ChangeBatch, Watch
 
-__all__ = ["MAX_BUFFERED_CHANGES", "Feed", "FeedWatch", "Source"]
+__all__ = ["MAX_BUFFERED_CHANGES", "Feed", "FeedSource", "FeedWatch"]
 
 MAX_BUFFERED_CHANGES = 4096
 """How many changes a watch holds for a slow reader before it forgets them for a new snapshot."""
@@ -22,7 +22,7 @@ MAX_BUFFERED_CHANGES = 4096
 _RETRY_S = 0.1
 
 
-class Source(Protocol):
+class FeedSource(Protocol):
     """What a feed needs of its store."""
 
     def check(self) -> None:
@@ -40,7 +40,7 @@ class Source(Protocol):
 class Feed:
     """The watches of one store. It belongs to the loop's thread."""
 
-    def __init__(self, source: Source, follow: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, source: FeedSource, follow: Callable[[], Awaitable[None]]) -> None:
         self.source = source
         self.follow = follow
         """Returns when every commit after it will be published."""

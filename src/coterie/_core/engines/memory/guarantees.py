@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ...ports.engine import Guarantees
-from ...ports.guarantees import Consistency, Durability, Scope
+from ...ports.guarantees import Consistency, Durability, SharingScope
 from ...ports.log import LogGuarantees
 from ...ports.store import StoreGuarantees
 from ...ports.wire import WireGuarantees
@@ -18,13 +18,13 @@ STORE = StoreGuarantees(
     engine="memory",
     consistency=Consistency.LINEARIZABLE,
     durability=Durability.NONE,
-    scope=Scope.PROCESS,
+    scope=SharingScope.PROCESS,
     min_lease_s=0.05,
     notes=_NOTES,
 )
-LOG = LogGuarantees(engine="memory", durability=Durability.NONE, scope=Scope.PROCESS, notes=_NOTES)
+LOG = LogGuarantees(engine="memory", durability=Durability.NONE, scope=SharingScope.PROCESS, notes=_NOTES)
 WIRE = WireGuarantees(
-    engine="memory", scope=Scope.PROCESS, notes=("Nodes of one process only; nothing leaves it.",)
+    engine="memory", scope=SharingScope.PROCESS, notes=("Nodes of one process only; nothing leaves it.",)
 )
 
 CONFIGURATIONS: Mapping[str, Guarantees] = {"": (STORE, LOG, WIRE)}

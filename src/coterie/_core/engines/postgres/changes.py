@@ -26,10 +26,10 @@ from ...ports.background import collect
 from ...ports.store import Change, ChangeBatch
 from ..common.feed import Feed
 from ..common.prefixes import end_of
-from .database import Database
+from .database import PostgresDatabase
 from .store_functions import BEYOND_ALL
 
-__all__ = ["SUBSCRIPTION_S", "Changes"]
+__all__ = ["SUBSCRIPTION_S", "ChangeLog"]
 
 SUBSCRIPTION_S = 60.0
 """How long a subscription lasts. A client that needs it renews it in the second half of that time."""
@@ -93,10 +93,10 @@ class _State(msgspec.Struct):
 _decode = msgspec.json.Decoder(_State).decode
 
 
-class Changes:
+class ChangeLog:
     """The changes of one engine's database. `feed` has the watches."""
 
-    def __init__(self, database: Database, feed: Feed) -> None:
+    def __init__(self, database: PostgresDatabase, feed: Feed) -> None:
         self._database = database
         self.feed: Feed = feed
         self._polling = asyncio.Lock()

@@ -13,9 +13,9 @@ from ...ports.background import ignore_error, wait_at_most
 from ...ports.entropy import Entropy
 from .config import PostgresConfig
 from .connection import STUCK_S, error_of, tag_of, text_of
-from .pool import Pool
+from .pool import ConnectionPool
 
-__all__ = ["QUERIES_AT_ONCE", "AlreadyApplied", "Database"]
+__all__ = ["QUERIES_AT_ONCE", "AlreadyApplied", "PostgresDatabase"]
 
 QUERIES_AT_ONCE = 3
 """How many queries run at a time. The other connections are left to commits, which renew leases."""
@@ -37,12 +37,12 @@ class AlreadyApplied(Exception):
     """A batch was sent again though it had been applied."""
 
 
-class Database:
+class PostgresDatabase:
     """A database as one engine sees it. It connects when it is first used."""
 
     def __init__(self, config: PostgresConfig, entropy: Entropy) -> None:
         self.config: PostgresConfig = config
-        self.pool: Pool = Pool(config)
+        self.pool: ConnectionPool = ConnectionPool(config)
         self.listen: Callable[[Any], Awaitable[None]] | None = None
         """Called with a connection before it becomes the listener."""
         self._entropy = entropy

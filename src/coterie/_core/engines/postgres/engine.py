@@ -11,10 +11,10 @@ from ...errors import Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.store import StoreGuarantees
-from ...ports.usage import Connections, Usage
+from ...ports.usage import ConnectionUsage, Usage
 from .config import PostgresConfig
-from .database import Database
-from .guarantees import Settings, guarantees
+from .database import PostgresDatabase
+from .guarantees import DurabilitySettings, guarantees
 from .hints import Hints
 from .log import PostgresLog
 from .poller import Poller
@@ -35,8 +35,8 @@ class PostgresEngine:
 
     name = "postgres"
 
-    def __init__(self, database: Database, settings: Settings, entropy: Entropy) -> None:
-        self.database: Database = database
+    def __init__(self, database: PostgresDatabase, settings: DurabilitySettings, entropy: Entropy) -> None:
+        self.database: PostgresDatabase = database
         self._hints = Hints(database, entropy)
         self._poller = Poller(database.config, self._hints, entropy)
         store, log = guarantees(settings)
@@ -79,16 +79,16 @@ class PostgresEngine:
         await self.database.close()
 
 
-async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Connections]:
+async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, ConnectionUsage]:
     """Implement `DescribeEngine`. The connections that count are those of ordinary users."""
-    database = Database(PostgresConfig.from_url(url), entropy)
+    database = PostgresDatabase(PostgresConfig.from_url(url), entropy)
     deadline = asyncio.get_running_loop().time() + database.config.operation_timeout_s
     try:
         store, _ = guarantees(await inspect(database, deadline))
         [[allowed]] = await database.query(_ALLOWED)
     finally:
         await database.close()
-    return store, Connections(allowed, idle=KEPT, busy=MOST)
+    return store, ConnectionUsage(allowed, idle=KEPT, busy=MOST)
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> PostgresEngine:
@@ -98,7 +98,7 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> PostgresEn
     refused login, `CorruptData` for tables of another version, `Unavailable` when nobody answers or only
     a standby does.
     """
-    database = Database(PostgresConfig.from_url(url), entropy)
+    database = PostgresDatabase(PostgresConfig.from_url(url), entropy)
     deadline = asyncio.get_running_loop().time() + database.config.operation_timeout_s
     try:
         settings = await inspect(database, deadline)

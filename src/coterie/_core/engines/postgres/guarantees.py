@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ...ports.engine import Guarantees
-from ...ports.guarantees import Consistency, Durability, Scope
+from ...ports.guarantees import Consistency, Durability, SharingScope
 from ...ports.log import LogGuarantees
 from ...ports.store import StoreGuarantees
 
-__all__ = ["CONFIGURATIONS", "Settings", "guarantees"]
+__all__ = ["CONFIGURATIONS", "DurabilitySettings", "guarantees"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Settings:
+class DurabilitySettings:
     """The settings that durability depends on, with PostgreSQL's own names and defaults."""
 
     fsync: str = "on"
@@ -58,22 +58,26 @@ def _majority(names: str) -> bool:
     return "*" not in listed and 2 * (waited + 1) > len(listed) + 1
 
 
-def guarantees(settings: Settings) -> tuple[StoreGuarantees, LogGuarantees]:
+def guarantees(settings: DurabilitySettings) -> tuple[StoreGuarantees, LogGuarantees]:
     """Return what a store and a log guarantee on a server with `settings`."""
     durability, notes = settings.durability()
     store = StoreGuarantees(
         engine="postgres",
         consistency=Consistency.LINEARIZABLE,
         durability=durability,
-        scope=Scope.NETWORK,
+        scope=SharingScope.NETWORK,
         min_lease_s=0.1,
         notes=("Leases end by the server's wall clock.", *notes),
     )
-    return store, LogGuarantees(engine="postgres", durability=durability, scope=Scope.NETWORK, notes=notes)
+    return store, LogGuarantees(
+        engine="postgres", durability=durability, scope=SharingScope.NETWORK, notes=notes
+    )
 
 
 CONFIGURATIONS: Mapping[str, Guarantees] = {
-    "with a majority of synchronous standbys": guarantees(Settings(synchronous_standby_names="ANY 1 (a, b)")),
-    "": guarantees(Settings()),
-    "with `fsync = off`": guarantees(Settings(fsync="off")),
+    "with a majority of synchronous standbys": guarantees(
+        DurabilitySettings(synchronous_standby_names="ANY 1 (a, b)")
+    ),
+    "": guarantees(DurabilitySettings()),
+    "with `fsync = off`": guarantees(DurabilitySettings(fsync="off")),
 }

@@ -25,7 +25,7 @@ from typing import Any
 from ...errors import CoterieError
 from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.entropy import Entropy
-from .database import Database
+from .database import PostgresDatabase
 
 __all__ = ["EVERYWHERE", "Hints", "checksum"]
 
@@ -51,7 +51,7 @@ _MIN_POLLS = 3
 class Hints:
     """Sends the hints of one engine, and passes on those of others."""
 
-    def __init__(self, database: Database, entropy: Entropy) -> None:
+    def __init__(self, database: PostgresDatabase, entropy: Entropy) -> None:
         self.on_hint: Callable[[set[str]], None] = lambda _: None
         """Gets the checksums of a hint; `EVERYWHERE` also when hints may have been missed."""
         self.sent: int = 0

@@ -16,10 +16,10 @@ from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.background import ignore_error
 from ...ports.entropy import Entropy
 from .connection import error_of
-from .database import Database
+from .database import PostgresDatabase
 from .operations import Operation, pack, unpack
 from .participant import PostgresBranch
-from .session import RECALL, Session
+from .session import RECALL, PostgresSession
 
 __all__ = ["Hosting"]
 
@@ -45,10 +45,10 @@ ON CONFLICT (session, batch) DO UPDATE SET numbers = a.numbers RETURNING numbers
 class Hosting:
     """Commits within branches. Each is a batch of a session, as in a `Lane`, but cannot be sent again."""
 
-    def __init__(self, database: Database, entropy: Entropy) -> None:
+    def __init__(self, database: PostgresDatabase, entropy: Entropy) -> None:
         self._database = database
         self._entropy = entropy
-        self._idle_sessions: list[Session] = []
+        self._idle_sessions: list[PostgresSession] = []
 
     async def hosts(self, branch: PostgresBranch) -> bool:
         """See `Host`. If the branch is in this database and must prepare all the same, it is told why."""
@@ -65,7 +65,7 @@ class Hosting:
 
     async def commit(self, branch: PostgresBranch, operation: Operation) -> int:
         """Commit both, and return the revision. If the operation is refused, the branch is as before."""
-        session = self._idle_sessions.pop() if self._idle_sessions else Session(self._entropy)
+        session = self._idle_sessions.pop() if self._idle_sessions else PostgresSession(self._entropy)
         key, config = await session.next_batch(self._database.query), self._database.config
         trouble: Exception | None = None
         timer = asyncio.get_running_loop().call_later(config.operation_timeout_s, branch.terminate)

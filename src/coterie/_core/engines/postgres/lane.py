@@ -10,10 +10,10 @@ from typing import Any, Generic, TypeVar
 from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from ..common.batching import Batcher
-from .database import AlreadyApplied, Database
-from .session import RECALL, Session
+from .database import AlreadyApplied, PostgresDatabase
+from .session import RECALL, PostgresSession
 
-__all__ = ["Answer", "Lane"]
+__all__ = ["Answer", "BatchLane"]
 
 O = TypeVar("O")  # noqa: E741 - an operation
 
@@ -26,7 +26,7 @@ Only these two columns are recorded. Others are missing if the first answer was 
 _CLOSE_S = 2.0
 
 
-class Lane(Generic[O]):
+class BatchLane(Generic[O]):
     """Sends batches of operations, one after the other. Each is applied exactly once.
 
     `pack` returns the statement for a batch, and its values after the session and the batch's number.
@@ -35,7 +35,7 @@ class Lane(Generic[O]):
 
     def __init__(
         self,
-        database: Database,
+        database: PostgresDatabase,
         entropy: Entropy,
         *,
         pack: Callable[[Sequence[O]], tuple[str, tuple[Any, ...]]],
@@ -47,7 +47,7 @@ class Lane(Generic[O]):
         self._pack = pack
         self._unpack = unpack
         self._batcher: Batcher[O, int] = Batcher(self._send, config, max_batch=config.max_batch)
-        self._session = Session(entropy)
+        self._session = PostgresSession(entropy)
         self.batches: int = 0
         """How many transactions were sent."""
 

@@ -31,11 +31,11 @@ from ...ports.log import (
 from ...ports.usage import Usage
 from ..common.batching import Batcher
 from ..common.log import BaseLog
-from .database import QUERIES_AT_ONCE, Database
-from .lane import Answer, Lane
+from .database import QUERIES_AT_ONCE, PostgresDatabase
+from .lane import Answer, BatchLane
 from .poller import Poller
 
-__all__ = ["Append", "PostgresLog", "pack_appends", "pack_here", "unpack_appends"]
+__all__ = ["PendingAppend", "PostgresLog", "pack_appends", "pack_here", "unpack_appends"]
 
 # A page is one row with its records as one msgpack array, which begins with 0xdd. It takes client and server
 # half the time of a row for each record. The aggregates keep the order of the subquery.
@@ -76,7 +76,7 @@ _Page = tuple[str, int, int, int]
 
 
 @dataclass(slots=True)
-class Append:
+class PendingAppend:
     """Encoded records for one partition. `pack_appends` or `pack_here` sets `place` and `end`."""
 
     topic: str
@@ -88,7 +88,7 @@ class Append:
     """How many records the batch has for the partition, up to the last one of this append."""
 
 
-def pack_appends(appends: Sequence[Append]) -> tuple[Any, ...]:
+def pack_appends(appends: Sequence[PendingAppend]) -> tuple[Any, ...]:
     """Return the columns of the partitions and those of the records.
 
     Partitions are sorted, so that two writers lock them in the same order and never wait for each other.
@@ -112,7 +112,7 @@ def pack_appends(appends: Sequence[Append]) -> tuple[Any, ...]:
     return topics, partitions, list(sizes.values()), places, ordinals, records
 
 
-def pack_here(appends: Sequence[Append]) -> tuple[Any, ...] | None:
+def pack_here(appends: Sequence[PendingAppend]) -> tuple[Any, ...] | None:
     """Return the partition and the records if all appends are for the same one, and None otherwise."""
     topic, partition = appends[0].topic, appends[0].partition
     records: list[bytes] = []
@@ -124,7 +124,7 @@ def pack_here(appends: Sequence[Append]) -> tuple[Any, ...] | None:
     return topic, partition, records
 
 
-def unpack_appends(appends: Sequence[Append], answer: Answer) -> list[int | Exception]:
+def unpack_appends(appends: Sequence[PendingAppend], answer: Answer) -> list[int | Exception]:
     """Return the offset of each append's last record, or its error."""
     codes, numbers = answer
     results: list[int | Exception] = []
@@ -142,7 +142,7 @@ class PostgresLog(BaseLog):
     """Topics and records are rows of the engine's schema."""
 
     def __init__(
-        self, database: Database, poller: Poller, guarantees: LogGuarantees, entropy: Entropy
+        self, database: PostgresDatabase, poller: Poller, guarantees: LogGuarantees, entropy: Entropy
     ) -> None:
         super().__init__(guarantees)
         self._database = database
@@ -151,7 +151,7 @@ class PostgresLog(BaseLog):
             statement.replace("@", database.config.schema)
             for statement in (_READ_QUICKLY, _READ_LARGE, _APPEND, _APPEND_HERE)
         )
-        self.appends: Lane[Append] = Lane(
+        self.appends: BatchLane[PendingAppend] = BatchLane(
             database, entropy, pack=self._pack_appends, unpack=self._unpack_appends
         )
         self._reads: Batcher[_Page, Segment] = Batcher(
@@ -186,14 +186,14 @@ class PostgresLog(BaseLog):
         size = sum(map(len, encoded))
         if size > _MAX_APPEND_BYTES:
             raise TooLarge(f"{size} bytes in one append; the limit is {_MAX_APPEND_BYTES}")
-        return await self.appends.ask(Append(topic, partition, encoded), size)
+        return await self.appends.ask(PendingAppend(topic, partition, encoded), size)
 
-    def _pack_appends(self, appends: Sequence[Append]) -> tuple[str, tuple[Any, ...]]:
+    def _pack_appends(self, appends: Sequence[PendingAppend]) -> tuple[str, tuple[Any, ...]]:
         if (values := pack_here(appends)) is not None:
             return self._append_here, values
         return self._append, pack_appends(appends)
 
-    def _unpack_appends(self, appends: Sequence[Append], answer: Answer) -> list[int | Exception]:
+    def _unpack_appends(self, appends: Sequence[PendingAppend], answer: Answer) -> list[int | Exception]:
         results = unpack_appends(appends, answer)
         # Wake the readers here and not in `append`, whose caller may have been cancelled.
         last = {(each.topic, each.partition): result for each, result in zip(appends, results, strict=True)}

@@ -15,7 +15,7 @@ from ...ports.forks import keep_transport_from_children
 from ...ports.usage import Usage
 from .config import PostgresConfig
 from .connection import connect_errors, connect_options
-from .database import Database
+from .database import PostgresDatabase
 
 __all__ = ["PostgresBranch", "PostgresParticipant"]
 
@@ -126,7 +126,7 @@ class PostgresParticipant:
         self._config = PostgresConfig.from_url(url)
         self._entropy = entropy
         self._pool: Any = None
-        self._ends: Database | None = None
+        self._ends: PostgresDatabase | None = None
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
@@ -186,7 +186,7 @@ class PostgresParticipant:
 
     async def _fetch(self, statement: str, *values: Any) -> list[Any]:
         if self._ends is None:
-            self._ends = Database(self._config, self._entropy)
+            self._ends = PostgresDatabase(self._config, self._entropy)
         return await self._ends.fetch(statement, *values)
 
     async def close(self) -> None:

@@ -19,7 +19,7 @@ from ...ports.background import Background, wait_at_most
 from ...ports.entropy import Entropy
 from ..common.feed import Feed
 from ..common.shared import fail
-from .changes import SUBSCRIPTION_S, Changes
+from .changes import SUBSCRIPTION_S, ChangeLog
 from .config import PostgresConfig
 from .hints import EVERYWHERE, Hints, checksum
 
@@ -100,7 +100,7 @@ class Poller:
         self._background = Background(entropy.random)
         hints.on_hint = self._heed
 
-    def start(self, changes: Changes, end_lease: Callable[[int], Awaitable[None]]) -> None:
+    def start(self, changes: ChangeLog, end_lease: Callable[[int], Awaitable[None]]) -> None:
         """Begin to poll. `end_lease` is called with each lease that is due."""
         self._feed = changes.feed
         self._background.run("the poller of PostgreSQL", partial(self._run, changes, end_lease))
@@ -168,7 +168,7 @@ class Poller:
             or any(checksum(watch.prefix) in checksums for watch in watches)
         )
 
-    async def _run(self, changes: Changes, end_lease: Callable[[int], Awaitable[None]]) -> None:
+    async def _run(self, changes: ChangeLog, end_lease: Callable[[int], Awaitable[None]]) -> None:
         while True:
             self._woken.clear()
             began, published = self._loop.time(), changes.published
@@ -197,7 +197,7 @@ class Poller:
         await wait_at_most(self._woken, min(now + pause_s, due_at) - self._loop.time())
         self._idle = False
 
-    async def _poll(self, changes: Changes) -> _Outlook:
+    async def _poll(self, changes: ChangeLog) -> _Outlook:
         new = list(self._new)
         topics = list({reader.topic for reader in self._all_readers()})
         places = [reader.topic for reader in new], [reader.place[1] for reader in new]

@@ -17,7 +17,7 @@ from ..common.shared import engine_closed, fail
 from .config import PostgresConfig
 from .connection import connect
 
-__all__ = ["KEPT", "MOST", "Pool"]
+__all__ = ["KEPT", "MOST", "ConnectionPool"]
 
 KEPT = 2
 MOST = 8
@@ -31,7 +31,7 @@ _REFUSED_S = 1.0
 _log = logging.getLogger("coterie.postgres")
 
 
-class Pool:
+class ConnectionPool:
     """Lends asyncpg's connections, first come, first served."""
 
     def __init__(self, config: PostgresConfig) -> None:

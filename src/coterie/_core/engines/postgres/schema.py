@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
-from .database import Database
+from .database import PostgresDatabase
 from .functions import FORMAT, SCHEMA
-from .guarantees import Settings
+from .guarantees import DurabilitySettings
 
 __all__ = ["inspect", "prepare"]
 
@@ -36,7 +36,7 @@ _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
 """Servers that speak the protocol and claim a version of PostgreSQL, by what `version()` says of them."""
 
 
-async def inspect(database: Database, deadline: float) -> Settings:
+async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySettings:
     """Connect, check the server, and return its settings.
 
     Raises `InvalidConfiguration`, and `Unavailable` for a standby.
@@ -65,7 +65,7 @@ async def inspect(database: Database, deadline: float) -> Settings:
             hint="name the primary, or all hosts: postgresql://user@host1,host2/database",
             outcome=Outcome.NOT_APPLIED,
         )
-    return Settings(
+    return DurabilitySettings(
         fsync=row["fsync"],
         full_page_writes=row["full_page_writes"],
         synchronous_commit=row["synchronous_commit"],
@@ -73,7 +73,7 @@ async def inspect(database: Database, deadline: float) -> Settings:
     )
 
 
-async def prepare(database: Database, deadline: float) -> None:
+async def prepare(database: PostgresDatabase, deadline: float) -> None:
     """Create the schema if there is none. Raises `CorruptData` if it has another format."""
     config = database.config
     [[made]] = await database.query("SELECT to_regclass($1) IS NOT NULL", f"{config.schema}.meta")

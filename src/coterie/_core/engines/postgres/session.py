@@ -1,4 +1,4 @@
-"""`Session`: gives batches the numbers by which each is applied once, and its answer is found again.
+"""`PostgresSession`: gives batches the numbers by which each is applied once, and its answer is found again.
 
 A batch inserts its answer under its number, so the same batch cannot be applied again. That needs the row of
 its session. Deleting this row waits for a batch that is being committed, and makes the server refuse any that
@@ -16,7 +16,7 @@ from typing import Any
 from ...errors import CoterieError, Outcome
 from ...ports.entropy import Entropy
 
-__all__ = ["RECALL", "Query", "Session"]
+__all__ = ["RECALL", "PostgresSession", "Query"]
 
 Query = Callable[..., Awaitable[list[Any]]]
 """Takes a statement, in which `@` stands for the schema, and its values. Returns the rows."""
@@ -35,7 +35,7 @@ _MAX_AGE_S = 3600.0
 """For how long a session is used. Nodes delete those that are a day old."""
 
 
-class Session:
+class PostgresSession:
     """For one batch at a time. It is opened when it is first used, and replaced from time to time."""
 
     def __init__(self, entropy: Entropy) -> None:

@@ -17,10 +17,10 @@ from ..common.batching import Batcher
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import end_of
 from ..common.store import BaseStore
-from .changes import Changes
-from .database import Database
+from .changes import ChangeLog
+from .database import PostgresDatabase
 from .hosting import Hosting
-from .lane import Answer, Lane
+from .lane import Answer, BatchLane
 from .operations import Busy, LeaseOperation, Operation, pack, unpack
 from .participant import PostgresBranch
 from .poller import Poller
@@ -59,7 +59,7 @@ class PostgresStore(BaseStore):
     """Linearizable: every read is of the primary, and sees what was committed before it was sent."""
 
     def __init__(
-        self, database: Database, poller: Poller, guarantees: StoreGuarantees, entropy: Entropy
+        self, database: PostgresDatabase, poller: Poller, guarantees: StoreGuarantees, entropy: Entropy
     ) -> None:
         super().__init__(guarantees)
         self._database = database
@@ -70,16 +70,16 @@ class PostgresStore(BaseStore):
             self._get_all, config, max_batch=config.max_batch, merge_equal=True
         )
         apply = _APPLY.replace("@", config.schema)
-        self.commits: Lane[Operation] = Lane(
+        self.commits: BatchLane[Operation] = BatchLane(
             database, entropy, pack=lambda batch: (apply, pack(False, batch)), unpack=self._unpack
         )
-        self.contended: Lane[Operation] = Lane(
+        self.contended: BatchLane[Operation] = BatchLane(
             database, entropy, pack=lambda batch: (apply, pack(True, batch)), unpack=self._unpack
         )
         """Commits that wait for locks, so that other commits need not wait behind them."""
         self._hosting = Hosting(database, entropy)
         self.feed: Feed = Feed(self, _nothing)
-        self.changes: Changes = Changes(database, self.feed)
+        self.changes: ChangeLog = ChangeLog(database, self.feed)
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""

@@ -26,7 +26,7 @@ from .operations import (
     DeleteTopic,
     DoCommit,
     Expire,
-    Grant,
+    GrantLease,
     Operation,
     Renew,
     Result,
@@ -58,7 +58,7 @@ _MAX_VERSIONS = 8192
 _FENCE = (
     "INSERT INTO fences VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET token = max(token, excluded.token)"
 )
-_LEASE_OPERATIONS = frozenset({Grant, Renew, Revoke, Expire})
+_LEASE_OPERATIONS = frozenset({GrantLease, Renew, Revoke, Expire})
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -117,7 +117,7 @@ class Applier:
         self._older_versions: dict[str, int] = {}
         self._do: dict[type, Callable[[Any], Result]] = {
             DoCommit: self._commit,
-            Grant: self._grant,
+            GrantLease: self._grant,
             Renew: self._renew,
             Revoke: self._revoke,
             Expire: self._expire,
@@ -339,7 +339,7 @@ class Applier:
             raise lease_lost(id_)
         return lease
 
-    def _grant(self, operation: Grant) -> int:
+    def _grant(self, operation: GrantLease) -> int:
         id_ = self._next_lease
         self._next_lease += 1
         ends = self._clock.boottime() + operation.ttl_s

@@ -17,7 +17,7 @@ from ...ports.forks import own_descriptor, return_to_children
 from .operations import Operation, Result
 
 __all__ = [
-    "Join",
+    "JoinSession",
     "Message",
     "MessageSocket",
     "Notification",
@@ -31,7 +31,7 @@ __all__ = [
 _MAX_FRAME_BYTES = 256 * 1024 * 1024  # A commit of 128 values of 1 MiB fits.
 
 
-class Join(msgspec.Struct, frozen=True, array_like=True, tag=0):
+class JoinSession(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """The first message of a follower: its session."""
 
     session: str
@@ -66,7 +66,7 @@ class Notification(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Subscribed(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The answer to `Subscribe`; with number 0 that to `Join`: notifications of new records begin now."""
+    """The answer to `Subscribe`; with number 0 that to `JoinSession`: notifications of new records begin now."""
 
     number: int
 
@@ -75,7 +75,7 @@ class Resync(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """The leader has left out notifications, because the follower did not read them in time."""
 
 
-Message = Join | Submit | Subscribe | Results | Notification | Subscribed | Resync
+Message = JoinSession | Submit | Subscribe | Results | Notification | Subscribed | Resync
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Message).decode

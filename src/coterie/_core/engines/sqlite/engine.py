@@ -14,7 +14,7 @@ from ...ports.usage import Usage
 from .config import SqliteConfig
 from .guarantees import guarantees
 from .log import SqliteLog
-from .member import Member
+from .member import WriterCandidate
 from .schema import OpenFile, connect
 from .store import SqliteStore
 
@@ -22,12 +22,12 @@ __all__ = ["SqliteEngine", "open_engine"]
 
 
 class SqliteEngine:
-    """`Engine` on a SQLite file. It reads on the thread of the event loop, and `Member` writes."""
+    """`Engine` on a SQLite file. It reads on the thread of the event loop, and `WriterCandidate` writes."""
 
     name = "sqlite"
 
-    def __init__(self, member: Member, reader: sqlite3.Connection) -> None:
-        self.member: Member = member
+    def __init__(self, member: WriterCandidate, reader: sqlite3.Connection) -> None:
+        self.member: WriterCandidate = member
         self._reader = reader
         store, log = guarantees(member.config.synchronous)
         reader.execute("SELECT 1 FROM meta").fetchone()  # SQLite opens its log with the first read.
@@ -39,7 +39,7 @@ class SqliteEngine:
     @classmethod
     async def open(cls, config: SqliteConfig, clock: Clock, entropy: Entropy) -> SqliteEngine:
         """Join the processes that share the file. Raises as `open_engine` does."""
-        member = Member(config, clock, entropy)
+        member = WriterCandidate(config, clock, entropy)
         await member.join()
         try:
             return cls(member, connect(member.config, writer=False))

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from ...errors import InvalidArgument, Outcome, ProtocolError, TooLarge, Unavailable
 from ...ports.store import Change
 from .connection import (
-    Join,
+    JoinSession,
     Message,
     MessageSocket,
     Notification,
@@ -37,7 +37,7 @@ class Follower(MessageSocket):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self.send(Join(self._session))
+        self.send(JoinSession(self._session))
 
     def submit(self, operation: Operation, number: int, acknowledged: int) -> None:
         """Send an operation. If that is impossible the result is an error."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ...ports.engine import Guarantees
-from ...ports.guarantees import Consistency, Durability, Scope
+from ...ports.guarantees import Consistency, Durability, SharingScope
 from ...ports.log import LogGuarantees
 from ...ports.store import StoreGuarantees
 
@@ -21,11 +21,11 @@ def guarantees(synchronous: str) -> tuple[StoreGuarantees, LogGuarantees]:
         engine="sqlite",
         consistency=Consistency.LINEARIZABLE,
         durability=durability,
-        scope=Scope.MACHINE,
+        scope=SharingScope.MACHINE,
         min_lease_s=0.05,
         notes=_NOTES,
     )
-    log = LogGuarantees(engine="sqlite", durability=durability, scope=Scope.MACHINE, notes=_NOTES)
+    log = LogGuarantees(engine="sqlite", durability=durability, scope=SharingScope.MACHINE, notes=_NOTES)
     return store, log
 
 

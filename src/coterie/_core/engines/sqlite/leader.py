@@ -12,7 +12,7 @@ from ...ports.forks import keep_from_children, return_to_children
 from .batch import Applied
 from .config import SqliteConfig
 from .connection import (
-    Join,
+    JoinSession,
     Message,
     MessageSocket,
     Notification,
@@ -22,11 +22,11 @@ from .connection import (
     Subscribe,
     Subscribed,
 )
-from .operations import Expire, Failed, Result, failed, overloaded
+from .operations import Expire, FailedOperation, Result, failed, overloaded
 from .sessions import decode_results
 from .writer import Writer
 
-__all__ = ["Leader"]
+__all__ = ["WriteLeader"]
 
 _CLOSING_S = 1.0
 """How long followers may take to read the last results when the leader closes."""
@@ -53,7 +53,7 @@ class _FollowerSession:
 class _Peer(MessageSocket):
     """A connection from a follower."""
 
-    def __init__(self, leader: Leader) -> None:
+    def __init__(self, leader: WriteLeader) -> None:
         super().__init__()
         self._leader = leader
         self._session: _FollowerSession | None = None
@@ -75,7 +75,7 @@ class _Peer(MessageSocket):
             case Subscribe():
                 self._prefixes = message.prefixes
                 self.send(Subscribed(message.number))
-            case Join():
+            case JoinSession():
                 self._join(message.session)
             case _:
                 raise ProtocolError("only the leader sends this message")
@@ -147,7 +147,7 @@ class _Peer(MessageSocket):
             self._session.last_seen = self.loop.time()
 
 
-class Leader:
+class WriteLeader:
     """Runs the writer, and the socket that followers connect to. It belongs to the writer's thread.
 
     `publish` gets what each transaction did, nothing if it failed.
@@ -246,7 +246,7 @@ class Leader:
         self.writer.add((Expire(), self._expired, None, None))
 
     def _expired(self, _tag: None, result: Result) -> None:
-        if isinstance(result, Failed) and self._expiry is None and not self.closing:
+        if isinstance(result, FailedOperation) and self._expiry is None and not self.closing:
             self._expiry = self._loop.call_later(_RETRY_EXPIRY_S, self._expire)
 
     async def close(self) -> None:

@@ -23,7 +23,7 @@ from ...ports.log import (
     validate_records,
 )
 from ..common.log import BaseLog
-from .member import Member
+from .member import WriterCandidate
 from .operations import Append, CreateTopic, DeleteTopic, Trim
 from .schema import OpenFile, foreign
 
@@ -45,7 +45,7 @@ class SqliteLog(BaseLog):
     """Topics as rows of the same file, written by the same writer as the store."""
 
     def __init__(
-        self, member: Member, reader: sqlite3.Connection, file: OpenFile, guarantees: LogGuarantees
+        self, member: WriterCandidate, reader: sqlite3.Connection, file: OpenFile, guarantees: LogGuarantees
     ) -> None:
         super().__init__(guarantees)
         self._member = member

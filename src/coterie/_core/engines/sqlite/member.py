@@ -25,7 +25,7 @@ from .operations import Operation, Result, overloaded, resolve
 from .schema import OpenFile, make_folder
 from .writer_thread import WriterThread
 
-__all__ = ["Member", "boot_id"]
+__all__ = ["WriterCandidate", "boot_id"]
 
 _log = logging.getLogger("coterie.sqlite")
 _TICK_S = 0.25
@@ -48,7 +48,7 @@ class _Pending:
         """Whether a writer may have received it."""
 
 
-class Member:
+class WriterCandidate:
     """Leads while this process holds the writer lock, and follows the process that holds it otherwise.
 
     Each operation has a number and is pending until a writer answers it. When the writer dies, its followers

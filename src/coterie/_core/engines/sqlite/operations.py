@@ -18,8 +18,8 @@ __all__ = [
     "DeleteTopic",
     "DoCommit",
     "Expire",
-    "Failed",
-    "Grant",
+    "FailedOperation",
+    "GrantLease",
     "Operation",
     "Renew",
     "Request",
@@ -38,7 +38,7 @@ class DoCommit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     commit: Commit
 
 
-class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """Results in the lease's id."""
 
     ttl_s: float
@@ -81,10 +81,10 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
     before: int
 
 
-Operation = DoCommit | Grant | Renew | Revoke | Expire | CreateTopic | DeleteTopic | Append | Trim
+Operation = DoCommit | GrantLease | Renew | Revoke | Expire | CreateTopic | DeleteTopic | Append | Trim
 
 
-class Failed(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class FailedOperation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An error as a result. `outcome` is a value of `Outcome`."""
 
     code: str
@@ -93,12 +93,12 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcome: str
 
 
-Result = int | Failed
+Result = int | FailedOperation
 
 
-def failed(error: CoterieError) -> Failed:
+def failed(error: CoterieError) -> FailedOperation:
     """Return `error` as a result."""
-    return Failed(error.code, error.message, error.hint, error.outcome.value)
+    return FailedOperation(error.code, error.message, error.hint, error.outcome.value)
 
 
 def resolve(future: asyncio.Future[int], result: Result) -> None:

@@ -11,8 +11,8 @@ from ...ports.store import Change, ChangeBatch, Commit, Entry, Page, StoreGuaran
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import end_of
 from ..common.store import BaseStore
-from .member import Member
-from .operations import DoCommit, Grant, Renew, Revoke
+from .member import WriterCandidate
+from .operations import DoCommit, GrantLease, Renew, Revoke
 from .schema import OpenFile, connect, foreign
 
 __all__ = ["SqliteStore"]
@@ -29,7 +29,7 @@ class SqliteStore(BaseStore):
     """Linearizable: a commit is acknowledged after the file has it, so every later read sees it."""
 
     def __init__(
-        self, member: Member, reader: sqlite3.Connection, file: OpenFile, guarantees: StoreGuarantees
+        self, member: WriterCandidate, reader: sqlite3.Connection, file: OpenFile, guarantees: StoreGuarantees
     ) -> None:
         super().__init__(guarantees)
         self._member = member
@@ -61,7 +61,7 @@ class SqliteStore(BaseStore):
         return await self._member.submit(DoCommit(commit))
 
     async def _grant(self, ttl_s: float) -> int:
-        return await self._member.submit(Grant(ttl_s))
+        return await self._member.submit(GrantLease(ttl_s))
 
     async def _renew(self, lease: int) -> None:
         await self._member.submit(Renew(lease))

@@ -17,7 +17,7 @@ from ...ports.clock import Clock
 from ...ports.threads import aside
 from .batch import Applied
 from .config import SqliteConfig
-from .leader import Leader
+from .leader import WriteLeader
 from .lock import WriterLock
 from .operations import Operation, Result, overloaded, resolve
 from .schema import prepare
@@ -39,7 +39,7 @@ Answer = tuple[asyncio.Future[int], Result]
 class WriterThread:
     """The leader as the process that it lives in sees it, from the thread of its event loop."""
 
-    leader: Leader
+    leader: WriteLeader
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class WriterThread:
             _log.warning("the database %s is gone; a new and empty one takes its place", self._config.path)
         elif created:
             _log.info("created the database %s", self._config.path)
-        leader = Leader(self._config, self._clock, self._boot, publish=self._tell)
+        leader = WriteLeader(self._config, self._clock, self._boot, publish=self._tell)
         try:
             await leader.serve(lock.listening_socket())
         except BaseException:

@@ -19,7 +19,7 @@ import hmac
 
 from ...errors import Outcome, PermissionDenied, ProtocolError, Unavailable
 from ..common.calls import printable
-from .messages import MAGIC, VERSION, Hello, Message, Proof, Reject, Welcome
+from .messages import MAGIC, VERSION, Hello, KeyProof, Message, Reject, Welcome
 
 __all__ = ["CallerHandshake", "ListenerHandshake"]
 
@@ -56,7 +56,7 @@ class CallerHandshake:
     def hello(self) -> Hello:
         return Hello(MAGIC, VERSION, self._nonce)
 
-    def receive(self, message: Message) -> Proof | None:
+    def receive(self, message: Message) -> KeyProof | None:
         """Take the listener's answer, and return the proof to send, if any: then the handshake is complete.
 
         Raises `PermissionDenied` or `ProtocolError`, and `Unavailable` if the listener drains.
@@ -84,7 +84,7 @@ class CallerHandshake:
                 "the peer does not know the cluster key, or relays the connection",
                 hint="is COTERIE_CLUSTER_KEY the same on all nodes? Through a proxy, set COTERIE_TLS=always",
             )
-        return Proof(_prove(shared[0], "caller", *bound))
+        return KeyProof(_prove(shared[0], "caller", *bound))
 
 
 class ListenerHandshake:
@@ -103,7 +103,7 @@ class ListenerHandshake:
         Raises `PermissionDenied` or `ProtocolError`. The caller gets to see the message of the error.
         """
         if self._expected is not None:
-            if not isinstance(message, Proof) or not _is_among(message.proof, self._expected):
+            if not isinstance(message, KeyProof) or not _is_among(message.proof, self._expected):
                 raise PermissionDenied("the caller did not prove that it knows the cluster key")
             self.complete = True
             return None

@@ -16,16 +16,16 @@ from ...ports.context import Metadata
 from ...ports.entropy import Entropy
 from ...ports.tls import Contexts
 from ..common.calls import (
+    CallReply,
+    CallRequest,
     Cancel,
     Credit,
     Datagram,
     End,
-    Failed,
+    ErrorReply,
     Goodbye,
-    Item,
-    Refused,
-    Reply,
-    Request,
+    Refusal,
+    StreamItem,
     failure_of,
     refused,
     too_large,
@@ -112,16 +112,16 @@ class CallingConnection(TcpConnection):
             self.ready.set_result(None)
 
     def received(self, message: Any) -> None:
-        if isinstance(message, Reply):
+        if isinstance(message, CallReply):
             try:  # noqa: SIM105 - this runs for each call, and `suppress` would cost more than all of it
                 self.pending[message.id][0].set_result(message.body)
             except (KeyError, asyncio.InvalidStateError):
                 pass  # Its caller has left, or its time is over.
-        elif isinstance(message, Failed):
+        elif isinstance(message, ErrorReply):
             self._end(message.id, failure_of(message))
-        elif isinstance(message, Refused):
+        elif isinstance(message, Refusal):
             self._end(message.id, refused(message))
-        elif isinstance(message, Item):
+        elif isinstance(message, StreamItem):
             if (stream := self.streams.get(message.id)) is not None:
                 if len(stream.items) >= self.limits.credit_items:
                     raise ProtocolError("the peer sent more items than it had credit for")
@@ -144,7 +144,7 @@ class CallingConnection(TcpConnection):
             super().received_other(message)
 
     def unsent(self, message: Any, error: Exception) -> None:
-        if isinstance(message, Request):
+        if isinstance(message, CallRequest):
             self._end(message.id, error)
 
     def _end(self, id_: int, error: Exception) -> None:
@@ -249,7 +249,7 @@ class TcpChannel:
             connection = await self._connected(deadline)
             timeout_s = deadline - time()
         id_ = connection.last_id = connection.last_id + 1
-        connection.send(Request(id_, target, timeout_s, body, metadata), size)
+        connection.send(CallRequest(id_, target, timeout_s, body, metadata), size)
         future: asyncio.Future[bytes] = create_future()
         connection.pending[id_] = future, deadline
         if deadline < connection.deadlines.next:
@@ -282,7 +282,7 @@ class TcpChannel:
         if deadline < connection.deadlines.next:
             connection.deadlines.watch(deadline)
         try:
-            connection.send(Request(id_, target, timeout_s, body, metadata, credit), size)
+            connection.send(CallRequest(id_, target, timeout_s, body, metadata, credit), size)
             while True:
                 while incoming.items:
                     item = incoming.items.popleft()

@@ -28,16 +28,16 @@ from ...ports.usage import Usage
 from ...ports.wire import Handlers
 from ..common.calls import (
     CANCELLED,
+    CallReply,
     Cancel,
     Credit,
     Datagram,
     End,
-    Failed,
+    ErrorReply,
     Goodbye,
-    Item,
     ReceivedRequest,
-    Refused,
-    Reply,
+    Refusal,
+    StreamItem,
     brief,
     failed,
     too_large,
@@ -265,7 +265,7 @@ class AcceptedConnection(TcpConnection):
             error = Overloaded(f"this connection has {len(self.served)} calls under way, the most it may")
         else:
             error = DeadlineExceeded("its time was over before it started")
-        self.send(Refused(message.id, error.code, error.message))
+        self.send(Refusal(message.id, error.code, error.message))
 
     def _expect(self, id_: int, served: ServedCall, task: asyncio.Task[Any]) -> None:
         """Answer a call once `task` has ended."""
@@ -300,7 +300,7 @@ class AcceptedConnection(TcpConnection):
         if self.congested and self._overfull:
             why = f"the reply of {size} bytes was dropped: {self.unread_bytes} wait for the caller to read"
             raise Overloaded(why, outcome=Outcome.UNKNOWN)
-        self.send(Reply(id_, body), size)
+        self.send(CallReply(id_, body), size)
 
     @property
     def _overfull(self) -> bool:
@@ -316,9 +316,9 @@ class AcceptedConnection(TcpConnection):
         self.send(brief(failure) if self._overfull else failure)
 
     def unsent(self, message: Any, error: Exception) -> None:
-        if isinstance(message, Failed | Refused):
+        if isinstance(message, ErrorReply | Refusal):
             self.send(brief(message))
-        elif isinstance(message, Reply | Item):
+        elif isinstance(message, CallReply | StreamItem):
             self.fail(message.id, error)
 
     async def _pour(self, id_: int, stream: AsyncGenerator[bytes, None], served: ServedCall) -> None:
@@ -335,7 +335,7 @@ class AcceptedConnection(TcpConnection):
                 if size > self._max_body_bytes:
                     raise too_large(size, self._max_body_bytes, outcome=Outcome.UNKNOWN)
                 served.credit -= 1
-                self.send(Item(id_, body), size)
+                self.send(StreamItem(id_, body), size)
         self.send(End(id_))
 
     def _sweep(self, now: float) -> float:

@@ -9,16 +9,16 @@ import msgspec
 
 from ...ports.codec import Buffer
 from ..common.calls import (
+    CallReply,
+    CallRequest,
     Cancel,
     Credit,
     Datagram,
     End,
-    Failed,
+    ErrorReply,
     Goodbye,
-    Item,
-    Refused,
-    Reply,
-    Request,
+    Refusal,
+    StreamItem,
     as_received,
 )
 
@@ -28,10 +28,10 @@ __all__ = [
     "VERSION",
     "Extend",
     "Hello",
+    "KeyProof",
     "Message",
     "Ping",
     "Pong",
-    "Proof",
     "Reconnect",
     "Reject",
     "Welcome",
@@ -61,7 +61,7 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     proof: bytes
 
 
-class Proof(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+class KeyProof(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     """The caller's proof of the cluster key. Sent only if there is one."""
 
     proof: bytes
@@ -95,14 +95,14 @@ class Extend(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
 Message: TypeAlias = (
     Hello
     | Welcome
-    | Proof
+    | KeyProof
     | Reject
-    | Request
-    | Reply
-    | Failed
-    | Refused
+    | CallRequest
+    | CallReply
+    | ErrorReply
+    | Refusal
     | Cancel
-    | Item
+    | StreamItem
     | Credit
     | End
     | Datagram

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ...errors import InvalidConfiguration, Outcome, Unavailable
 from ...ports.entropy import Entropy
-from ...ports.guarantees import Scope
+from ...ports.guarantees import SharingScope
 from ...ports.wire import Handlers, WireGuarantees
 from ..common.steps import Steps
 from .channel import TcpChannel
@@ -31,7 +31,7 @@ class TcpWire:
         self._channels: dict[TcpChannel, None] = {}  # in the order in which they were opened
         self.guarantees: WireGuarantees = WireGuarantees(
             engine="tcp",
-            scope=Scope.NETWORK,
+            scope=SharingScope.NETWORK,
             max_body_bytes=self._config.max_body_bytes,
             encrypted=self._config.credentials is not None,
             authenticated=bool(self._config.cluster_key) or self._config.credentials is not None,

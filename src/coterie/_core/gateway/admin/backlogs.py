@@ -11,7 +11,7 @@ from typing import NamedTuple
 from ...errors import NotFound
 from ...work.workflows import Queue, Runs, Status
 from ...work.workflows.keys import path_in_index, waits_since
-from ...work.workflows.records import ASIDE, Head
+from ...work.workflows.records import ASIDE, RunHead
 from ...work.workflows.workload import ASYNC, PACE, THREADS, WORKERS
 
 __all__ = ["Backlog", "backlogs"]
@@ -24,7 +24,7 @@ class Backlog(NamedTuple):
     """The runs of one workflow that wait in one queue or pool; or, without one, only for a node."""
 
     queue: str
-    first: Head
+    first: RunHead
     runs: int
     waited_s: float
     still_s: float

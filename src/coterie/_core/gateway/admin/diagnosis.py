@@ -17,12 +17,12 @@ from ...kernel.membership import Member
 from ...kernel.telemetry.failures import RECENT_S, Failing
 from ...kernel.telemetry.logs import ErrorGroup
 from ...ports import Durability, StoreGuarantees
-from ...state.coordination.inspection import Queue, deadlocks
+from ...state.coordination.inspection import LockQueueState, deadlocks
 from ...work.schedules.inspection import ScheduleState
 from ...work.schedules.policy import MAX_PARKED
 from ...work.tables.binding import StuckRow
 from ...work.workflows.queues import served_as
-from ...work.workflows.records import Head
+from ...work.workflows.records import RunHead
 from ...work.workflows.workload import ASYNC
 from .backlogs import Backlog
 from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
@@ -81,10 +81,10 @@ class Facts:
     clocks: dict[str, tuple[float, float]] = field(default_factory=dict)
     """By how many seconds each node's clock is ahead, at least and at most; the bounds of NTP (RFC 5905)."""
     errors: list[ErrorGroup] = field(default_factory=list)
-    locks: list[Queue] = field(default_factory=list)
+    locks: list[LockQueueState] = field(default_factory=list)
     schedules: list[ScheduleState] = field(default_factory=list)
-    parked: list[Head] = field(default_factory=list)
-    unserved: list[Head] = field(default_factory=list)
+    parked: list[RunHead] = field(default_factory=list)
+    unserved: list[RunHead] = field(default_factory=list)
     """Runs that are due, in a queue that no node serves."""
     backlogs: list[Backlog] = field(default_factory=list)
     outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)

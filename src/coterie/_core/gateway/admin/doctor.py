@@ -14,7 +14,7 @@ from ...kernel.detection.health import HEALTH
 from ...kernel.executions import OUTAGES
 from ...kernel.members import members_of
 from ...kernel.membership import Member
-from ...kernel.questions import PING, TIMEOUT_S
+from ...kernel.node_requests import PING, TIMEOUT_S
 from ...kernel.telemetry.failures import RECENT_S
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues

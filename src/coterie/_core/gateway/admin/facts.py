@@ -8,8 +8,8 @@ import msgspec
 
 from ...kernel.detection import DetectionStatus
 from ...kernel.membership import Member
-from ...kernel.questions import Question
-from ...kernel.telemetry.history import Detail, Period, Periods, Summary
+from ...kernel.node_requests import NodeRequest
+from ...kernel.telemetry.history import MetricsDetail, Period, Periods, Summary
 
 __all__ = [
     "DETAIL",
@@ -52,9 +52,9 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
         return None if status is None else msgspec.convert(status, DetectionStatus)
 
 
-FACTS = Question[None, NodeFacts]("facts")
-DETAIL = Question[Period, Detail | None]("metrics.detail")
-SUMMARIES = Question[Periods, list[Summary | None]]("metrics.summaries")
+FACTS = NodeRequest[None, NodeFacts]("facts")
+DETAIL = NodeRequest[Period, MetricsDetail | None]("metrics.detail")
+SUMMARIES = NodeRequest[Periods, list[Summary | None]]("metrics.summaries")
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):

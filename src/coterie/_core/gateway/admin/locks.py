@@ -7,10 +7,10 @@ from typing import Annotated
 import msgspec
 
 from ...kernel import Runtime
-from ...state.coordination.inspection import KINDS, Queue, deadlocks, force_release, scan_queues
+from ...state.coordination.inspection import KINDS, LockQueueState, deadlocks, force_release, scan_queues
 from .registry import Cli, action, query
 
-__all__ = ["Claim", "Holder", "LockSummary", "Locks", "locks", "release_lock"]
+__all__ = ["Holder", "LockRequestInfo", "LockSummary", "Locks", "locks", "release_lock"]
 
 
 class Holder(msgspec.Struct, frozen=True):
@@ -24,7 +24,7 @@ class Holder(msgspec.Struct, frozen=True):
         return f"{self.task or 'a task'} on {self.node or 'a node'}"
 
 
-class Claim(Holder, frozen=True):
+class LockRequestInfo(Holder, frozen=True):
     """A request that holds a lock or waits for it."""
 
     mode: str
@@ -38,8 +38,8 @@ class LockSummary(msgspec.Struct, frozen=True):
 
     kind: str
     name: str
-    holders: list[Claim]
-    waiters: list[Claim]
+    holders: list[LockRequestInfo]
+    waiters: list[LockRequestInfo]
 
 
 class Locks(msgspec.Struct, frozen=True):
@@ -64,12 +64,12 @@ async def locks(runtime: Runtime) -> Locks:
     return Locks([_summary(queue, now) for queue in queues], list(map(str, deadlocks(queues))))
 
 
-def _summary(queue: Queue, now: float) -> LockSummary:
+def _summary(queue: LockQueueState, now: float) -> LockSummary:
     summary, holders = LockSummary(queue.kind, queue.name, [], []), {each.id for each in queue.holders}
     for each in queue.requests:
         request, ahead = each.request, [other.version for other in queue.ahead(each)[:20]]
         age_s = round(max(0.0, now - request.since), 3)
-        claim = Claim(request.node, request.task, each.version, request.mode.value, age_s, ahead)
+        claim = LockRequestInfo(request.node, request.task, each.version, request.mode.value, age_s, ahead)
         (summary.holders if each.id in holders else summary.waiters).append(claim)
     return summary
 

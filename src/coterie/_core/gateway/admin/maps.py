@@ -34,7 +34,7 @@ class MapEntry(msgspec.Struct, frozen=True):
     version: int
 
 
-class Entries(msgspec.Struct, frozen=True):
+class MapPage(msgspec.Struct, frozen=True):
     """One page of a map, in the order of the keys."""
 
     entries: list[MapEntry]
@@ -81,7 +81,7 @@ async def scan_map(
     prefix: str = "",
     after: str = "",
     limit: Limit = 100,
-) -> Entries:
+) -> MapPage:
     """Return the entries whose keys start with `prefix` and come after the key `after`."""
     found, entries = find_map(runtime, name), list[MapEntry]()
     binding = binding_of(found)
@@ -94,7 +94,7 @@ async def scan_map(
             entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
         if more := page.more:
             last = page.entries[-1].key
-    return Entries(entries[:limit], len(entries) > limit)
+    return MapPage(entries[:limit], len(entries) > limit)
 
 
 @action(

@@ -17,17 +17,17 @@ from ...kernel.telemetry.history import (
     FRAME_S,
     KEPT_S,
     MAX_WINDOW_S,
-    Detail,
+    MetricsDetail,
     Period,
     Summary,
 )
 from .facts import DETAIL, SUMMARIES
 from .registry import query
 
-__all__ = ["Activity", "History", "Red", "Top", "activities_by_node", "history", "top"]
+__all__ = ["Activity", "MetricSeries", "Red", "Top", "activities_by_node", "history", "top"]
 
 
-class Kind(msgspec.Struct, frozen=True):
+class ReportedWorkKind(msgspec.Struct, frozen=True):
     """A kind of work that the nodes report. See `WorkKind`."""
 
     name: str
@@ -79,7 +79,7 @@ class Top(msgspec.Struct, frozen=True, kw_only=True):
 
     time: float
     window_s: float
-    kinds: list[Kind]
+    kinds: list[ReportedWorkKind]
     totals: dict[str, Red]
     """One for each of `kinds`, by its name."""
     activities: dict[str, list[Activity]]
@@ -100,11 +100,11 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int
 
 
-class History(msgspec.Struct, frozen=True):
+class MetricSeries(msgspec.Struct, frozen=True):
     """Points in time, oldest first. Steps that no node remembers are left out."""
 
     step_s: float
-    kinds: list[Kind]
+    kinds: list[ReportedWorkKind]
     points: list[Point]
     silent: list[str]
 
@@ -126,7 +126,7 @@ async def top(
     return Top(
         time=end,
         window_s=window_s,
-        kinds=[Kind(each.name, each.title, each.pending_title) for each in kinds],
+        kinds=[ReportedWorkKind(each.name, each.title, each.pending_title) for each in kinds],
         totals=_totals(kinds, summaries),
         activities={kind.name: _activities(kind, details.values()) for kind in kinds},
         nodes=[_load(node, kinds, each.summary) for node, each in details.items()],
@@ -142,7 +142,7 @@ async def history(
     since_s: Annotated[float, Meta(gt=0, le=KEPT_S)] = KEPT_S,
     step_s: Annotated[float, Meta(ge=FRAME_S, le=MAX_WINDOW_S)] = 30,
     node: str = "",
-) -> History:
+) -> MetricSeries:
     """Return the load of all nodes, or of `node`, in steps. What a node remembers is lost when it stops."""
     now = runtime.ports.clock.time()
     # All but the last step end at round times, so that a chart keeps its shape when it is refreshed.
@@ -156,9 +156,9 @@ async def history(
     steps = zip(ends, zip(*answers.answered.values(), strict=False), strict=False)
     known = {end: found for end, step in steps if (found := [each for each in step if each])}
     kinds = _reported(runtime, (each for step in known.values() for each in step))
-    return History(
+    return MetricSeries(
         step_s,
-        [Kind(each.name, each.title, each.pending_title) for each in kinds],
+        [ReportedWorkKind(each.name, each.title, each.pending_title) for each in kinds],
         [_point(end, kinds, step) for end, step in known.items()],
         answers.silent,
     )
@@ -174,7 +174,7 @@ async def activities_by_node(
 
 async def _details(
     runtime: Runtime, window_s: float, at: float | None
-) -> tuple[float, dict[str, Detail], list[str]]:
+) -> tuple[float, dict[str, MetricsDetail], list[str]]:
     """Return the end of the window, what each node did in it, and the nodes that did not answer."""
     now = runtime.ports.clock.time()
     end = now if at is None else min(at, now)
@@ -214,7 +214,7 @@ def _load(name: str, kinds: Sequence[WorkKind], node: Summary) -> NodeLoad:
     return NodeLoad(name, _totals(kinds, [node]), cpu, node.memory_bytes, node.loop_lag_s)
 
 
-def _activities(kind: WorkKind, details: Iterable[Detail]) -> list[Activity]:
+def _activities(kind: WorkKind, details: Iterable[MetricsDetail]) -> list[Activity]:
     found: defaultdict[Key, list[tuple[Reading, float]]] = defaultdict(list)
     for detail in details:
         for key, reading in detail.readings:

@@ -11,7 +11,7 @@ import msgspec
 from ...errors import CoterieError
 from ...kernel import Runtime
 from ...kernel.members import members_of
-from ...kernel.questions import TIMEOUT_S
+from ...kernel.node_requests import TIMEOUT_S
 from ...state.coordination.inspection import scan_queues
 from .facts import FACTS, NodeStatus, status_of
 from .registry import query

@@ -10,9 +10,9 @@ from ...errors import NotFound, most_similar
 from ...kernel import Runtime
 from ...work.schedules import Schedule, Schedules, StoredSchedule, TickRecord, TickStatus
 from ...work.schedules.cron import Cron, Every
+from ...work.schedules.description import in_words
 from ...work.schedules.inspection import ScheduleState, schedule_states
 from ...work.schedules.policy import SchedulePolicy, Unparking
-from ...work.schedules.words import in_words
 from .registry import action, query
 
 __all__ = ["ScheduleSummary", "TickSummary", "find_schedule", "schedules"]

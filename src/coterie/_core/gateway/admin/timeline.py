@@ -8,14 +8,14 @@ import msgspec
 
 from ...kernel import StepRecord
 from ...kernel.telemetry.logs import redact
-from ...work.workflows import Head, Status
+from ...work.workflows import RunHead, Status
 from ...work.workflows.records import CANCEL, UNDO, read_detail, step_numbers
 from ...work.workflows.replay import Replayed
 
-__all__ = ["Step", "steps_of"]
+__all__ = ["TimelineStep", "steps_of"]
 
 
-class Step(msgspec.Struct, kw_only=True):
+class TimelineStep(msgspec.Struct, kw_only=True):
     """A line of the timeline. Times are in seconds since 1970."""
 
     number: str
@@ -29,7 +29,9 @@ class Step(msgspec.Struct, kw_only=True):
     error: str | None = None
 
 
-def steps_of(head: Head, records: Mapping[str, StepRecord], replayed: Replayed, now: float) -> list[Step]:
+def steps_of(
+    head: RunHead, records: Mapping[str, StepRecord], replayed: Replayed, now: float
+) -> list[TimelineStep]:
     """Return the steps and undos of a run in the order in which they have ended, and then what is next."""
     details = {at: read_detail(record.detail) for at, record in records.items()}
     ended = [at for at in records if not details[at].until]
@@ -46,9 +48,13 @@ def steps_of(head: Head, records: Mapping[str, StepRecord], replayed: Replayed, 
     is_running = head.status is Status.RUNNING
     if head.cause is not None and not head.has_ended and not waiting:
         state = "in progress" if is_running else "next"
-        return steps + [Step(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]]
+        return steps + [
+            TimelineStep(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]
+        ]
     for position, name in waiting.items():
-        step = Step(number=str(numbers[position]), step=name, state="in progress" if is_running else "next")
+        step = TimelineStep(
+            number=str(numbers[position]), step=name, state="in progress" if is_running else "next"
+        )
         start = details.get(position) if position not in ended else None
         if (start and not start.is_start) or (name.startswith("signal ") and (is_running or head.signals)):
             step.state = "waits"
@@ -59,10 +65,10 @@ def steps_of(head: Head, records: Mapping[str, StepRecord], replayed: Replayed, 
     return steps
 
 
-def _recorded(position: str, record: StepRecord, before: float) -> Step:
+def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
     """Return the line for a call that has ended. `before` is the time of the record before it."""
     detail = read_detail(record.detail)
-    step = Step(number="", step=record.name, state="done", attempts=detail.attempts)
+    step = TimelineStep(number="", step=record.name, state="done", attempts=detail.attempts)
     step.began, step.took_s = detail.at - detail.took_s, detail.took_s
     if detail.interrupted:
         step.state, step.began, step.took_s = "cancelled", before, max(0.0, detail.at - before)

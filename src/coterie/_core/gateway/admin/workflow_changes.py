@@ -13,7 +13,7 @@ import msgspec
 
 from ...errors import Conflict, CoterieError, InvalidArgument, NotFound, Overloaded, most_similar
 from ...kernel import Declarations, Runtime
-from ...work.workflows import Head, Runs, Signal, Status
+from ...work.workflows import RunHead, Runs, Signal, Status
 from ...work.workflows.history import Filter, find_runs, fork, restart, runs_in_pages, terminate
 from ...work.workflows.updates import Update
 from .registry import PROGRESS, Cli, action
@@ -44,14 +44,14 @@ _REFUSALS = (Conflict, InvalidArgument, NotFound, Overloaded)
 
 
 @dataclass(frozen=True)
-class Change:
+class RunChange:
     """What a command does to each run."""
 
     verb: str
     """What it does, for the question before it."""
     statuses: tuple[Status, ...]
     """Where a filter looks by default."""
-    may: Callable[[Head], bool]
+    may: Callable[[RunHead], bool]
     """Whether a run that a filter finds is one to change."""
     act: Callable[[Runs, str], Awaitable[str]]
     """Changes a run; returns the name of the run to report, or an empty string if nothing has changed."""
@@ -87,31 +87,31 @@ def _if_done(act: Callable[[Runs, str], Awaitable[bool]]) -> Callable[[Runs, str
     return acted
 
 
-_CANCEL = Change(
+_CANCEL = RunChange(
     "cancel them: what they have done is undone",
     _OPEN,
     lambda head: not head.has_ended and head.cause is None,
     _if_done(Runs.cancel),
 )
-_TERMINATE = Change(
+_TERMINATE = RunChange(
     "terminate them, and undo nothing",
     (Status.PARKED,),
     lambda head: not head.has_ended,
     _if_done(terminate),
 )
-_RESUME = Change(
+_RESUME = RunChange(
     "resume them at the step where they stopped",
     (Status.PARKED,),
     lambda head: head.status is Status.PARKED,
     _if_done(Runs.resume),
 )
-_RESTART = Change(
+_RESTART = RunChange(
     "let the steps where they stopped begin anew, which repeats what those have done",
     (Status.PARKED,),
     lambda head: head.status is Status.PARKED,
     _if_done(restart),
 )
-_RETRY = Change(
+_RETRY = RunChange(
     "start them again, from the beginning",
     (Status.FAILED,),
     lambda head: head.status in {Status.FAILED, Status.CANCELLED},
@@ -119,7 +119,7 @@ _RETRY = Change(
 )
 
 
-def _forking(step: str, id_: str, paths: Paths) -> Change:
+def _forking(step: str, id_: str, paths: Paths) -> RunChange:
     """Return the change that forks runs at a step."""
     if id_ and len(paths) != 1:
         raise InvalidArgument("--id is for one run", hint="leave it out: each new run gets an id of its own")
@@ -128,7 +128,7 @@ def _forking(step: str, id_: str, paths: Paths) -> Change:
         head = await runs.read(path)
         return await fork(runs, path, step, id_ or f"{head.id}.{step}")
 
-    return Change(
+    return RunChange(
         f"start a new run for each, which begins with what was done before {step!r}",
         (Status.PARKED, Status.FAILED),
         lambda _head: True,
@@ -136,7 +136,7 @@ def _forking(step: str, id_: str, paths: Paths) -> Change:
     )
 
 
-def _signalling(app: Declarations, name: str, value: str) -> Change:
+def _signalling(app: Declarations, name: str, value: str) -> RunChange:
     """Return the change that gives runs a signal, whose `value` is JSON."""
     signals = app.declared(Signal)
     declared = signals.get(name)
@@ -152,7 +152,7 @@ def _signalling(app: Declarations, name: str, value: str) -> Change:
         await runs.signal(path, message)
         return path
 
-    return Change(
+    return RunChange(
         f"give them the signal {name!r}",
         (Status.DUE,),
         lambda head: not head.has_ended and (head.status is not Status.DUE or name in head.signals),
@@ -161,7 +161,7 @@ def _signalling(app: Declarations, name: str, value: str) -> Change:
 
 
 def _selection(
-    change: Change,
+    change: RunChange,
     paths: Sequence[str],
     statuses: Sequence[str],
     workflow: str,
@@ -179,7 +179,7 @@ def _selection(
     return Filter(statuses=wanted, workflow=workflow, attributes=attributes or {})
 
 
-async def _change_runs(runs: Runs, change: Change, paths: Paths, wanted: Filter) -> Changed:
+async def _change_runs(runs: Runs, change: RunChange, paths: Paths, wanted: Filter) -> Changed:
     """Change the runs in `paths`, or else all that are `wanted`. Each run is changed on its own."""
     outcome = Changed([], [], {})
     try:
@@ -198,7 +198,7 @@ async def _change_runs(runs: Runs, change: Change, paths: Paths, wanted: Filter)
 
 
 async def _in_pages(
-    runs: Runs, change: Change, wanted: Filter, paths: Sequence[str]
+    runs: Runs, change: RunChange, wanted: Filter, paths: Sequence[str]
 ) -> AsyncGenerator[Sequence[str], None]:
     if paths:
         yield paths
@@ -208,7 +208,7 @@ async def _in_pages(
             yield [head.path for head in page if change.may(head)]
 
 
-async def _change(runs: Runs, change: Change, paths: Sequence[str], outcome: Changed) -> None:
+async def _change(runs: Runs, change: RunChange, paths: Sequence[str], outcome: Changed) -> None:
     acted = await asyncio.gather(*(change.act(runs, path) for path in paths), return_exceptions=True)
     for path, result in zip(paths, acted, strict=True):
         if isinstance(result, _REFUSALS):
@@ -221,7 +221,7 @@ async def _change(runs: Runs, change: Change, paths: Sequence[str], outcome: Cha
 
 def _action(
     verb: str,
-    change_of: Callable[[Runtime, SimpleNamespace], Change],
+    change_of: Callable[[Runtime, SimpleNamespace], RunChange],
     *,
     title: str,
     consequence: str,
@@ -252,7 +252,7 @@ def _action(
 
 
 def _declare(
-    verb: str, change: Change, done: str, consequence: str, doc: str
+    verb: str, change: RunChange, done: str, consequence: str, doc: str
 ) -> Callable[..., Awaitable[Changed]]:
     """Declare and return the action `VERB_runs`, which takes nothing but a choice of runs."""
 

@@ -12,7 +12,7 @@ from ...errors import CoterieError, NotFound
 from ...kernel import Runtime, read_all
 from ...kernel.executions import TRIES, read_tries
 from ...kernel.telemetry.logs import redact
-from ...work.workflows import Head, Queue, Runs, Signal, Status
+from ...work.workflows import Queue, RunHead, Runs, Signal, Status
 from ...work.workflows.batch import progress_of, read_batch
 from ...work.workflows.block import definitions_of
 from ...work.workflows.history import (
@@ -30,7 +30,7 @@ from ...work.workflows.records import read_detail, read_journal
 from ...work.workflows.replay import Replayed, replay
 from .registry import Cli, Columns, query
 from .text import moment, span
-from .timeline import Step, steps_of
+from .timeline import TimelineStep, steps_of
 from .values import Limit, Listed, shown
 
 __all__ = [
@@ -149,7 +149,7 @@ class BatchSummary(msgspec.Struct, frozen=True):
     """A bar for a terminal."""
 
 
-class Choice(msgspec.Struct, frozen=True):
+class RunAction(msgspec.Struct, frozen=True):
     """What a person can do to a run: `resume`, `cancel`, `terminate`, `retry` or `signal`."""
 
     action: str
@@ -162,13 +162,13 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
 
     story: str
     """Where it stands: a sentence that continues the name of the run."""
-    choices: list[Choice]
+    choices: list[RunAction]
     problem: str | None
     """Why this version of the program cannot continue it."""
     traceback: str | None
     """The end of the traceback of the error that it has failed with, or else of its last failed step."""
     would_undo: list[str]
-    steps: list[Step]
+    steps: list[TimelineStep]
 
 
 class RunValues(msgspec.Struct, frozen=True):
@@ -341,7 +341,7 @@ def _output_text(encoded: list[bytes]) -> str:
     return "…" * (max(len(text), len(encoded)) > _MAX_OUTPUT) + text[-_MAX_OUTPUT:]
 
 
-def _arguments(runs: Runs, head: Head) -> str | None:
+def _arguments(runs: Runs, head: RunHead) -> str | None:
     """Return the arguments of a run as they are written in a call, unless they are large or withheld."""
     if (given := _opened(runs, head.arguments)) is None:
         return None
@@ -349,7 +349,7 @@ def _arguments(runs: Runs, head: Head) -> str | None:
     return shown(runs.runtime, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
 
 
-async def _attempts(runs: Runs, head: Head) -> int | None:
+async def _attempts(runs: Runs, head: RunHead) -> int | None:
     if not head.began or head.status is Status.PARKED:  # The count of a step that gives up begins anew.
         return None
     most, kept = head.attempts, [head.journal] if head.journal else []
@@ -379,7 +379,7 @@ def _opened(runs: Runs, kept: bytes) -> bytes | None:
     return None
 
 
-async def _summary(runs: Runs, head: Head, note: str, with_arguments: bool = False) -> RunSummary:
+async def _summary(runs: Runs, head: RunHead, note: str, with_arguments: bool = False) -> RunSummary:
     return RunSummary(
         run=head.path,
         workflow=head.workflow.partition("@")[0],
@@ -400,7 +400,7 @@ async def _summary(runs: Runs, head: Head, note: str, with_arguments: bool = Fal
     )
 
 
-async def notes_of(runs: Runs, heads: list[Head]) -> dict[str, str]:
+async def notes_of(runs: Runs, heads: list[RunHead]) -> dict[str, str]:
     """Return for each run what holds it up, or why it has ended."""
     notes = {head.path: _note(runs, head) for head in heads}
     now = runs.clock.time()
@@ -414,7 +414,7 @@ async def notes_of(runs: Runs, heads: list[Head]) -> dict[str, str]:
     return notes
 
 
-def _note(runs: Runs, head: Head) -> str:
+def _note(runs: Runs, head: RunHead) -> str:
     if head.error:
         return redact(head.error)
     if not head.has_ended and runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
@@ -437,16 +437,16 @@ def _note(runs: Runs, head: Head) -> str:
 
 
 def _story(
-    head: Head, note: str, replayed: Replayed, steps: list[Step], now: float
-) -> tuple[str, list[Choice]]:
+    head: RunHead, note: str, replayed: Replayed, steps: list[TimelineStep], now: float
+) -> tuple[str, list[RunAction]]:
     """Return where a run is, and what a person may do."""
     following = ", ".join(name for _, name in replayed.open)
     undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
     if head.status is Status.PARKED:
         forward = f"undo {replayed.undo[0]}" if head.cause and replayed.undo else following
-        resume = Choice("resume", f"fix the cause, then resume it{forward and f' with {forward}'}")
-        give_up = Choice("terminate", "give up, and undo nothing more")
-        other = give_up if head.cause or head.pivot else Choice("cancel", undoes)
+        resume = RunAction("resume", f"fix the cause, then resume it{forward and f' with {forward}'}")
+        give_up = RunAction("terminate", "give up, and undo nothing more")
+        other = give_up if head.cause or head.pivot else RunAction("cancel", undoes)
         return f"is parked, and waits for you: {note}", [resume, other]
     if head.status is Status.DONE:
         return f"succeeded after {span(head.ended - head.created)}.", []
@@ -455,11 +455,11 @@ def _story(
     if head.has_ended:
         ended = "has failed" if head.status is Status.FAILED else "was cancelled"
         undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
-        return f"{ended}{undone}: {note}", [Choice("retry", "start it again")]
+        return f"{ended}{undone}: {note}", [RunAction("retry", "start it again")]
     if head.cause is not None:
         return note, []
     signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
-    answers = [Choice("signal", f"give it the signal {name!r}, in JSON", name) for name in signals]
+    answers = [RunAction("signal", f"give it the signal {name!r}, in JSON", name) for name in signals]
     if head.status is Status.RUNNING:
         return note or f"is running on {head.node}: {following}", answers
     if head.signals or head.ready:

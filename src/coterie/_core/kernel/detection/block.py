@@ -13,18 +13,18 @@ from ...errors import CoterieError
 from ...ports.background import Background
 from ...ports.wire import Channel
 from .. import Block, Runtime
-from ..membership import Event, EventKind, Member, MembershipBlock, MemberState
-from ..questions import PING, Question
+from ..membership import EventKind, Member, MemberEvent, MembershipBlock, MemberState
+from ..node_requests import PING, NodeRequest
 from ..telemetry import Family
 from .config import DetectionConfig
 from .detector import Detector
 from .failover import Failover
-from .messages import State
+from .messages import NodeHealth
 from .table import Known
 
 __all__ = ["DetectionBlock", "DetectionStatus"]
 
-_SUSPECTS = Question[None, list[str]]("suspects")
+_SUSPECTS = NodeRequest[None, list[str]]("suspects")
 
 
 class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,7 +86,7 @@ class DetectionBlock(Block):
         if self.detector is not None:
             self.detector.datagram(body, peer)
 
-    def _sync(self, event: Event) -> None:
+    def _sync(self, event: MemberEvent) -> None:
         if self.detector is not None and event.member.address:
             known = None if event.kind is EventKind.LEFT else _known(event.member)
             self.detector.sync({event.member.id: known})
@@ -119,7 +119,7 @@ class DetectionBlock(Block):
             strangers={
                 known.id: f"{known.name} at {known.address}"
                 for known in nodes.values()
-                if known.state is State.ALIVE and known.id not in registered
+                if known.state is NodeHealth.ALIVE and known.id not in registered
             },
         )
         return msgspec.structs.asdict(status)

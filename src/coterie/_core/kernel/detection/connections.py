@@ -13,7 +13,7 @@ from ...ports.entropy import Entropy
 from ...ports.wire import Channel, Failure, Wire
 from .. import Channels
 
-__all__ = ["Connect", "Connections"]
+__all__ = ["Connect", "ConnectionCache"]
 
 Connect = Callable[[Channel, float], Awaitable[object]]
 """Makes a harmless request on a channel, within a number of seconds, so that it connects."""
@@ -33,7 +33,7 @@ class _PeerLink:
         self.waiting: deque[bytes] = deque(maxlen=_MAX_WAITING)
 
 
-class Connections:
+class ConnectionCache:
     """Connections to the addresses that were used last, at most `most` of them.
 
     They are not those of calls, where a large body would delay the heartbeats behind it. A datagram on a

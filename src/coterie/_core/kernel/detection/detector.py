@@ -12,9 +12,9 @@ from ...ports.entropy import Entropy
 from ...ports.wire import Wire
 from ..telemetry import Counter, Family, counter, gauge
 from .config import DetectionConfig
-from .connections import Connect, Connections
-from .gossip import Change, Gossip, Send
-from .messages import State, decode, encode
+from .connections import Connect, ConnectionCache
+from .gossip import Gossip, OutgoingMessage, StateChange
+from .messages import NodeHealth, decode, encode
 from .table import Known
 
 __all__ = ["Detector"]
@@ -48,7 +48,7 @@ class Detector:
         self.gossip: Gossip = Gossip(me, config, now=self._loop.time(), chance=entropy.randbelow)
         self.suspected: frozenset[str] = frozenset()
         """The ids of the nodes that are suspected or declared dead."""
-        self._connections = Connections(
+        self._connections = ConnectionCache(
             wire,
             connect,
             entropy=entropy,
@@ -119,7 +119,7 @@ class Detector:
         self._apply_changes()
         self._schedule()
 
-    def _send(self, sends: Iterable[Send]) -> None:
+    def _send(self, sends: Iterable[OutgoingMessage]) -> None:
         for send in sends:
             self._messages.add((type(send.message).__name__.lower(), "out"))
             self._connections.send(send.address, encode(send.message))
@@ -133,15 +133,15 @@ class Detector:
         members = self.gossip.table.members
         candidates = self.suspected.union(change.id for change in changes)
         suspected = frozenset(id_ for id_ in candidates if _is_suspected(members.get(id_)))
-        if any(change.after is None or change.after >= State.DEAD for change in changes):
+        if any(change.after is None or change.after >= NodeHealth.DEAD for change in changes):
             self._connections.retain(
-                {known.address for known in members.values() if known.state < State.LEFT}
+                {known.address for known in members.values() if known.state < NodeHealth.LEFT}
             )
         if suspected != self.suspected:
             self.suspected = suspected
             self._on_change()
 
-    def _report(self, change: Change) -> None:
+    def _report(self, change: StateChange) -> None:
         if change.after is None:
             return
         self._changes.add((change.after.name.lower(),))
@@ -179,4 +179,4 @@ class Detector:
 
 
 def _is_suspected(known: Known | None) -> bool:
-    return known is not None and known.state in {State.SUSPECT, State.DEAD}
+    return known is not None and known.state in {NodeHealth.SUSPECT, NodeHealth.DEAD}

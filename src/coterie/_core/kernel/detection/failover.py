@@ -16,7 +16,7 @@ from ...errors import CoterieError, PermissionDenied, Unavailable
 from ...ports.background import Background
 from .. import Runtime
 from ..membership import Member, Membership, MemberState
-from ..questions import PING
+from ..node_requests import PING
 
 __all__ = ["Failover"]
 

@@ -27,13 +27,13 @@ import msgspec
 
 from .config import DetectionConfig
 from .loads import LoadTable
-from .messages import MAX_COUNT, Ack, Heartbeat, Message, Nack, Ping, PingRequest, Rumor, State
+from .messages import MAX_COUNT, Ack, Heartbeat, Message, Nack, NodeHealth, PingRequest, Probe, Rumor
 from .phi import PhiAccrual, deviations_of
 from .rumors import Rumors
 from .suspicion import LocalHealth, Suspicion
-from .table import Chance, Known, Table
+from .table import Chance, Known, PeerTable
 
-__all__ = ["Change", "Gossip", "Send", "Statistics"]
+__all__ = ["Gossip", "OutgoingMessage", "StateChange", "Statistics"]
 
 
 _MAX_LATE = 64
@@ -41,7 +41,7 @@ _MAX_RELAYS = 256
 """How many probes a node makes for others at once."""
 
 
-class Send(NamedTuple):
+class OutgoingMessage(NamedTuple):
     """A message to send. It may get lost."""
 
     to: str
@@ -49,12 +49,12 @@ class Send(NamedTuple):
     message: Message
 
 
-class Change(NamedTuple):
+class StateChange(NamedTuple):
     """A change in the state of a node; None for a node that is not known."""
 
     id: str
-    before: State | None
-    after: State | None
+    before: NodeHealth | None
+    after: NodeHealth | None
 
 
 class Statistics(msgspec.Struct):
@@ -99,7 +99,7 @@ class Gossip:
         self.config: DetectionConfig = config
         self.health: LocalHealth = LocalHealth(config.max_health)
         self.statistics: Statistics = Statistics()
-        self.table: Table = Table(me.id, chance)
+        self.table: PeerTable = PeerTable(me.id, chance)
         self.loads: LoadTable = LoadTable(me.id, config.max_loads)
         self._chance = chance
         self._rumors = Rumors(config.max_rumors)
@@ -122,10 +122,10 @@ class Gossip:
         """When this node has last probed those whose heartbeats were overdue."""
         self._replan = False
         """Whether something has become due since `next_at` was computed."""
-        self._changes: list[Change] = []
-        self._reply: dict[type[Message], Callable[..., list[Send]]] = {
+        self._changes: list[StateChange] = []
+        self._reply: dict[type[Message], Callable[..., list[OutgoingMessage]]] = {
             Heartbeat: self._on_heartbeat,
-            Ping: self._on_ping,
+            Probe: self._on_ping,
             Ack: self._on_ack,
             PingRequest: self._on_ping_request,
             Nack: self._on_nack,
@@ -136,7 +136,7 @@ class Gossip:
         self.next_at: float = self._period_at
         """When `tick` is due."""
 
-    def state(self, id_: str) -> State | None:
+    def state(self, id_: str) -> NodeHealth | None:
         """Return the state of a node, or None if it is not known."""
         known = self._members.get(id_)
         return None if known is None else known.state
@@ -151,7 +151,7 @@ class Gossip:
         """The nodes that send their heartbeats to this one."""
         return tuple(self._phis)
 
-    def take_changes(self) -> list[Change]:
+    def take_changes(self) -> list[StateChange]:
         """Return the changes since the last call, in order."""
         changes, self._changes = self._changes, []
         return changes
@@ -168,23 +168,23 @@ class Gossip:
         del new[max(0, self.config.max_members - len(self._members)) :]
         if new:
             self.table.fill(new)
-            self._changes += [Change(known.id, None, known.state) for known in new]
+            self._changes += [StateChange(known.id, None, known.state) for known in new]
 
     # Time.
 
-    def tick(self, now: float) -> list[Send]:
+    def tick(self, now: float) -> list[OutgoingMessage]:
         """Do what is due at `now`."""
-        if now < self.next_at or self.me.state is State.LEFT:
+        if now < self.next_at or self.me.state is NodeHealth.LEFT:
             return []
         late_s = now - self.next_at
         if late_s > self.config.period_s:
             self._forgive_pause(late_s, now)
-        out: list[Send] = []
+        out: list[OutgoingMessage] = []
         self._end_relays(now, out)
         self._end_probes(now, out)
         for id_ in [id_ for id_, suspicion in self._suspicions.items() if suspicion.until <= now]:
             self.statistics.died += 1
-            self._apply(self._rumor(id_, State.DEAD), now)
+            self._apply(self._rumor(id_, NodeHealth.DEAD), now)
         if now >= self._period_at:
             self._begin_period(now, out)
         self._probe_overdue(now, out)
@@ -218,7 +218,7 @@ class Gossip:
             suspicion.extend(late_s)
         self._period_at = now
 
-    def _begin_period(self, now: float, out: list[Send]) -> None:
+    def _begin_period(self, now: float, out: list[OutgoingMessage]) -> None:
         period_s = self.config.period_s
         self._period_at += period_s * max(1, math.ceil((now - self._period_at) / period_s))
         self.loads.begin_period()
@@ -239,15 +239,15 @@ class Gossip:
                 id_: self._phis.get(id_) or PhiAccrual(self.config.heartbeats, now) for id_ in watched
             }
 
-    def _probe_overdue(self, now: float, out: list[Send]) -> None:
+    def _probe_overdue(self, now: float, out: list[OutgoingMessage]) -> None:
         """Probe the nodes whose heartbeats are overdue, and again those whose last probe met only silence."""
         self._checked_at = now
         overdue = [id_ for id_, phi in self._phis.items() if phi.reaches(self._deviations) <= now]
         for id_ in (*overdue, *(each for each in self._silent if each not in overdue)):
-            if self.state(id_) is State.ALIVE:
+            if self.state(id_) is NodeHealth.ALIVE:
                 self._probe(id_, now, out)
 
-    def _contact_dead(self, now: float, out: list[Send]) -> None:
+    def _contact_dead(self, now: float, out: list[OutgoingMessage]) -> None:
         """Forget dead nodes that are no longer members. Now and then, send one of the others a message.
 
         So the two halves of a cluster that took each other for dead find each other again.
@@ -255,12 +255,12 @@ class Gossip:
         for id_, since in list(self._gone.items()):
             if now - since >= self.config.forget_s and id_ not in self._registered:
                 self._forget(id_)
-        dead = [id_ for id_ in self._gone if self.state(id_) is State.DEAD]
+        dead = [id_ for id_ in self._gone if self.state(id_) is NodeHealth.DEAD]
         if dead and not self._chance(4):
             out.append(self._send(dead[self._chance(len(dead))], Heartbeat))
 
     def _forget(self, id_: str) -> None:
-        self._changes.append(Change(id_, self._members[id_].state, None))
+        self._changes.append(StateChange(id_, self._members[id_].state, None))
         self.table.forget(id_)
         self.loads.drop(id_)
         self._rumors.drop((id_,))
@@ -268,7 +268,7 @@ class Gossip:
 
     # Probes.
 
-    def _probe(self, target: str, now: float, out: list[Send]) -> None:
+    def _probe(self, target: str, now: float, out: list[OutgoingMessage]) -> None:
         if any(probe.target == target for probe in self._probes.values()):
             return
         config, factor = self.config, self.health.factor
@@ -277,9 +277,9 @@ class Gossip:
         self._probes[self._number] = _Probe(
             target, now + config.timeout_s * factor, now + config.period_s * factor
         )
-        out.append(self._send(target, Ping, self._number, target))
+        out.append(self._send(target, Probe, self._number, target))
 
-    def _end_probes(self, now: float, out: list[Send]) -> None:
+    def _end_probes(self, now: float, out: list[OutgoingMessage]) -> None:
         for number, probe in list(self._probes.items()):
             if not probe.asked and probe.indirect_at <= now:
                 helpers = self.table.some(self.config.helpers, (probe.target,))
@@ -295,11 +295,11 @@ class Gossip:
     def _probe_failed(self, number: int, probe: _Probe, now: float) -> None:
         self.statistics.failed += 1
         known = self._members.get(probe.target)
-        if known is None or known.state >= State.DEAD:
+        if known is None or known.state >= NodeHealth.DEAD:
             return
         if len(probe.nacks) * 2 < max(probe.asked, 1):
             self.health.worse()
-        if not probe.nacks and known.state is State.ALIVE:
+        if not probe.nacks and known.state is NodeHealth.ALIVE:
             # Neither the target nor a helper has sent anything: the fault may be on this side.
             silent = self._silent.get(probe.target, 0) + 1
             if silent <= (self.config.silent_probes if probe.asked else 1):
@@ -309,11 +309,11 @@ class Gossip:
                     del self._late[next(iter(self._late))]
                 return
         self._silent.pop(probe.target, None)
-        if known.state is State.ALIVE:
+        if known.state is NodeHealth.ALIVE:
             self.statistics.suspected += 1
-        self._apply(self._rumor(probe.target, State.SUSPECT), now)
+        self._apply(self._rumor(probe.target, NodeHealth.SUSPECT), now)
 
-    def _end_relays(self, now: float, out: list[Send]) -> None:
+    def _end_relays(self, now: float, out: list[OutgoingMessage]) -> None:
         for number, relay in list(self._relays.items()):
             if relay.until <= now:
                 del self._relays[number]
@@ -322,9 +322,9 @@ class Gossip:
 
     # Messages.
 
-    def received(self, message: Message, now: float) -> list[Send]:
+    def received(self, message: Message, now: float) -> list[OutgoingMessage]:
         """Process a message; return the answer to it, if there is one."""
-        if self.me.state is State.LEFT or message.sender == self.me.id:
+        if self.me.state is NodeHealth.LEFT or message.sender == self.me.id:
             return []
         for rumor in message.rumors:
             self._apply(rumor, now)
@@ -337,21 +337,21 @@ class Gossip:
             self._plan()
         return out
 
-    def _on_heartbeat(self, heartbeat: Heartbeat, known: Known, now: float) -> list[Send]:
+    def _on_heartbeat(self, heartbeat: Heartbeat, known: Known, now: float) -> list[OutgoingMessage]:
         self._note_heartbeat(heartbeat.sender, now)
         # If others take the sender for dead, it must learn that to refute it.
-        return [] if known.state is State.ALIVE else [self._send(heartbeat.sender, Heartbeat)]
+        return [] if known.state is NodeHealth.ALIVE else [self._send(heartbeat.sender, Heartbeat)]
 
     def _note_heartbeat(self, sender: str, now: float) -> None:
         phi = self._phis.get(sender)
         if phi is not None:
             phi.heartbeat(now)
 
-    def _on_ping(self, ping: Ping, known: Known, now: float) -> list[Send]:
+    def _on_ping(self, ping: Probe, known: Known, now: float) -> list[OutgoingMessage]:
         self._note_heartbeat(ping.sender, now)
         return [self._send(ping.sender, Ack, ping.number)] if ping.to == self.me.id else []
 
-    def _on_ack(self, ack: Ack, known: Known, now: float) -> list[Send]:
+    def _on_ack(self, ack: Ack, known: Known, now: float) -> list[OutgoingMessage]:
         probe = self._probes.pop(ack.number, None)
         if probe is not None:
             self.health.better()
@@ -363,53 +363,57 @@ class Gossip:
             return [self._send(relay.asker, Ack, relay.number)]
         return []
 
-    def _on_ping_request(self, request: PingRequest, known: Known, now: float) -> list[Send]:
+    def _on_ping_request(self, request: PingRequest, known: Known, now: float) -> list[OutgoingMessage]:
         if len(self._relays) >= _MAX_RELAYS or request.target not in self._members:
             return [self._send(request.sender, Nack, request.number)]
         self._number += 1
         self._replan = True
         until = now + 0.8 * self.config.timeout_s
         self._relays[self._number] = _Relay(request.sender, request.number, until)
-        return [self._send(request.target, Ping, self._number, request.target)]
+        return [self._send(request.target, Probe, self._number, request.target)]
 
-    def _on_nack(self, nack: Nack, known: Known, now: float) -> list[Send]:
+    def _on_nack(self, nack: Nack, known: Known, now: float) -> list[OutgoingMessage]:
         probe = self._probes.get(nack.number)
         if probe is not None:
             probe.nacks.add(nack.sender)
         return []
 
-    def _send(self, to: str, kind: Callable[..., Message], *details: object) -> Send:
+    def _send(self, to: str, kind: Callable[..., Message], *details: object) -> OutgoingMessage:
         known = self._members[to]
         first: list[Rumor] = []
-        if kind is Ping:
+        if kind is Probe:
             first.append(self.me.rumor())  # The target needs the address of this node to answer.
-        if known.state is not State.ALIVE:
+        if known.state is not NodeHealth.ALIVE:
             first.append(known.rumor(self.me.id))
         rumors = self._rumors.take(self.config.repeats(self.table.living + 1), first)
-        return Send(to, known.address, kind(self.me.id, self.loads.take(), rumors, *details))
+        return OutgoingMessage(to, known.address, kind(self.me.id, self.loads.take(), rumors, *details))
 
     # Rumors.
 
-    def _rumor(self, id_: str, state: State) -> Rumor:
+    def _rumor(self, id_: str, state: NodeHealth) -> Rumor:
         return Rumor(id_, state, self._members[id_].incarnation, self.me.id)
 
     def _apply(self, rumor: Rumor, now: float) -> None:
         """Update the table by a rumor, and pass it on if it is news."""
-        if rumor.state in {State.SUSPECT, State.DEAD} and rumor.incarnation >= MAX_COUNT:
+        if rumor.state in {NodeHealth.SUSPECT, NodeHealth.DEAD} and rumor.incarnation >= MAX_COUNT:
             return  # A lie: its node could not refute it, for there is no higher incarnation.
         if rumor.id == self.me.id:
             self._refute(rumor)
             return
         known = self._members.get(rumor.id)
         if known is None:
-            if rumor.state is State.ALIVE and rumor.address and len(self._members) < self.config.max_members:
+            if (
+                rumor.state is NodeHealth.ALIVE
+                and rumor.address
+                and len(self._members) < self.config.max_members
+            ):
                 known = Known(rumor.id, rumor.name, rumor.address, rumor.state, rumor.incarnation)
                 self.table.add(known)
                 self._rumors.add(rumor)
-                self._changes.append(Change(rumor.id, None, rumor.state))
+                self._changes.append(StateChange(rumor.id, None, rumor.state))
         elif known.is_superseded_by(rumor):
             self._update(known, rumor, now)
-        elif known.state is rumor.state is State.SUSPECT and known.incarnation == rumor.incarnation:
+        elif known.state is rumor.state is NodeHealth.SUSPECT and known.incarnation == rumor.incarnation:
             self._confirm(rumor)
 
     def _confirm(self, rumor: Rumor) -> None:
@@ -422,7 +426,7 @@ class Gossip:
         self._rumors.add(rumor)
         self._suspicions.pop(known.id, None)
         self._gone.pop(known.id, None)
-        if rumor.state is State.SUSPECT:
+        if rumor.state is NodeHealth.SUSPECT:
             living = self.table.living + 1
             least_s, most_s = self.config.suspicion_s(living)
             # Neither the suspected node nor the first one that suspects it can confirm.
@@ -431,26 +435,29 @@ class Gossip:
                 rumor.by, now, least_s=least_s, most_s=most_s, enough=enough
             )
             self._replan = True
-        elif rumor.state >= State.DEAD:
+        elif rumor.state >= NodeHealth.DEAD:
             self._gone[known.id] = now
             self._silent.pop(known.id, None)
         if rumor.state is not known.state:
-            self._changes.append(Change(known.id, known.state, rumor.state))
+            self._changes.append(StateChange(known.id, known.state, rumor.state))
 
     def _refute(self, rumor: Rumor) -> None:
         """Refute a suspicion of this node, by a higher incarnation that only the node itself may set."""
-        if rumor.state not in {State.SUSPECT, State.DEAD} or rumor.incarnation < self.me.incarnation:
+        if (
+            rumor.state not in {NodeHealth.SUSPECT, NodeHealth.DEAD}
+            or rumor.incarnation < self.me.incarnation
+        ):
             return
         self.me = msgspec.structs.replace(self.me, incarnation=rumor.incarnation + 1)
         self.statistics.refuted += 1
         self.health.worse()
         self._rumors.add(self.me.rumor())
 
-    def leave(self) -> list[Send]:
+    def leave(self) -> list[OutgoingMessage]:
         """Tell some nodes that this one leaves; they tell the others. After that this node sends nothing."""
-        if self.me.state is State.LEFT:
+        if self.me.state is NodeHealth.LEFT:
             return []
-        self.me = msgspec.structs.replace(self.me, state=State.LEFT)
+        self.me = msgspec.structs.replace(self.me, state=NodeHealth.LEFT)
         self._rumors.add(self.me.rumor())
         near = self.table.after(self.config.watchers)
         return [self._send(id_, Heartbeat) for id_ in (*near, *self.table.some(self.config.helpers, near))]

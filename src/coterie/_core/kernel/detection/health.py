@@ -13,10 +13,10 @@ from ...errors import CoterieError
 from ...ports.background import Background, wait_at_most
 from ...ports.store import RemembersFailure
 from .. import Block, Runtime
-from ..members import Event, EventKind, MemberState
+from ..members import EventKind, MemberEvent, MemberState
 from ..membership import Member, MembershipBlock
 from ..membership.absence import Absence
-from ..questions import PING, Question
+from ..node_requests import PING, NodeRequest
 from ..telemetry.failures import RECENT_S, Failing
 from ..telemetry.log_output import LogHandler
 
@@ -76,7 +76,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """All log lines that it has dropped, if it did so recently."""
 
 
-HEALTH = Question[float, Health]("health")
+HEALTH = NodeRequest[float, Health]("health")
 
 
 class HealthBlock(Block):
@@ -102,7 +102,7 @@ class HealthBlock(Block):
         self._found, self._found_at = Probe(), -math.inf
         HEALTH.answer(runtime, self._health)
 
-    def _follow(self, event: Event) -> None:
+    def _follow(self, event: MemberEvent) -> None:
         if event.kind is EventKind.LEFT and event.member.state is MemberState.SERVING:
             self._deaths.append((event.member, self._clock.monotonic()))
 

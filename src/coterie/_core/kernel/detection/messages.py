@@ -19,10 +19,10 @@ __all__ = [
     "LoadReport",
     "Message",
     "Nack",
-    "Ping",
+    "NodeHealth",
     "PingRequest",
+    "Probe",
     "Rumor",
-    "State",
     "decode",
     "encode",
 ]
@@ -33,7 +33,7 @@ MAX_COUNT = 2**53
 Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNT)]
 
 
-class State(enum.IntEnum):
+class NodeHealth(enum.IntEnum):
     """The state of a node. Of two states at the same incarnation, the greater one counts."""
 
     ALIVE = 0
@@ -52,7 +52,7 @@ class Rumor(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     id: Id
-    state: State
+    state: NodeHealth
     incarnation: Count
     by: Id = ""
     """The node that suspects it or has declared it dead."""
@@ -81,7 +81,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     rumors: Rumors
 
 
-class Ping(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class Probe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """A probe of the node `to`, which answers with `Ack`. Another node at its former address does not."""
 
     sender: Id
@@ -119,7 +119,7 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     number: Count
 
 
-Message = Heartbeat | Ping | Ack | PingRequest | Nack
+Message = Heartbeat | Probe | Ack | PingRequest | Nack
 
 encode: Callable[[Message], bytes] = msgspec.msgpack.Encoder().encode
 _DECODER: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

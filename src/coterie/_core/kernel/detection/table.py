@@ -8,9 +8,9 @@ from zlib import crc32
 
 import msgspec
 
-from .messages import Rumor, State
+from .messages import NodeHealth, Rumor
 
-__all__ = ["Chance", "Known", "Table"]
+__all__ = ["Chance", "Known", "PeerTable"]
 
 Chance = Callable[[int], int]
 """Returns a random int in [0, bound), as `Entropy.randbelow`."""
@@ -22,12 +22,12 @@ class Known(msgspec.Struct, frozen=True, gc=False):
     id: str
     name: str
     address: str
-    state: State = State.ALIVE
+    state: NodeHealth = NodeHealth.ALIVE
     incarnation: int = 0
 
     def rumor(self, by: str = "") -> Rumor:
         """Return this state as a rumor from the node `by`."""
-        if self.state is State.ALIVE:
+        if self.state is NodeHealth.ALIVE:
             return Rumor(self.id, self.state, self.incarnation, "", self.name, self.address)
         return Rumor(self.id, self.state, self.incarnation, by)
 
@@ -36,12 +36,12 @@ class Known(msgspec.Struct, frozen=True, gc=False):
 
         Nodes that get the same rumors in any order end with the same state.
         """
-        if self.state is State.LEFT or rumor.state is State.LEFT:
-            return self.state is not State.LEFT
+        if self.state is NodeHealth.LEFT or rumor.state is NodeHealth.LEFT:
+            return self.state is not NodeHealth.LEFT
         return (self.incarnation, self.state) < (rumor.incarnation, rumor.state)
 
 
-class Table:
+class PeerTable:
     """All nodes that are known, except this one."""
 
     def __init__(self, me: str, chance: Chance) -> None:
@@ -58,7 +58,7 @@ class Table:
         """Add a node that was not known."""
         self.members[member.id] = member
         self._order.append(member.id)
-        if member.state < State.DEAD:
+        if member.state < NodeHealth.DEAD:
             self._enter(member.id)
 
     def fill(self, members: Iterable[Known]) -> None:
@@ -74,14 +74,14 @@ class Table:
         """Replace the state of a node."""
         before = self.members[member.id]
         self.members[member.id] = member
-        if before.state < State.DEAD <= member.state:
+        if before.state < NodeHealth.DEAD <= member.state:
             self._leave(member.id)
-        elif member.state < State.DEAD <= before.state:
+        elif member.state < NodeHealth.DEAD <= before.state:
             self._enter(member.id)
 
     def forget(self, id_: str) -> None:
         """Remove a node."""
-        if self.members.pop(id_).state < State.DEAD:
+        if self.members.pop(id_).state < NodeHealth.DEAD:
             self._leave(id_)
         order, at = self._order, self._order.index(id_)
         if at < self._next:  # Keep those that were probed in this round before `_next`.
@@ -123,7 +123,7 @@ class Table:
             id_ = order[at]
             order[at], order[self._next] = order[self._next], id_
             self._next += 1
-            if self.members[id_].state < State.DEAD:
+            if self.members[id_].state < NodeHealth.DEAD:
                 return id_
         return None
 
@@ -131,13 +131,13 @@ class Table:
         """Return up to `count` different random nodes that are alive and not in `but`."""
         ring, found = self._ring, list[str]()
         if len(ring) <= 4 * count:
-            left = [id_ for _, id_ in ring if id_ not in but and self.members[id_].state is State.ALIVE]
+            left = [id_ for _, id_ in ring if id_ not in but and self.members[id_].state is NodeHealth.ALIVE]
             while left and len(found) < count:
                 found.append(left.pop(self._chance(len(left))))
             return found
         for _ in range(4 * count):
             id_ = ring[self._chance(len(ring))][1]
-            if id_ not in but and id_ not in found and self.members[id_].state is State.ALIVE:
+            if id_ not in but and id_ not in found and self.members[id_].state is NodeHealth.ALIVE:
                 found.append(id_)
                 if len(found) == count:
                     break

@@ -17,21 +17,21 @@ from weakref import ref
 
 from ...ports.context import CURRENT
 
-__all__ = ["Branch", "Branches", "follow_branches"]
+__all__ = ["TaskBranch", "TaskBranches", "follow_branches"]
 
 
 _FRAMES = 8
 """How many frames up the stack to look for the `TaskGroup` that creates a task."""
 
 
-class Branch:
+class TaskBranch:
     """One task of an execution."""
 
     __slots__ = ("children", "created", "groups", "in_step", "name", "parent", "task")
 
-    def __init__(self, name: str, parent: Branch | None) -> None:
+    def __init__(self, name: str, parent: TaskBranch | None) -> None:
         self.name: str = name
-        self.parent: Branch | None = parent
+        self.parent: TaskBranch | None = parent
         self.task: ref[asyncio.Future[Any]] | None = None
         self.groups: tuple[Any, ...] = ()
         """The task groups that it may still be in."""
@@ -52,17 +52,17 @@ class Branch:
         )
 
 
-class Branches:
+class TaskBranches:
     """The branches of one attempt that are running."""
 
     def __init__(self) -> None:
-        self.root: Branch = Branch("", None)
-        self.running: dict[str, Branch] = {"": self.root}
-        self._of_task: dict[asyncio.Future[Any] | None, Branch] = {}
+        self.root: TaskBranch = TaskBranch("", None)
+        self.running: dict[str, TaskBranch] = {"": self.root}
+        self._of_task: dict[asyncio.Future[Any] | None, TaskBranch] = {}
         self.on_change: Callable[[], None] = lambda: None
         """Called when one begins or ends."""
 
-    def current(self) -> Branch:
+    def current(self) -> TaskBranch:
         """Return the branch of the running code."""
         task = asyncio.current_task()
         if self.root.task is None and task is not None:  # No branch can be here before the root.
@@ -78,11 +78,11 @@ class Branches:
         """Note that the running code has created `task`."""
         parent = self.current()
         if parent.in_step:  # It is Coterie's own, and so are the tasks that it creates.
-            own = self._of_task[task] = Branch(parent.name, None)
+            own = self._of_task[task] = TaskBranch(parent.name, None)
             own.in_step = True
             task.add_done_callback(self._of_task.pop)
             return
-        branch = self._of_task[task] = Branch(f"{parent.name}.{parent.created}", parent)
+        branch = self._of_task[task] = TaskBranch(f"{parent.name}.{parent.created}", parent)
         self.running[branch.name], branch.task = branch, ref(task)
         parent.created += 1
         parent.children += 1
@@ -106,7 +106,7 @@ class Branches:
         if tasks := [task for task in self._of_task if task is not None]:
             await asyncio.wait(tasks, timeout=within_s)
 
-    def responsible_for(self, name: str) -> Branch | None:
+    def responsible_for(self, name: str) -> TaskBranch | None:
         """Return the branch `name`, or the one that may yet create it. None if it will not come."""
         number = -1
         while name not in self.running:

@@ -34,7 +34,7 @@ from ...ports.context import CURRENT, Caller, current
 from ...ports.store import Commit, Store
 from ...ports.threads import STARTED, Started
 from ..contention import Overtaken
-from .branches import Branch, Branches
+from .branches import TaskBranch, TaskBranches
 from .journal import Journal
 from .outages import is_cancelled, is_outage, is_panic
 from .pages import Pages, Send
@@ -74,7 +74,7 @@ class Section(NamedTuple):
     """A part of a branch that holds a lock (rule 8)."""
 
     lock: str
-    branch: Branch
+    branch: TaskBranch
     effects: int
     """How many effects the execution had had when the section began."""
     is_intact: bool
@@ -116,7 +116,7 @@ class Execution:
         self.remembered: set[bytes] = set()
         """The digests of the keys that this attempt has passed to `remember`."""
         self._before_effect = before_effect
-        self.branches: Branches = Branches()
+        self.branches: TaskBranches = TaskBranches()
         self._replay: Replay | None = None
         self._replaying: asyncio.Task[None] | None = None  # The loop keeps only a weak reference.
         self._turn = asyncio.Lock()  # Records are delivered in the order in which they are stored.

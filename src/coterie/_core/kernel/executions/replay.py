@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from ...errors import Diverged
 from ...ports.background import wait_at_most
-from .branches import Branch, Branches
+from .branches import TaskBranch, TaskBranches
 from .records import FINAL_READS, REPLY_TO, WRITES_OF, Ask, Record, RecordKind
 
 __all__ = ["END", "Replay", "diverged"]
@@ -51,7 +51,7 @@ _TURNS = 4
 
 
 class _Waiter(NamedTuple):
-    branch: Branch
+    branch: TaskBranch
     ask: Ask
     answer: asyncio.Future[Record | None]
 
@@ -62,7 +62,7 @@ class Replay:
     `changed` has the keys of the calls that have had an effect.
     """
 
-    def __init__(self, records: Iterable[Record], branches: Branches, changed: Collection[str]) -> None:
+    def __init__(self, records: Iterable[Record], branches: TaskBranches, changed: Collection[str]) -> None:
         self.unmatched: OrderedDict[int, Record] = OrderedDict(enumerate(records))
         """By their position in the journal."""
         self.is_over: bool = False
@@ -101,7 +101,7 @@ class Replay:
         branches.on_change = self._changed.set
         self._waiters: dict[asyncio.Future[Record | None], _Waiter] = {}
 
-    def lacks(self, ask: Ask, branch: Branch) -> bool:
+    def lacks(self, ask: Ask, branch: TaskBranch) -> bool:
         """Return whether the branch's records have an effect before any record with the name of `ask`."""
         for record in self.unmatched.values():
             own = self._branches.responsible_for(record.branch)
@@ -112,7 +112,7 @@ class Replay:
                     return True
         return False
 
-    async def take(self, ask: Ask, branch: Branch) -> Record | None:
+    async def take(self, ask: Ask, branch: TaskBranch) -> Record | None:
         """Return the record for `ask` when its turn has come, or None if the operation is a new one."""
         if found := self._set_aside.get((ask.name, ask.digest)):
             return found.popleft()
@@ -243,7 +243,9 @@ class Replay:
         """Return whether to omit or add something optional now. The first time, wait as for a divergence."""
         return self._is_ordered and (self._has_deviated or not patient or not self._branches.root.created)
 
-    def _go_on(self, position: int, own: Branch | None, waiters: list[_Waiter], *, may_deviate: bool) -> bool:
+    def _go_on(
+        self, position: int, own: TaskBranch | None, waiters: list[_Waiter], *, may_deviate: bool
+    ) -> bool:
         """Get past a record that has no taker, if the code may do without it or may send something first."""
         record = self.unmatched[position]
         senders = [each for each in waiters if each.ask.is_optional and self._is_ordered]

@@ -78,7 +78,7 @@ class Failed(msgspec.Struct, frozen=True):
     error: BaseException
 
 
-class Witness(Protocol):
+class StallWatcher(Protocol):
     """Notices whether the GIL is held for longer than a lease, which looks like a death to other nodes."""
 
     @property
@@ -99,7 +99,7 @@ class Supervisor:
     """Makes the attempts at the executions of one node."""
 
     def __init__(self, store: Store, clock: Clock, entropy: Entropy) -> None:
-        self.witness: Witness | None = None
+        self.witness: StallWatcher | None = None
         self._retention = Retention(store, _TRIES_S)
         self._clock = clock
         self._random = entropy.random

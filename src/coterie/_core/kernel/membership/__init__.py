@@ -1,13 +1,13 @@
 """Which nodes are in the cluster: a node is a member for as long as its lease in the Store lives."""
 
-from ..members import Event, EventKind, Member, MemberState
+from ..members import EventKind, Member, MemberEvent, MemberState
 from .block import MembershipBlock
 from .membership import Membership
 
 __all__ = [
-    "Event",
     "EventKind",
     "Member",
+    "MemberEvent",
     "MemberState",
     "Membership",
     "MembershipBlock",

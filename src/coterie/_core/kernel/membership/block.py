@@ -17,8 +17,8 @@ from ...ports.store import Put
 from ...version import __version__
 from .. import Block, Runtime
 from ..clock import ClusterClock
-from ..members import Event, EventKind, Member, MemberState, View
-from ..questions import PING
+from ..members import EventKind, Member, MemberEvent, MemberState, MemberView
+from ..node_requests import PING
 from ..telemetry import Family, counter, gauge
 from ..versions import format_key
 from .membership import Membership, name_taken
@@ -32,14 +32,14 @@ _ANNOUNCE_S = 2.0
 
 
 class MembershipBlock(Block):
-    """Offers the `View` and the `ClusterClock`, and tells `followers` of changes."""
+    """Offers the `MemberView` and the `ClusterClock`, and tells `followers` of changes."""
 
     name = "membership"
     order = 10
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self.followers: list[Callable[[Event], None]] = []
+        self.followers: list[Callable[[MemberEvent], None]] = []
         self.suspected: frozenset[str] = frozenset()
         """The ids of the members that other nodes take for dead. That is only a hint."""
         self.on_suspicion: list[Callable[[str], None]] = [self._alarm]
@@ -60,7 +60,7 @@ class MembershipBlock(Block):
         )
         self._reachability = Reachability(runtime, self.membership)
         self._background = Background(runtime.ports.entropy.random)
-        runtime.bindings[View] = self.membership.view
+        runtime.bindings[MemberView] = self.membership.view
         self._clock = runtime.bindings[ClusterClock] = ClusterClock(runtime)
         PING.answer(runtime, lambda _: runtime.id)
 
@@ -163,7 +163,7 @@ class MembershipBlock(Block):
             status["warning"] = problem
         return status
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: MemberEvent) -> None:
         _log.info("%s %s (%s)", event.member.name, event.kind, event.member.address or "a caller")
         self._changed()
         self._clock.invalidate()

@@ -22,7 +22,7 @@ from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, ChangeBatch, Check, Commit, Put, Store, version_of
 from .. import StoreLease, follow
-from ..members import Event, EventKind, Member, MemberState, View
+from ..members import EventKind, Member, MemberEvent, MemberState, MemberView
 from .absence import Absences
 
 __all__ = ["Membership", "name_taken"]
@@ -66,13 +66,13 @@ class Membership:
         clock: Clock,
         entropy: Entropy,
         lease_s: float = 3.0,
-        on_event: Callable[[Event], None] = lambda _event: None,
+        on_event: Callable[[MemberEvent], None] = lambda _event: None,
         names: str = "",
         is_named: bool = False,
         marks: tuple[Put, ...] = (),
         on_replaced: Callable[[AlreadyExists], None] = lambda _error: None,
     ) -> None:
-        self.view: View = View(prefix)
+        self.view: MemberView = MemberView(prefix)
         self.me: Member | None = None
         self.fresh: bool = False
         """Whether the view follows the Store now."""
@@ -293,7 +293,7 @@ class Membership:
         finally:
             self.fresh = False
 
-    def _tell(self, event: Event) -> None:
+    def _tell(self, event: MemberEvent) -> None:
         try:
             self._on_event(event)
         except Exception:  # noqa: BLE001 - the view continues, whatever a listener does

@@ -8,13 +8,13 @@ import logging
 from ...errors import CoterieError
 from .. import Runtime
 from ..members import Member, MemberState
-from ..questions import PING, Question
+from ..node_requests import PING, NodeRequest
 from ..settings.addresses import is_loopback
 from .membership import Membership
 
 __all__ = ["Reachability"]
 
-_CALL_BACK = Question[str, str]("call_back")
+_CALL_BACK = NodeRequest[str, str]("call_back")
 _log = logging.getLogger("coterie.membership")
 _PEERS = 3
 _TIMEOUT_S = 2.0

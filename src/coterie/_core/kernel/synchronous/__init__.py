@@ -5,7 +5,7 @@ exactly what a coroutine would: the same journal, locks, deadlines and errors.
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped
-from .mistakes import follow_threads, on_a_loop
+from .misuse import follow_threads, on_a_loop
 from .plain import as_async, counts_as_async, in_thread, is_async, is_plain
 from .portal import has_loop
 from .presence import Presence

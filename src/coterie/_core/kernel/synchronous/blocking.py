@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ...ports.threads import ProgramThreads
-from .mistakes import on_a_loop
+from .misuse import on_a_loop
 from .plain import counts_as_async, is_async
 from .portal import Portal, check_may_block
 from .presence import Presence, own_loop

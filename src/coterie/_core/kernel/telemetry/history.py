@@ -20,8 +20,8 @@ __all__ = [
     "FRAME_S",
     "KEPT_S",
     "MAX_WINDOW_S",
-    "Detail",
     "MetricHistory",
+    "MetricsDetail",
     "Period",
     "Periods",
     "Snapshot",
@@ -71,7 +71,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     loop_lag_s: float
 
 
-class Detail(msgspec.Struct, frozen=True, array_like=True):
+class MetricsDetail(msgspec.Struct, frozen=True, array_like=True):
     """A summary, the readings that it adds up, and the fullest queues at the end."""
 
     summary: Summary
@@ -119,17 +119,17 @@ class MetricHistory:
         frames = [*self._frames, self._frame(now)]
         return [_summary(_overlapping(frames, period)) for period in periods]
 
-    def detail(self, now: Snapshot, period: Period) -> Detail | None:
+    def detail(self, now: Snapshot, period: Period) -> MetricsDetail | None:
         """Return the detail of the frames that overlap `period`, or None if there are none."""
         frames = _overlapping([*self._frames, self._frame(now)], period)
         detailed = [frame for frame in frames if frame.detail]
         if (summary := _summary(detailed or frames)) is None:
             return None
         if not detailed:
-            return Detail(summary, [], [])
-        details = [msgspec.msgpack.decode(frame.detail, type=Detail) for frame in detailed]
+            return MetricsDetail(summary, [], [])
+        details = [msgspec.msgpack.decode(frame.detail, type=MetricsDetail) for frame in detailed]
         readings = _over_time([dict(each.readings) for each in details])
-        return Detail(summary, list(readings.items()), details[-1].queues)
+        return MetricsDetail(summary, list(readings.items()), details[-1].queues)
 
     def _frame(self, now: Snapshot) -> _Frame:
         last = self._last
@@ -145,7 +145,7 @@ class MetricHistory:
             now.time - last.time, totals, now.cpu_s - last.cpu_s, now.memory_bytes, now.loop_lag_s
         )
         queues = sorted((each for each in now.queues if each.used), key=attrgetter("ratio"), reverse=True)
-        detail = msgspec.msgpack.encode(Detail(summary, readings, queues[:_FULLEST_QUEUES]))
+        detail = msgspec.msgpack.encode(MetricsDetail(summary, readings, queues[:_FULLEST_QUEUES]))
         # Copied, because the encoder's result holds on to its spare capacity.
         return _Frame(last.time, now.time, summary, bytes(memoryview(detail)))
 

@@ -19,12 +19,12 @@ from ...kernel.names import quoted, unquoted
 from ...ports.store import Check, Commit, Entry, Store
 from .lock_machine import Mode, Queued, holders, read_request
 
-__all__ = ["KINDS", "Deadlock", "Queue", "deadlocks", "force_release", "read_queues", "scan_queues"]
+__all__ = ["KINDS", "LockCycle", "LockQueueState", "deadlocks", "force_release", "read_queues", "scan_queues"]
 
 KINDS: tuple[str, ...] = ("lock", "election", "rwlock", "semaphore")
 
 
-class Queue(msgspec.Struct, frozen=True):
+class LockQueueState(msgspec.Struct, frozen=True):
     """The queue of one lock as it was found."""
 
     kind: str
@@ -50,10 +50,10 @@ class Queue(msgspec.Struct, frozen=True):
         return f"{self.kind} {self.name!r}"
 
 
-class Deadlock(msgspec.Struct, frozen=True):
+class LockCycle(msgspec.Struct, frozen=True):
     """Tasks that wait for each other forever: each holds what the one before it waits for."""
 
-    cycle: tuple[tuple[Queued, Queue], ...]
+    cycle: tuple[tuple[Queued, LockQueueState], ...]
     """The request of each task that waits, and the queue that it waits in."""
 
     def __str__(self) -> str:
@@ -64,7 +64,7 @@ class Deadlock(msgspec.Struct, frozen=True):
         return f"{text}, held by {first[0]}"
 
 
-def read_queues(entries: Iterable[Entry], prefix: str) -> list[Queue]:
+def read_queues(entries: Iterable[Entry], prefix: str) -> list[LockQueueState]:
     """Return the queues among `entries`, by kind and name, without entries that cannot be read."""
     found: dict[tuple[str, str], list[Queued]] = {}
     for entry in entries:
@@ -77,14 +77,14 @@ def read_queues(entries: Iterable[Entry], prefix: str) -> list[Queue]:
             continue
         found.setdefault((parts[0], unquoted(parts[1])), []).append(request)
     return [
-        Queue(kind, name, tuple(sorted(requests, key=lambda each: each.version)))
+        LockQueueState(kind, name, tuple(sorted(requests, key=lambda each: each.version)))
         for (kind, name), requests in sorted(found.items())
     ]
 
 
-def deadlocks(queues: Sequence[Queue]) -> list[Deadlock]:
+def deadlocks(queues: Sequence[LockQueueState]) -> list[LockCycle]:
     """Return the cycles of tasks that wait for each other forever."""
-    waits: dict[str, list[tuple[Queued, Queue]]] = {}
+    waits: dict[str, list[tuple[Queued, LockQueueState]]] = {}
     for queue in queues:
         for queued in queue.requests:
             if queue.ahead(queued) and queued.request.owner:
@@ -95,16 +95,16 @@ def deadlocks(queues: Sequence[Queue]) -> list[Deadlock]:
     return _cycles(stuck, waits)
 
 
-def _will_be_granted(queued: Queued, queue: Queue, stuck: set[str]) -> bool:
+def _will_be_granted(queued: Queued, queue: LockQueueState, stuck: set[str]) -> bool:
     in_the_way = [other for other in queue.ahead(queued) if other.request.owner in stuck]
     return len(in_the_way) < queued.request.places
 
 
-def _cycles(stuck: set[str], waits: Mapping[str, list[tuple[Queued, Queue]]]) -> list[Deadlock]:
-    found: list[Deadlock] = []
+def _cycles(stuck: set[str], waits: Mapping[str, list[tuple[Queued, LockQueueState]]]) -> list[LockCycle]:
+    found: list[LockCycle] = []
     seen: set[str] = set()
     for start in sorted(stuck):
-        path: dict[str, tuple[Queued, Queue]] = {}
+        path: dict[str, tuple[Queued, LockQueueState]] = {}
         owner = start
         while owner not in seen and owner not in path:
             queued, queue = next(wait for wait in waits[owner] if not _will_be_granted(*wait, stuck))
@@ -115,12 +115,12 @@ def _cycles(stuck: set[str], waits: Mapping[str, list[tuple[Queued, Queue]]]) ->
             owner = min(ahead, key=lambda other: (other.id not in held, other.version)).request.owner
         if owner in path:
             members = list(path)
-            found.append(Deadlock(tuple(path[member] for member in members[members.index(owner) :])))
+            found.append(LockCycle(tuple(path[member] for member in members[members.index(owner) :])))
         seen.update(path)
     return found
 
 
-async def scan_queues(store: Store, app: str) -> list[Queue]:
+async def scan_queues(store: Store, app: str) -> list[LockQueueState]:
     """Read all queues of an app. Those of many locks need not be of one moment."""
     prefix = f"{app}/lock/"
     return read_queues(await read_all(store, prefix), prefix)

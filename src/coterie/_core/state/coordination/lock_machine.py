@@ -24,10 +24,10 @@ from ...ports.store import ChangeBatch
 
 __all__ = [
     "Granted",
+    "LockRequest",
     "Mode",
     "Queued",
     "Removed",
-    "Request",
     "Waiting",
     "apply_batch",
     "decide",
@@ -43,7 +43,7 @@ class Mode(enum.StrEnum):
     SHARED = "shared"
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+class LockRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """What an entry of a queue says: how many may hold the lock together, and which task wants it."""
 
     mode: Mode = Mode.EXCLUSIVE
@@ -64,7 +64,7 @@ class Queued(msgspec.Struct, frozen=True):
 
     id: str
     version: int
-    request: Request
+    request: LockRequest
 
     def __str__(self) -> str:
         return f"{self.request.task or 'a task'} on {self.request.node or 'a node'}"
@@ -111,7 +111,7 @@ def _ordered(queue: Iterable[Queued]) -> list[Queued]:
     return sorted(queue, key=lambda each: each.version)
 
 
-_decode = msgspec.msgpack.Decoder(Request).decode
+_decode = msgspec.msgpack.Decoder(LockRequest).decode
 
 
 def read_request(id_: str, version: int, value: bytes) -> Queued:

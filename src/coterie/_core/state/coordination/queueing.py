@@ -26,7 +26,17 @@ from ...ports.entropy import Entropy
 from ...ports.stepping import within
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .lease import Lease
-from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
+from .lock_machine import (
+    Granted,
+    LockRequest,
+    Mode,
+    Queued,
+    Removed,
+    Waiting,
+    apply_batch,
+    decide,
+    read_request,
+)
 from .sections import break_section, end_section, send_request
 
 __all__ = ["QueueSpec", "Queues", "held"]
@@ -289,7 +299,7 @@ class Queues:
     ) -> tuple[int, bool]:
         """Write the entry; return its version, and whether the queue was certainly empty."""
         task = asyncio.current_task()
-        request = Request(
+        request = LockRequest(
             mode=spec.mode,
             places=spec.places,
             node=self._node,

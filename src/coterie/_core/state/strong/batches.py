@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from ...errors import TooLarge
-from ...ports.guarantees import Scope
+from ...ports.guarantees import SharingScope
 from ...ports.store import Store
 from .fencing import unapplied
 
@@ -21,7 +21,7 @@ _READS_AT_ONCE = 128
 
 async def read_many(store: Store, keys: Sequence[V], read: Callable[[V], Awaitable[T]]) -> list[T]:
     """Return `read(key)` for each key. A server answers concurrent reads in one request."""
-    if len(keys) > 1 and store.guarantees.scope is Scope.NETWORK:
+    if len(keys) > 1 and store.guarantees.scope is SharingScope.NETWORK:
         return await concurrently(read, keys)
     return [await unapplied(read(key)) for key in keys]  # A task would cost more than the read.
 

@@ -23,7 +23,7 @@ from .deadlines import KEEP, Ttl, check_ttl, deadline_of, with_deadline
 from .draft import Chore, Draft, rehearse
 from .expiry import Expiry
 from .fencing import Fencing
-from .lines import Lines
+from .hot_keys import HotKeyQueues
 from .values import MapValues
 
 __all__ = ["MapBinding", "binding_of"]
@@ -46,7 +46,7 @@ class MapBinding(Generic[V]):
     operations: Operations = field(default_factory=Operations)
     expiry: Expiry | None = None
     """None where the Store is only a view of another one, which deletes the expired entries."""
-    lines: Lines | None = None
+    lines: HotKeyQueues | None = None
 
     # Finding keys
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ...kernel import Block, Declarations, Requirement, Runtime
 from ...kernel.reading import read_all
 from ...kernel.telemetry import Family, counters
-from .catalog import Catalog
+from .catalog import MapCatalog
 from .expiry import Expiry
 from .maps import StrongMap
 from .prefixes import declarations_prefix, other_consistency
@@ -34,12 +34,12 @@ class StateBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self._catalog: Catalog | None = None
+        self._catalog: MapCatalog | None = None
         self._expiries: list[Expiry] = []
 
     async def open(self) -> None:
         runtime = self.runtime
-        self._catalog = runtime.bindings[Catalog] = Catalog(runtime)
+        self._catalog = runtime.bindings[MapCatalog] = MapCatalog(runtime)
         self._expiries = [self._catalog.bind(each) for each in runtime.app.declared(StrongMap).values()]
         runtime.bindings[TransactionBinding] = TransactionBinding(
             store=self._catalog.observed,

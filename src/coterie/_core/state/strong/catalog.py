@@ -1,4 +1,4 @@
-"""`Catalog`: the strong maps of one process, and the background tasks that expire their entries."""
+"""`MapCatalog`: the strong maps of one process, and the background tasks that expire their entries."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from ...ports.store import Store
 from .binding import MapBinding
 from .expiry import Expiry
 from .fencing import unapplied
-from .lines import Lines
+from .hot_keys import HotKeyQueues
 from .observed import ObservedStore
 from .prefixes import entries_prefix, maps_prefix
 from .values import MapValues
 
-__all__ = ["Catalog"]
+__all__ = ["MapCatalog"]
 
 V = TypeVar("V")
 
 _PROBE_S = 300.0
 
 
-class Catalog:
+class MapCatalog:
     """The strong maps of one process."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -37,7 +37,7 @@ class Catalog:
         """The Store for what the program itself reads and writes: observers see that."""
         if operations.observed("read") or operations.observed("commit"):
             self.observed = ObservedStore(runtime.ports.store, maps_prefix(runtime.app.name), operations)
-        self.lines: Lines = Lines(runtime, self.observed)
+        self.lines: HotKeyQueues = HotKeyQueues(runtime, self.observed)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
         self._closed = False
 

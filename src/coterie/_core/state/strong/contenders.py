@@ -26,7 +26,7 @@ from .batches import read_many
 from .draft import Draft
 from .fencing import unapplied
 from .groups import MemberDraft
-from .lines import Lines, Standing, Turn, changed
+from .hot_keys import HotKeyQueues, QueuedAttempt, TransactionAttempts, changed
 
 __all__ = ["Contender"]
 
@@ -34,7 +34,7 @@ __all__ = ["Contender"]
 class Contender:
     """Makes the drafts for the attempts at `step`. Without `lines`, each of them only races."""
 
-    def __init__(self, store: Store, entropy: Entropy, lines: Lines | None, step: Step) -> None:
+    def __init__(self, store: Store, entropy: Entropy, lines: HotKeyQueues | None, step: Step) -> None:
         self.step: Step = step
         self._store = store
         # Code without effects may be part of the very transaction whose turn it is.
@@ -64,7 +64,7 @@ class Contender:
         if last is None:
             await anext(self._pauses)
             execution = step.execution if isinstance(step, RecordedStep) else None
-            self._last = _Attempt(lines, Standing(lines.time(), execution))
+            self._last = _Attempt(lines, TransactionAttempts(lines.time(), execution))
             return self._last
         hot = await last.hot_keys()
         if last.is_slow_reader and not step.is_final:
@@ -81,16 +81,16 @@ class Contender:
 class _Attempt(MemberDraft):
     """A draft that becomes a member of a round when it reads a hot key, if it `waits` for those."""
 
-    def __init__(self, lines: Lines, standing: Standing, *, waits: bool = True) -> None:
+    def __init__(self, lines: HotKeyQueues, standing: TransactionAttempts, *, waits: bool = True) -> None:
         super().__init__(lines.store, {})
         self.standing = standing
         self._lines = lines
         self._waits = waits
-        self._turn: Turn | None = None
+        self._turn: QueuedAttempt | None = None
         self._began = lines.time()
         self._has_run = False
         """Whether the program's code has ended. A task that it has left behind joins no round."""
-        self._share: Turn | None = None
+        self._share: QueuedAttempt | None = None
         """Its turn, if it reads what others have not committed, and so has to share their commit."""
 
     @property

@@ -52,7 +52,7 @@ from .contenders import Contender
 from .deadlines import Ttl, expires_at
 from .draft import Draft, rehearse
 from .fencing import Fencing
-from .lines import Lines
+from .hot_keys import HotKeyQueues
 from .maps import StrongMap
 from .staged import Staged
 from .values import Item, MapValues
@@ -80,7 +80,7 @@ class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
     store: Store
     entropy: Entropy
     operations: Operations = msgspec.field(default_factory=Operations)
-    lines: Lines | None = None
+    lines: HotKeyQueues | None = None
 
 
 class _Ended(msgspec.Struct, omit_defaults=True):

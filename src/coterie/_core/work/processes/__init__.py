@@ -5,7 +5,7 @@ runs one call at a time and leads a process group. So killing it harms no other 
 started as well. When the node's end of their socket closes, the template kills all workers.
 """
 
-from .jobs import SLICE_S, Job, Program, WorkerStep
+from .jobs import SLICE_S, Job, WorkerProgram, WorkerStep
 from .pool import Workers
 
-__all__ = ["SLICE_S", "Job", "Program", "WorkerStep", "Workers"]
+__all__ = ["SLICE_S", "Job", "WorkerProgram", "WorkerStep", "Workers"]

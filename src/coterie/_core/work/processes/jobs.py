@@ -22,9 +22,9 @@ __all__ = [
     "NUMBER",
     "SLICE_S",
     "Job",
-    "Program",
-    "Reply",
-    "Request",
+    "JobReply",
+    "JobRequest",
+    "WorkerProgram",
     "WorkerStep",
     "framed",
 ]
@@ -78,7 +78,7 @@ JOBS: dict[str, Job] = {}
 """All that this process has imported, by id."""
 
 
-class Program(msgspec.Struct, frozen=True):
+class WorkerProgram(msgspec.Struct, frozen=True):
     """What a template has to import."""
 
     path: list[str]
@@ -96,7 +96,7 @@ class WorkerStep(msgspec.Struct, frozen=True, array_like=True):
     run_info: RunInfo
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+class JobRequest(msgspec.Struct, frozen=True, array_like=True):
     """A call."""
 
     job: str
@@ -111,7 +111,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     of as many inputs as there was time for, and False if it stopped at one that raised or took too long."""
 
 
-class Reply(msgspec.Struct, frozen=True, array_like=True):
+class JobReply(msgspec.Struct, frozen=True, array_like=True):
     """How a call has ended."""
 
     value: bytes

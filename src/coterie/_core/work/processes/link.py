@@ -1,4 +1,4 @@
-"""`Link`: a worker process's end of the socket to its node."""
+"""`ProcessLink`: a worker process's end of the socket to its node."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import ClassVar
 import msgspec
 
 from ...errors import NotRunning
-from .jobs import NUMBER, Reply, Request, framed
+from .jobs import NUMBER, JobReply, JobRequest, framed
 
-__all__ = ["Link", "ask_node", "is_worker_process"]
+__all__ = ["ProcessLink", "ask_node", "is_worker_process"]
 
-_read_request = msgspec.msgpack.Decoder(Request).decode
+_read_request = msgspec.msgpack.Decoder(JobRequest).decode
 
 
-class Link:
+class ProcessLink:
     """Carries requests and replies, and between them the questions of the running call."""
 
-    current: ClassVar[Link | None] = None
+    current: ClassVar[ProcessLink | None] = None
     """That of this process, if it is a worker."""
 
     def __init__(self, descriptor: int) -> None:
@@ -30,14 +30,14 @@ class Link:
         # Questions have a thread of their own. So they take turns, and no signal handler interrupts one.
         self._asking = ThreadPoolExecutor(1, "coterie-link")
 
-    def next_request(self) -> Request | None:
+    def next_request(self) -> JobRequest | None:
         """Wait for the next call. Return None once the node has gone."""
         if not (message := self._receive()):
             return None
         self._is_in_call = True
         return _read_request(message)
 
-    def reply(self, reply: Reply) -> None:
+    def reply(self, reply: JobReply) -> None:
         """End the call, after any question that is under way."""
         self._is_in_call = False
         if self._has_asked:
@@ -53,7 +53,7 @@ class Link:
     def _exchange(self, question: bytes) -> bytes:
         if not self._is_in_call:
             raise NotRunning("the task that has started this thread has ended")
-        self._socket.sendall(framed(Reply(question, is_question=True)))
+        self._socket.sendall(framed(JobReply(question, is_question=True)))
         return msgspec.msgpack.decode(self._receive(), type=bytes)
 
     def _receive(self) -> bytes:
@@ -63,11 +63,11 @@ class Link:
 
 def is_worker_process() -> bool:
     """Return whether this process is a worker of a node."""
-    return Link.current is not None
+    return ProcessLink.current is not None
 
 
 def ask_node(question: bytes) -> bytes:
     """In a worker process, block until the `answer` of `Workers.run` has answered a question."""
-    if Link.current is None:
+    if ProcessLink.current is None:
         raise NotRunning("only a worker process has a node to ask")
-    return Link.current.ask(question)
+    return ProcessLink.current.ask(question)

@@ -22,7 +22,7 @@ from ...ports.context import current
 from ...ports.threads import aside
 from ...ports.usage import Usage
 from ...ports.wire import Failure
-from .jobs import MAX_BYTES, NUMBER, Job, Program, Reply, Request, WorkerStep, framed
+from .jobs import MAX_BYTES, NUMBER, Job, JobReply, JobRequest, WorkerProgram, WorkerStep, framed
 
 __all__ = ["Answering", "Workers"]
 
@@ -38,7 +38,7 @@ _MAX_LEFTOVER = 0.1
 _STATM = "/proc/{}/statm"
 _MAIN = "import sys; sys.path.insert(0, {!r}); from coterie._core.work.processes.template import main; main()"
 _PACKAGES = __file__.removesuffix(f"/{__name__.replace('.', '/')}.py")
-_read_reply = msgspec.msgpack.Decoder(Reply).decode
+_read_reply = msgspec.msgpack.Decoder(JobReply).decode
 
 
 class _Worker(asyncio.Protocol):
@@ -47,7 +47,7 @@ class _Worker(asyncio.Protocol):
     def __init__(self, template: _Template, pid: int) -> None:
         self.template, self.pid = template, pid
         self.transport: asyncio.Transport
-        self._reply: asyncio.Future[Reply | None] | None = None
+        self._reply: asyncio.Future[JobReply | None] | None = None
         self._buffer = bytearray()
         self._fresh_mb = _data_mb(pid)
 
@@ -61,7 +61,7 @@ class _Worker(asyncio.Protocol):
             return False  # Without a measurement, only an unused worker is safe.
         return now_mb - self._fresh_mb <= _MAX_LEFTOVER * job.memory_mb
 
-    def call(self, request: Request | bytes) -> Awaitable[Reply | None]:
+    def call(self, request: JobRequest | bytes) -> Awaitable[JobReply | None]:
         """Send a request, or the answer to a question. Return the reply, or None if the worker dies."""
         self._reply = asyncio.get_running_loop().create_future()
         if self.transport.is_closing():
@@ -80,7 +80,7 @@ class _Worker(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._tell(None)
 
-    def _tell(self, reply: Reply | None) -> None:
+    def _tell(self, reply: JobReply | None) -> None:
         if self._reply is not None and not self._reply.done():
             self._reply.set_result(reply)
 
@@ -88,7 +88,7 @@ class _Worker(asyncio.Protocol):
 class _Template:
     """A template process. Its methods block, and are for one thread at a time."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: WorkerProgram) -> None:
         self._control, theirs = socket.socketpair()
         command = sys.executable, "-c", _MAIN.format(_PACKAGES), msgspec.json.encode(program).decode()
         with theirs:  # In a session of its own, so that Ctrl-C lets the node drain.
@@ -133,7 +133,7 @@ class Workers:
     are_real: bool = True
     """False in the simulator, whose workers get no signals and cannot ask their node."""
 
-    def __init__(self, size: int, program: Program, *, keeps_idle: bool = False) -> None:
+    def __init__(self, size: int, program: WorkerProgram, *, keeps_idle: bool = False) -> None:
         self.size: int = size
         self._keeps_idle = keeps_idle
         self._program = program
@@ -160,7 +160,7 @@ class Workers:
         *,
         answer: Answering | None = None,
     ) -> bytes:
-        """Return the result of a `Request`, or raise its error. Cancelling this kills the worker.
+        """Return the result of a `JobRequest`, or raise its error. Cancelling this kills the worker.
 
         `answer` gets the questions that the function asks with `ask_node`.
         """
@@ -169,7 +169,7 @@ class Workers:
         if self._calls >= self.size + _MAX_WAITING:
             raise Overloaded(f"{_MAX_WAITING:,} calls wait for a worker process", outcome=Outcome.NOT_APPLIED)
         loop = asyncio.get_running_loop()
-        request = Request(job.id, arguments, step, current().node, forwarded_metadata(), first)
+        request = JobRequest(job.id, arguments, step, current().node, forwarded_metadata(), first)
         self._calls += 1
         try:
             async with self._places:
@@ -187,7 +187,7 @@ class Workers:
             Failure(code, message, hint=hint, outcome=outcome, detail=reply.value, traceback=trace)
         )
 
-    async def _call(self, job: Job, request: Request, answer: Answering | None) -> Reply:
+    async def _call(self, job: Job, request: JobRequest, answer: Answering | None) -> JobReply:
         worker = await self._free_worker(job)
         try:
             reply = await worker.call(request)

@@ -32,8 +32,8 @@ from ...ports.bindings import Bindings
 from ...ports.codec import ENCODER
 from ...ports.context import CURRENT, Call, own_context
 from ...ports.system import SystemClock
-from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, Program, Reply, Request, framed
-from .link import Link
+from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, JobReply, JobRequest, WorkerProgram, framed
+from .link import ProcessLink
 
 __all__ = ["main", "reply_to"]
 
@@ -53,7 +53,7 @@ def main() -> None:
         'In a script, put what starts the program under `if __name__ == "__main__":`',
     )
     try:
-        _import(program := msgspec.json.decode(sys.argv.pop(), type=Program))
+        _import(program := msgspec.json.decode(sys.argv.pop(), type=WorkerProgram))
         for presence in {job.declared.presence for job in JOBS.values()}:
             presence.load()
         add_context()
@@ -77,7 +77,7 @@ def main() -> None:
         os._exit(0)  # The program may have started threads.
 
 
-def _import(program: Program) -> None:
+def _import(program: WorkerProgram) -> None:
     sys.path[:] = program.path
     for name, file in program.modules.items():
         if name != "__main__" and (name in sys.modules or "." in name or importlib.util.find_spec(name)):
@@ -110,13 +110,13 @@ def _fork(control: socket.socket, descriptor: int) -> int:
         # A child must not inherit the socket: while that is open, the node cannot see the worker die.
         null = os.open(os.devnull, os.O_RDONLY)
         os.register_at_fork(after_in_child=partial(os.dup2, null, descriptor, inheritable=False))
-        Link.current = Link(descriptor)
-        _work(Link.current)
+        ProcessLink.current = ProcessLink(descriptor)
+        _work(ProcessLink.current)
     finally:
         os._exit(1)
 
 
-def _work(link: Link) -> NoReturn:
+def _work(link: ProcessLink) -> NoReturn:
     while (request := link.next_request()) is not None:
         reply = reply_to(JOBS[request.job], request)
         _flush()
@@ -126,11 +126,11 @@ def _work(link: Link) -> NoReturn:
 
 def reply_to(
     job: Job,
-    request: Request,
+    request: JobRequest,
     on_error: Callable[[BaseException], object] = lambda _: None,
     *,
     is_simulated: bool = False,
-) -> Reply:
+) -> JobReply:
     """Call the function of a job, and return how that has ended. A memory limit holds for the process."""
     # Handles find no node in these bindings.
     bindings = Bindings({Presence: job.declared.presence} if is_simulated else {})
@@ -138,14 +138,14 @@ def reply_to(
     try:
         with resumed(request.metadata.context), _limited(0 if is_simulated else job.memory_mb):
             if request.first is not None:
-                return Reply(_call_each(job, request, request.first))
+                return JobReply(_call_each(job, request, request.first))
             given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))
-            return Reply(_encoded(job, _managed(job)(**given)))
+            return JobReply(_encoded(job, _managed(job)(**given)))
     except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
         on_error(error)
         sent = job.declared.errors.to_failure_with_traceback(error)
         failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
-        return Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))
+        return JobReply(sent.detail, failure, is_last=isinstance(error, MemoryError))
 
 
 def _limited(memory_mb: int) -> ExitStack:
@@ -171,7 +171,7 @@ def _managed(job: Job) -> Callable[..., object]:
     return lambda *args, **kwargs: own_context().run(call, *args, **kwargs)
 
 
-def _call_each(job: Job, request: Request, first: int) -> bytes:
+def _call_each(job: Job, request: JobRequest, first: int) -> bytes:
     """Return the reply to a slice. The node repeats an input that raises or is late, as a step."""
     function, call, step, now = _managed(job), CURRENT.get(), request.step, SystemClock().monotonic
     results, room, timeout_s = list[msgspec.Raw](), MAX_BYTES // 4, job.declared.timeout_s or math.inf

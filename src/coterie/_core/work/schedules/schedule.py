@@ -32,7 +32,7 @@ from ...ports.codec import ENCODER
 from ...ports.context import Principal, current
 from ...state.coordination.names import checked_name
 from ...state.strong.draft import Draft
-from ..workflows import Head, Runs, Starter, Status, Workflow
+from ..workflows import RunHead, Runs, Starter, Status, Workflow
 from ..workflows.history import restart, terminate
 from ..workflows.workflow import in_several_commits
 from .cron import Timing, due
@@ -288,7 +288,7 @@ def time_of(tick: float) -> str:
     return datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
 
 
-def _outcome(tick: float, head: Head) -> TickRecord:
+def _outcome(tick: float, head: RunHead) -> TickRecord:
     """Return what the head of its run says about a tick."""
     if head.status in {Status.FAILED, Status.CANCELLED}:
         status = TickStatus.CRASHED if head.cause and head.cause.code == NodeLost.code else TickStatus.FAILED

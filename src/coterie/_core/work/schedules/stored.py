@@ -39,7 +39,7 @@ from ...ports.context import Principal, acting, current
 from ...ports.store import ABSENT, Change, ChangeBatch, Commit
 from ...state.coordination.coordination import bound
 from ..workflows import Starter, Workflow
-from ..workflows.options import Options
+from ..workflows.options import RunOptions
 from .cron import Cron, Every
 from .policy import SchedulePolicy, ScheduleRecord, default_policy, read_record
 from .runner import ScheduleRunner
@@ -156,7 +156,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         """
         _check_id(id)
         workflow, timing = self.workflow, _timing(cron, tz, every_s)
-        start = workflow.to_start(args, {}, Options(id=id), None, id)
+        start = workflow.to_start(args, {}, RunOptions(id=id), None, id)
         if len(start.arguments) > _MAX_ARGUMENT_BYTES:
             raise TooLarge(
                 f"the arguments of a schedule may have at most {_MAX_ARGUMENT_BYTES:,} bytes",

@@ -10,8 +10,8 @@ from ...errors import Unavailable
 from ...kernel import Runtime
 from ...kernel.error_registry import ErrorRegistry
 from ...ports.threads import Threads
-from .connector import Connector, Dialect, Result
-from .letters import apply_row, is_plain_start, lane_of
+from .connector import Connector, Dialect, SqlResult
+from .outbox import apply_row, is_plain_start, lane_of
 from .schema import listed
 
 __all__ = ["HELD_LANES", "KEPT_S", "StuckRow", "TablesBinding"]
@@ -55,10 +55,10 @@ class TablesBinding:
         except TimeoutError:
             raise Unavailable(f"the database has not answered within {_ANSWER_S:g} s") from None
 
-    async def execute(self, *statements: str, **parameters: object) -> Result:
+    async def execute(self, *statements: str, **parameters: object) -> SqlResult:
         """Commit statements one by one, and return the result of the last. They may use `:source`."""
 
-        def execute() -> Result:
+        def execute() -> SqlResult:
             with self.connector.connected() as sql, self.connector.needing_tables():
                 return [sql.execute(each, source=self.source, **parameters) for each in statements][-1]
 

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from ...errors import InvalidConfiguration, Outcome, Unavailable
 
-__all__ = ["Connector", "Dialect", "Isolation", "OwnSql", "Result", "Sql", "Trouble", "trouble_of"]
+__all__ = ["Connector", "Dialect", "Isolation", "OwnSql", "Sql", "SqlResult", "Trouble", "trouble_of"]
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class Dialect(enum.Enum):
         return found
 
 
-class Result(NamedTuple):
+class SqlResult(NamedTuple):
     """What a statement has returned."""
 
     rows: Sequence[Sequence[Any]]
@@ -46,7 +46,7 @@ class Result(NamedTuple):
 class Sql(Protocol):
     """A connection."""
 
-    def execute(self, statement: str, **parameters: object) -> Result:
+    def execute(self, statement: str, **parameters: object) -> SqlResult:
         """Run a statement with parameters such as `:name`. Outside of a transaction, it commits at once."""
         ...
 

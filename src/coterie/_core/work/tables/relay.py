@@ -29,11 +29,11 @@ from ...kernel.telemetry.logs import redact
 from ...ports.background import Background, backoff_s, wait_at_most
 from ...ports.store import Entry
 from ...state.strong.draft import Draft
-from ..workflows.keys import Keys
+from ..workflows.keys import RunKeys
 from ..workflows.records import clipped
 from .binding import HELD_LANES, TablesBinding
 from .connector import Dialect
-from .letters import stage
+from .outbox import stage
 from .schema import listed
 
 __all__ = ["CHANNEL", "Relay"]
@@ -185,7 +185,7 @@ class Relay:
 
     async def _apply(self, rows: list[_Row]) -> Exception | None:
         """Commit what the rows ask for, or return why one of them, or so many at once, cannot be."""
-        draft, keys, is_prepared = Draft(self._store), Keys(self._runtime.app.name), False
+        draft, keys, is_prepared = Draft(self._store), RunKeys(self._runtime.app.name), False
         applied = [(row.id, row.token) for row in rows]
         draft.reads[self._key] = self._receipt
         draft.put(self._key, receipt := msgspec.msgpack.encode(applied))

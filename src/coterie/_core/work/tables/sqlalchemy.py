@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from ...errors import InvalidArgument, InvalidConfiguration
-from .connector import Connector, Dialect, Isolation, OwnSql, Result, Sql
+from .connector import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 from .schema import TABLES
 
 __all__ = ["Alchemy", "add_tables"]
@@ -97,7 +97,7 @@ class _Connection:
         self._connection = connection
         self._is_async = is_async
 
-    def execute(self, statement: str, **parameters: object) -> Result:
+    def execute(self, statement: str, **parameters: object) -> SqlResult:
         connection, dialect = self._connection, self._connection.dialect
         if not connection.in_transaction():
             if statement.startswith(_ALONE) and Dialect.called(dialect.name) is not Dialect.SQLITE:
@@ -111,8 +111,8 @@ class _Connection:
                     parameters[name] = value.hex()
         result = connection.execute(_text(statement), parameters)
         if result.returns_rows:
-            return Result(columns=[*result.keys()], rows=result.all(), changed=0)
-        return Result((), result.rowcount, ())
+            return SqlResult(columns=[*result.keys()], rows=result.all(), changed=0)
+        return SqlResult((), result.rowcount, ())
 
     def atomic(self, isolation: Isolation | None = None) -> sa.RootTransaction:
         connection = self._connection

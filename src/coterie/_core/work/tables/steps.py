@@ -45,7 +45,7 @@ from ...ports.codec import UNENCODABLE, Codec, PayloadHook, codec_for
 from ...ports.context import CURRENT, acting, bound
 from ...ports.system import SystemClock
 from ..workflows.calls import Arguments, Coro, RunningStep, StepKind
-from ..workflows.keys import Keys
+from ..workflows.keys import RunKeys
 from ..workflows.records import UNDO, Cause, encode
 from .binding import KEPT_S, TablesBinding
 from .connector import Connector, Dialect, Isolation, OwnSql, Sql, Trouble, trouble_of
@@ -186,7 +186,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         """
         record_key = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
         check_at = int(SystemClock().time()) + KEPT_S
-        record = _Record(record_key, self._source, Keys(self._app.name).head(run), check_at)
+        record = _Record(record_key, self._source, RunKeys(self._app.name).head(run), check_at)
         token = _ONCE.set(once := Once(self, record, results))
         try:
             yield once
@@ -273,7 +273,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
     def _record_of(self, step: RunningStep) -> _Record:
         runtime = self._binding.runtime
         key = step.step_key + ("undo" if step.key.endswith(UNDO) else "")
-        return self._record(key, Keys(runtime.app.name).head(step.run.head.path), runtime.config.runs_s)
+        return self._record(key, RunKeys(runtime.app.name).head(step.run.head.path), runtime.config.runs_s)
 
     def _record(self, key: str, owner: str, needed_s: float) -> _Record:
         return _Record(key, self._binding.source, owner, self._binding.next_check(needed_s))

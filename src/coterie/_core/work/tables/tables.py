@@ -32,7 +32,7 @@ from ..workflows import Handle, Signal, Starter, Workflow
 from ..workflows.updates import message_of
 from .binding import TablesBinding
 from .connector import Connector, Dialect, Isolation
-from .letters import Row, of_message, of_signal, of_start
+from .outbox import OutboxRow, of_message, of_signal, of_start
 from .relay import CHANNEL, Relay
 from .steps import SqlStep
 
@@ -113,7 +113,7 @@ class BaseTables:
             raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
         self._insert(session, of_message(self._app.payload_hook, serialized))
 
-    def _insert(self, session: Any, row: Row, workflow: Workflow[..., Any] | None = None) -> None:
+    def _insert(self, session: Any, row: OutboxRow, workflow: Workflow[..., Any] | None = None) -> None:
         if workflow is not None and workflow.presence is not self._app.presence:
             raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
         with self.connector.needing_tables():

@@ -10,7 +10,7 @@ from .branches import first, gather, uninterrupted
 from .outputs import Output, OutputItem
 from .queries import Query
 from .queues import Queue
-from .records import Head, Status
+from .records import RunHead, Status
 from .runner import Runner
 from .runs import Runs
 from .signals import Signal
@@ -23,13 +23,13 @@ from .workflow import Handle, Starter, Workflow
 __all__ = [
     "Batch",
     "Handle",
-    "Head",
     "Output",
     "OutputItem",
     "Progress",
     "Query",
     "Queue",
     "Request",
+    "RunHead",
     "RunStatus",
     "Runner",
     "Runs",

@@ -29,7 +29,7 @@ from ...ports.context import Principal, current
 from ...state.strong.draft import Draft
 from .chunks import Chunks, Outcomes
 from .payloads import INLINE_BYTES
-from .records import Chunk, Head, checked_id, encode, path_of
+from .records import Chunk, RunHead, checked_id, encode, path_of
 from .runs import Runs, Start, in_time
 from .steps import digest
 from .workflow import Workflow, in_several_commits
@@ -164,7 +164,7 @@ class Batch(Synchronous, Generic[R]):
             first += len(outcomes.results)
             yield outcomes.results
 
-    async def _outcomes_of(self, runs: Runs, head: Head) -> Outcomes[Any]:
+    async def _outcomes_of(self, runs: Runs, head: RunHead) -> Outcomes[Any]:
         if head.has_ended and head.cause is not None and head.chunk is not None:
             return Outcomes([], dict.fromkeys(range(head.chunk.inputs), head.cause))
         result = await runs.payloads(head.path).read(head.result)

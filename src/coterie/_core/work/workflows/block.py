@@ -17,9 +17,9 @@ from ...kernel.timers import Timers
 from ...ports.background import Background
 from ...ports.store import Entry
 from ...ports.usage import Usage
-from ..processes import Program, Workers
+from ..processes import WorkerProgram, Workers
 from .history import waiting_since
-from .keys import Keys, path_in_index
+from .keys import RunKeys, path_in_index
 from .queues import DEFAULT, OwnDeclarations, Queue
 from .records import read_head
 from .runner import RUNS, Runner
@@ -69,7 +69,7 @@ class WorkflowBlock(Block):
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return config.runs_s if entry.key.startswith(Keys(app).all) else 0.0
+        return config.runs_s if entry.key.startswith(RunKeys(app).all) else 0.0
 
     async def open(self) -> None:
         workflows = definitions_of(self.runtime.app)
@@ -77,7 +77,9 @@ class WorkflowBlock(Block):
         if jobs:
             modules = self.runtime.app.presence.imports | {job.module: job.file for job in jobs}
             config = self.runtime.config
-            program = Program([*sys.path], modules, self.runtime.name, config.log_level, config.log_format)
+            program = WorkerProgram(
+                [*sys.path], modules, self.runtime.name, config.log_level, config.log_format
+            )
             self._workers = Workers(
                 config.worker_count, program, keeps_idle=any(job.keeps_workers for job in jobs)
             )

@@ -23,7 +23,7 @@ from ...ports.context import CURRENT, Call
 from .calls import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
 from .loop import DeterministicLoop, HeldFuture, Stuck, Timer
 from .positions import Positions
-from .records import FOREVER_S, Head
+from .records import FOREVER_S, RunHead
 from .signals import Signal
 
 __all__ = ["UNDO_SCOPES", "Body", "Continue", "Ended", "body_here", "is_in_body"]
@@ -73,7 +73,7 @@ class Body:
         function: Callable[[], Coro[Any]],
         *,
         node: str,
-        head: Head,
+        head: RunHead,
         patches: Mapping[str, bool],
         answers: dict[str, bytes],
         errors: ErrorRegistry,
@@ -81,7 +81,7 @@ class Body:
     ) -> None:
         self.open: dict[str, Recorded] = {}
         """The calls that it waits for, by position."""
-        self.doomed: set[str] = set()
+        self.to_interrupt: set[str] = set()
         """The positions of the open steps that are to be interrupted."""
         self.withdrawn: set[str] = set()
         """The positions of the timers and waits that it has cancelled. They end without a record."""
@@ -117,7 +117,7 @@ class Body:
         return self.loop.mistake
 
     def take_changes(self) -> list[Recorded]:
-        """Return the calls that were opened, doomed or withdrawn since the last time."""
+        """Return the calls that were opened, to_interrupt or withdrawn since the last time."""
         changed, self._changed = self._changed, {}
         return list(changed.values())
 
@@ -129,7 +129,7 @@ class Body:
         """End an open call at the time `at`, and run until the body waits again."""
         del self.open[call.position]
         self._changed.pop(call.position, None)
-        self.doomed.discard(call.position)
+        self.to_interrupt.discard(call.position)
         waiter = self._waiters.pop(call.position)
         with self.loop.advance(at):
             if isinstance(waiter, Timer):
@@ -253,8 +253,8 @@ class Body:
         self.open[call.position] = self._changed[call.position] = call
 
     def _doom(self, call: Recorded) -> None:
-        if call.position not in self.doomed:
-            self.doomed.add(call.position)
+        if call.position not in self.to_interrupt:
+            self.to_interrupt.add(call.position)
             self._changed[call.position] = call
 
     def _wait_for(self, call: Recorded) -> asyncio.Future[Any]:

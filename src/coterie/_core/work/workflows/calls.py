@@ -17,7 +17,7 @@ from ...kernel.retry import Retry
 from ...ports.codec import Codec, is_immutable
 from ...ports.context import RunInfo
 from ...ports.store import Check
-from .records import UNDO, Cause, Head
+from .records import UNDO, Cause, RunHead
 from .signals import Signal
 
 __all__ = [
@@ -158,7 +158,7 @@ Recorded: TypeAlias = StepCall | SleepCall | WaitCall | UndoCall
 class RunOfStep(Protocol):
     """What a step can ask of its run."""
 
-    head: Head
+    head: RunHead
     version: int
     """That of its head, which does not change during an attempt, unless the run is cancelled."""
     checks: tuple[Check, ...]
@@ -202,6 +202,6 @@ class RunningStep(msgspec.Struct, frozen=True):
         return salted(self.key, self.run.head)
 
 
-def salted(key: str, head: Head) -> str:
+def salted(key: str, head: RunHead) -> str:
     """Return an id for a step and its undo. A later run with the same id gets another."""
     return hashlib.blake2b(f"{key.removesuffix(UNDO)} {head.salt!r}".encode(), digest_size=16).hexdigest()

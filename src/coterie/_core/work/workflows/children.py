@@ -1,4 +1,4 @@
-"""`Child`: a run that is a step of another run.
+"""`ChildStep`: a run that is a step of another run.
 
 The commit that starts a child also writes an entry to the journal of its parent. So the parent can tell for
 certain whether it has started, and can keep it from ever starting by writing that entry first. The commit
@@ -20,17 +20,17 @@ from ...ports.context import CURRENT, Call
 from ...ports.store import ABSENT, Check
 from .calls import Arguments, RunningStep, StepKind
 from .loop import Stuck
-from .options import Options
+from .options import RunOptions
 from .ownership import OwnedRun
 from .payloads import pieces_of
-from .records import CHILD, UNDO, Cause, Head, Parent, Status, path_of, read_head
+from .records import CHILD, UNDO, Cause, Parent, RunHead, Status, path_of, read_head
 from .runs import Start
 from .workflow import Workflow
 
-__all__ = ["Child"]
+__all__ = ["ChildStep"]
 
 
-class Child(StepKind):
+class ChildStep(StepKind):
     """A workflow or a task as a step."""
 
     is_a_run = True
@@ -42,7 +42,7 @@ class Child(StepKind):
         """Start the child unless it has started, and return its result."""
         workflow, parent, id_ = self._workflow, cast("OwnedRun", step.run), step.step_key
         timeout_s = None if step.key.endswith(UNDO) else step.call.timeout_s
-        options = Options(id=id_, queue=workflow.queue, timeout_s=timeout_s)
+        options = RunOptions(id=id_, queue=workflow.queue, timeout_s=timeout_s)
         start = workflow.to_start(given.positional, given.keywords, options, None, id_, awaited=True)
         start = replace(start, is_unique=True, parent=Parent(parent.path, step.key + CHILD))
         path = await parent.answer(partial(_start, parent, step.key + CHILD, start))
@@ -89,7 +89,7 @@ async def _start(parent: OwnedRun, key: str, start: Start) -> str:
     return path
 
 
-async def _settled(step: RunningStep, path: str) -> Head:
+async def _settled(step: RunningStep, path: str) -> RunHead:
     """Return the state of a child once it has ended or is parked."""
     parent = cast("OwnedRun", step.run)
     try:

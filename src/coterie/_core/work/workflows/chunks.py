@@ -23,7 +23,7 @@ from ..processes import SLICE_S, Job, Workers
 from .body import body_here
 from .calls import Arguments, Coro, StepCall, salted
 from .definition import WorkflowDefinition
-from .records import Cause, Head
+from .records import Cause, RunHead
 from .steps import encode_result, step_here, worker_step
 
 __all__ = ["Chunks", "Outcomes"]
@@ -80,7 +80,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         self._task, self._parameter = task, parameter
         self._read_slice = codec_for(tuple[list[result], bool]).decode
 
-    def ending(self, head: Head, value: Outcomes[Any]) -> dict[str, Any]:
+    def ending(self, head: RunHead, value: Outcomes[Any]) -> dict[str, Any]:
         chunk = head.chunk and msgspec.structs.replace(head.chunk, failed=len(value.failures))
         return super().ending(head, value) | {"chunk": chunk}
 

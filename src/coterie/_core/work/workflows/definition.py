@@ -29,10 +29,10 @@ from ...ports.ranges import Range
 from .body import Body
 from .calls import Coro
 from .loop import Stuck
-from .options import Options
+from .options import RunOptions
 from .positions import Positions
 from .queues import Queue
-from .records import Detail, Head
+from .records import RunHead, StepDetail
 
 __all__ = ["WorkflowDefinition"]
 
@@ -107,15 +107,15 @@ class WorkflowDefinition(Generic[P, R]):
     def _check_function(self) -> None:
         checked_function("a workflow", self._function)
 
-    def of(self, head: Head) -> WorkflowDefinition[..., Any]:
+    def of(self, head: RunHead) -> WorkflowDefinition[..., Any]:
         """Return what defines one of its runs."""
         return self
 
     def body(
         self,
-        head: Head,
+        head: RunHead,
         arguments: bytes,
-        recorded: Mapping[str, Detail],
+        recorded: Mapping[str, StepDetail],
         *,
         node: str,
         answers: dict[str, bytes],
@@ -151,7 +151,7 @@ class WorkflowDefinition(Generic[P, R]):
     def _find_unknown(self) -> Find | None:
         return field_finder(self.arguments.info)  # Not before a run: a model may name types that come later.
 
-    def ending(self, head: Head, value: R) -> dict[str, Any]:
+    def ending(self, head: RunHead, value: R) -> dict[str, Any]:
         """Return the fields of the head of a run that has returned; raise `Stuck` for another type."""
         try:
             encoded = self.result.encode(value)
@@ -170,7 +170,9 @@ class WorkflowDefinition(Generic[P, R]):
         try:
             return self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            options = [name for name in Options.__struct_fields__ if name in kwargs.keys() - self._defaults]
+            options = [
+                name for name in RunOptions.__struct_fields__ if name in kwargs.keys() - self._defaults
+            ]
             hint = (
                 f"for an option of the run, write {self.base}.options({options[0]}=...)" if options else None
             )

@@ -24,7 +24,7 @@ from .history import terminate
 from .keys import path_in_index
 from .node_runs import NodeRuns
 from .queues import Queue
-from .records import ASIDE, CANCELLED, Head, read_head
+from .records import ASIDE, CANCELLED, RunHead, read_head
 from .runs import POLL_S, may_take
 from .slots import Slots
 from .workload import ASYNC
@@ -143,7 +143,7 @@ class Dispatcher:
         await self._runner.take([found])
         return True
 
-    def _when_there_is_room(self, head: Head) -> None:
+    def _when_there_is_room(self, head: RunHead) -> None:
         """Leave a run to other nodes for now, because its pool or its queue is full here."""
         self._blocked.add(head.ready_queue)
         self._runner.notify(head.ready_queue, head.workflow, but=self._runner.runtime.id)
@@ -161,7 +161,7 @@ class Dispatcher:
                 if slots.free_at != math.inf:
                     self.look_at(queue.name, max(1e-3, slots.free_at - runner.clock.time()))
                 return False
-            taken: dict[str, tuple[Head, int]] = {}
+            taken: dict[str, tuple[RunHead, int]] = {}
             for index, found in zip(indexes, await for_each(self._read, indexes), strict=True):
                 if not isinstance(found, tuple):
                     slots.passed_over.add(index)
@@ -181,7 +181,7 @@ class Dispatcher:
             self.look_at(queue.name)
         return has_moved
 
-    async def _read(self, index: str) -> tuple[Head, int] | bool:
+    async def _read(self, index: str) -> tuple[RunHead, int] | bool:
         """Return the run of an index entry with its version, if this node can take it.
 
         Otherwise, return whether it has moved the run.
@@ -212,7 +212,7 @@ class Dispatcher:
     def _is_for_others(self, queue: str, workflow: str) -> bool:
         return any(may_take(node, queue, workflow) for node in self._runner.nodes)
 
-    async def _set_aside(self, head: Head, version: int) -> bool:
+    async def _set_aside(self, head: RunHead, version: int) -> bool:
         """Move a run that this node cannot take out of the way of others. Return whether it has moved."""
         if head.workflow in self._runner.workflows:
             if not head.needs_slot:  # Only a queue with slots is held up by its first runs.
@@ -225,7 +225,7 @@ class Dispatcher:
             await self._store.commit(self._keys.change(head, version, replace(head, is_set_aside=True)))
         return True
 
-    async def _bring_back(self, head: Head, version: int) -> bool:
+    async def _bring_back(self, head: RunHead, version: int) -> bool:
         """Put a run that was set aside back into its queue, if this node can take it from there."""
         if not (self._workload.serves(head.queue) and await self._can_run(head)):
             return False
@@ -233,7 +233,7 @@ class Dispatcher:
         self._runner.announce(ready)
         return True
 
-    async def _can_run(self, head: Head) -> bool:
+    async def _can_run(self, head: RunHead) -> bool:
         """Return whether this version of the program understands the arguments and patches of a run."""
         arguments = await self._runner.payloads(head.path).read(head.arguments)
         try:

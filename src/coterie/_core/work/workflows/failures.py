@@ -10,7 +10,7 @@ from collections.abc import Callable
 from ...kernel import Runtime
 from ...kernel.telemetry.logs import logged_as
 from ...ports.context import CURRENT, Call, Isolated, Metadata, RunInfo
-from .records import Head
+from .records import RunHead
 
 __all__ = ["FailureHooks", "report_failure"]
 
@@ -23,7 +23,9 @@ class FailureHooks(list[Callable[[BaseException, RunInfo], object]]):
     """The functions that `App.on_failure` has added."""
 
 
-async def report_failure(runtime: Runtime, head: Head, attempt: int, text: str, error: BaseException) -> None:
+async def report_failure(
+    runtime: Runtime, head: RunHead, attempt: int, text: str, error: BaseException
+) -> None:
     """Log `text` as an error with the traceback of `error`, and call the hooks. This never raises."""
 
     async def report() -> None:

@@ -31,9 +31,9 @@ from .records import (
     UNDO,
     UNTIL,
     Cause,
-    Detail,
-    Head,
+    RunHead,
     Status,
+    StepDetail,
     encode,
     past_records,
     path_of,
@@ -74,7 +74,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """Text that the name of the run contains."""
     queue: str = ""
 
-    def takes(self, head: Head) -> bool:
+    def takes(self, head: RunHead) -> bool:
         """Return whether a run is wanted."""
         name, _, version = self.workflow.partition("@")
         return (
@@ -88,10 +88,10 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def find_runs(
-    runs: Runs, wanted: Filter, *, limit: int = 100, may: Callable[[Head], bool] = lambda _head: True
-) -> list[Head]:
+    runs: Runs, wanted: Filter, *, limit: int = 100, may: Callable[[RunHead], bool] = lambda _head: True
+) -> list[RunHead]:
     """Return at most `limit` runs for which `may` holds. Of those that have ended, the latest come first."""
-    found: list[Head] = []
+    found: list[RunHead] = []
     async with aclosing(runs_in_pages(runs, wanted)) as parts:
         async for page in parts:
             found += filter(may, page)
@@ -100,7 +100,7 @@ async def find_runs(
     return found[:limit]
 
 
-async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[Head], None]:
+async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[RunHead], None]:
     """Yield the runs in parts of up to 500, each run once, whatever becomes of it meanwhile.
 
     An index leads to those with a status or an attribute, without a look at all others.
@@ -149,7 +149,7 @@ async def _index_pages(runs: Runs, prefix: str) -> AsyncIterator[list[Entry]]:
         await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
 
 
-async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, StepRecord]]:
+async def read_run(runs: Runs, path: str) -> tuple[RunHead, dict[str, StepRecord]]:
     """Return a run with its arguments and its result, and the records of its last turn by position."""
     payloads = runs.payloads(path)
     async for _ in Attempts(runs.entropy):
@@ -162,11 +162,11 @@ async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, StepRecord]]:
     raise Conflict(f"the run {path} changed during each attempt to read it", hint="try again")
 
 
-async def _past_of(runs: Runs, head: Head) -> list[tuple[str, StepRecord]]:
+async def _past_of(runs: Runs, head: RunHead) -> list[tuple[str, StepRecord]]:
     """Return the records of a run, or of its last turn, with their positions, as `past_records` does."""
     records, _ = await read_records(runs, head)
     if head.has_ended and not head.journal:  # A task: its head says all about its only step.
-        detail = Detail(
+        detail = StepDetail(
             head.ended, cause=head.cause, attempts=head.attempts, took_s=head.ended - head.began, number=1
         )
         result = await runs.payloads(head.path).read(head.result)
@@ -181,7 +181,7 @@ async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
     return {name: await runs.payloads(path).read(value) for name, value in answers.items()}
 
 
-async def last_step_at(runs: Runs, head: Head) -> float:
+async def last_step_at(runs: Runs, head: RunHead) -> float:
     """Return when a run that is in progress has ended its last step, or when it began."""
     records, _ = await read_records(runs, head)
     # A fork has begun before it was created.
@@ -228,7 +228,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         )
         for position, record in before.items()
     }
-    new = Head(
+    new = RunHead(
         workflow=head.workflow,
         id=new_id,
         status=Status.DUE,
@@ -261,7 +261,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
 async def restart(runs: Runs, path: str) -> bool:
     """Resume a parked run with empty journals for its unfinished steps; return whether it was parked.
 
-    If it was parked for a `Head.mismatch`, only the start of that step is erased. A child stays as it is.
+    If it was parked for a `RunHead.mismatch`, only the start of that step is erased. A child stays as it is.
     """
     head, version = await runs.find(path)
     if head.status is not Status.PARKED:

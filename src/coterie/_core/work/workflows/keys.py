@@ -5,7 +5,7 @@ outputs, and its mailbox. All else lies below `<app>/runs/`, so that an engine n
 There, one index entry says where a run is:
 
     timer/<time>/<run>           it waits for that time
-    ready/<queue>/<time>/<run>   it waits for a node; see `Head.ready_queue`
+    ready/<queue>/<time>/<run>   it waits for a node; see `RunHead.ready_queue`
     ready/<queue>/<rank>/<key>/<time>/<run>   it waits for a slot; the lowest rank goes first
     own/<member>/<run>           a node is working on it
     parked/<run>                 it waits for a person
@@ -27,9 +27,9 @@ from ...kernel.names import quoted
 from ...kernel.timers import timer_key
 from ...ports.store import ABSENT, Check, Commit, Put
 from .queues import HIGHEST
-from .records import ASIDE, LATEST, Head, Status, encode
+from .records import ASIDE, LATEST, RunHead, Status, encode
 
-__all__ = ["Keys", "path_in_index", "waits_since"]
+__all__ = ["RunKeys", "path_in_index", "waits_since"]
 
 
 def path_in_index(key: str) -> str:
@@ -42,7 +42,7 @@ def waits_since(key: str) -> float:
     return float(key.rsplit("/", 3)[1])
 
 
-class Keys:
+class RunKeys:
     """The keys of the runs of an app."""
 
     def __init__(self, app: str) -> None:
@@ -94,7 +94,7 @@ class Keys:
         """Return the key of the signals that a run has yet to take."""
         return f"{self.heads}~mail/{path}/"
 
-    def receipt(self, head: Head, signal: str, id_: str) -> str:
+    def receipt(self, head: RunHead, signal: str, id_: str) -> str:
         """Return the key of the receipt for a signal. A retry, or a later run with this id, has others."""
         which = hashlib.blake2b(f"{head.created}/{head.retries}/{signal}/{id_}".encode(), digest_size=16)
         return f"{self._rest}receipt/{head.path}/{which.hexdigest()}"
@@ -107,7 +107,7 @@ class Keys:
         """Return what the keys of the taken slots of a queue begin with."""
         return f"{self._rest}slot/{queue}/"
 
-    def slot(self, head: Head) -> str:
+    def slot(self, head: RunHead) -> str:
         """Return the key of the slot that a run has in its queue, once it has one."""
         return f"{self.slots(head.queue)}{quoted(head.key)}/{head.path}"
 
@@ -144,7 +144,7 @@ class Keys:
         """Return whether an index entry says when a run times out, and not where it is."""
         return index.startswith(self.timers) and index[len(self.timers) :].count("/") > 2
 
-    def indexes(self, head: Head, path: str) -> list[str]:
+    def indexes(self, head: RunHead, path: str) -> list[str]:
         """Return all keys that the run `path` has beside its head. The first says where it is."""
         status = head.status
         if status is Status.RUNNING:
@@ -170,11 +170,11 @@ class Keys:
             indexes.append(f"{self.tallies(chunk.batch)}{chunk.first}/{chunk.inputs}/{failed}")
         return indexes
 
-    def index(self, head: Head) -> str:
+    def index(self, head: RunHead) -> str:
         """Return the key that says where a run is."""
         return self.indexes(head, head.path)[0]
 
-    def change(self, before: Head | None, version: int, after: Head, *, lease: int = 0) -> Commit:
+    def change(self, before: RunHead | None, version: int, after: RunHead, *, lease: int = 0) -> Commit:
         """Return the commit that replaces a head, if it still has this version, and all its indexes."""
         key = self.head(path := after.path)
         old, new = [] if before is None else self.indexes(before, path), self.indexes(after, path)

@@ -11,7 +11,7 @@ from typing import Any
 from ...kernel import SelfRecording
 from ...kernel.synchronous import in_thread, is_plain
 from .calls import Arguments, Coro, RunningStep, StepKind
-from .children import Child
+from .children import ChildStep
 from .workflow import Workflow
 
 __all__ = ["kind_of"]
@@ -41,7 +41,7 @@ def kind_of(function: Any) -> StepKind:
     if isinstance(function, StepKind):
         return function
     if isinstance(function, Workflow):
-        return Child(function)
+        return ChildStep(function)
     return (_Transaction if isinstance(function, SelfRecording) else _Function)(function)
 
 

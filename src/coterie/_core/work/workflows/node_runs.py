@@ -9,10 +9,10 @@ from typing import Any
 from ...kernel import Runtime
 from ...ports.store import Commit
 from .definition import WorkflowDefinition
-from .records import Head
+from .records import RunHead
 from .run import Run
 from .runs import Runs
-from .workload import Workload
+from .workload import RunLoad
 
 __all__ = ["NodeRuns"]
 
@@ -26,10 +26,10 @@ class NodeRuns(Runs, ABC):
         """Those that it works on, by path."""
         self.claiming: set[str] = set()
         """The paths of the runs that it is about to work on, if a commit succeeds."""
-        self.workload: Workload = Workload(self.runs, runtime, workflows)
+        self.workload: RunLoad = RunLoad(self.runs, runtime, workflows)
 
     @abstractmethod
-    async def take(self, found: Sequence[tuple[Head, int]], also: Commit | None = None) -> None:
+    async def take(self, found: Sequence[tuple[RunHead, int]], also: Commit | None = None) -> None:
         """Take ready runs, in one commit with `also`. Raises `Conflict` unless they have these versions."""
 
     @abstractmethod

@@ -13,13 +13,13 @@ from ...errors import InvalidArgument
 from .queues import HIGHEST, Queue
 from .records import FOREVER_S, LATEST
 
-__all__ = ["Options", "check_attributes"]
+__all__ = ["RunOptions", "check_attributes"]
 
 _MAX_ATTRIBUTES = 10
 _MAX_NAME = 100
 
 
-class Options(msgspec.Struct, frozen=True, kw_only=True):
+class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options that `Workflow.options` describes. Raises `InvalidArgument` for what makes no sense."""
 
     id: str = ""

@@ -25,7 +25,7 @@ from .payloads import INLINE_BYTES
 from .records import encode, read_head
 from .runs import Runs
 
-__all__ = ["Item", "OutputWriter", "Tip", "follow_output", "read_items", "read_tip", "stored_items"]
+__all__ = ["OutputRecord", "OutputWriter", "Tip", "follow_output", "read_items", "read_tip", "stored_items"]
 
 _MAX_BYTES = 16 * 1024 * 1024
 _BATCH_S = 0.05
@@ -34,7 +34,7 @@ _ITEM_BYTES = 10
 """What an item needs beside its value and its names."""
 
 
-class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OutputRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An item as it is stored. Without a value, it is a retraction."""
 
     id: int
@@ -59,7 +59,7 @@ class Tip(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 read_tip = record_decoder(Tip, "the state of a run's output")
-_read_page = record_decoder(list[Item], "the output of a run")
+_read_page = record_decoder(list[OutputRecord], "the output of a run")
 
 
 class _Owner(Protocol):
@@ -81,7 +81,7 @@ class OutputWriter:
         """As it was stored last."""
         self._run = run
         self._last, self._size, self._open = tip.last, tip.size, dict.fromkeys(tip.open)
-        self._pending: list[Item] = []
+        self._pending: list[OutputRecord] = []
         self._batched_size = tip.size
         self._batch: asyncio.Task[None] | None = None  # The latest one. It waits for the one before.
         self._hurry = asyncio.Event()
@@ -110,7 +110,7 @@ class OutputWriter:
                 self._append(output, writer, None)
         await self.flush()
 
-    async def begin_again(self, archived: Iterable[Item]) -> None:
+    async def begin_again(self, archived: Iterable[OutputRecord]) -> None:
         """Retract and delete the items of a run that had ended, and is now being retried."""
         self.tip = Tip(last=self._last, dropped=self._last)
         self._open, self._size, self._batched_size = {}, 0, 0
@@ -135,7 +135,7 @@ class OutputWriter:
             self._batch = asyncio.create_task(self._store_batch(self._batch), context=Context())
         self._last += 1
         self._size += len(value or b"") + len(output) + len(step) + _ITEM_BYTES
-        self._pending.append(Item(self._last, output, step, value))
+        self._pending.append(OutputRecord(self._last, output, step, value))
 
     async def _store_batch(self, previous: asyncio.Task[None] | None) -> None:
         run, runs, loop = self._run, self._run.runs, asyncio.get_running_loop()
@@ -154,9 +154,9 @@ class OutputWriter:
         self.tip = tip
 
 
-async def read_items(runs: Runs, path: str, tip: Tip, after: int = 0) -> list[Item]:
+async def read_items(runs: Runs, path: str, tip: Tip, after: int = 0) -> list[OutputRecord]:
     """Return the items after an id, without a gap. Some are missing at the end if the run has just ended."""
-    items: list[Item] = []
+    items: list[OutputRecord] = []
     if tip.archive:
         items = _read_page(await runs.payloads(path).read(tip.archive))
         return [item for item in items if item.id > after]
@@ -171,13 +171,13 @@ async def read_items(runs: Runs, path: str, tip: Tip, after: int = 0) -> list[It
     return items
 
 
-async def stored_items(runs: Runs, path: str) -> list[Item]:
+async def stored_items(runs: Runs, path: str) -> list[OutputRecord]:
     """Return the items that a run has written so far."""
     entry = await runs.store.get(runs.keys.output_tip(path))
     return [] if entry is None else await read_items(runs, path, read_tip(entry.value))
 
 
-async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[Item], None]:
+async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[OutputRecord], None]:
     """Yield the items after an id, as they are stored, until the run has ended or is parked."""
     async with aclosing(runs.changes(path)) as changes:
         async for change in changes:
@@ -191,7 +191,7 @@ async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[lis
                 yield items
 
 
-async def _read_patiently(runs: Runs, path: str, tip: Tip, after: int) -> list[Item]:
+async def _read_patiently(runs: Runs, path: str, tip: Tip, after: int) -> list[OutputRecord]:
     while True:
         with suppress(Unavailable):
             return await read_items(runs, path, tip, after)

@@ -29,14 +29,14 @@ from ...kernel.commits import erase, joined, size_of
 from ...kernel.executions import OUTAGES, is_cancelled, patiently
 from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put, Store, version_of
-from .keys import Keys
+from .keys import RunKeys
 from .loop import Stuck
 from .output_log import OutputWriter, Tip, read_items, read_tip
 from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim, pieces_of
 from .records import (
     UNTIL,
-    Head,
     Parent,
+    RunHead,
     Status,
     encode,
     past_records,
@@ -64,7 +64,7 @@ class _Write(NamedTuple):
     """A commit that stores `records`, and with them `head`, unless that is None."""
 
     commit: Commit
-    head: Head | None
+    head: RunHead | None
     records: Mapping[str, StepRecord]
 
 
@@ -78,13 +78,13 @@ class OwnedRun:
     """What appends to the run's outputs, once a step has written to one."""
     _has_warned = False
 
-    def __init__(self, runs: Runs, head: Head, version: int) -> None:
+    def __init__(self, runs: Runs, head: RunHead, version: int) -> None:
         self.runs: Runs = runs
         self.path: str = head.path
         self.key: str = runs.keys.head(self.path)
-        self.head: Head = head
+        self.head: RunHead = head
         """The run's state. The next commit stores it, if it is not `stored`."""
-        self.stored: Head | None = head if version else None
+        self.stored: RunHead | None = head if version else None
         self.version: int = version
         self.checks: tuple[Check, ...] = (Check(self.key, version),)
         """What only the owner's commits pass."""
@@ -203,7 +203,7 @@ class OwnedRun:
                 self.records |= read_journal(await self.answer(partial(self.payloads.read, entry.value)))
         return self.records.get(position)
 
-    async def _draft(self, head: Head, new: tuple[str, StepRecord] | None) -> _Write:
+    async def _draft(self, head: RunHead, new: tuple[str, StepRecord] | None) -> _Write:
         """Return the write of `head`, of the records that wait, and of a `new` one."""
         records, change = dict(self._unstored), self.runs.keys.change
         if new is not None:
@@ -241,7 +241,7 @@ class OwnedRun:
             text = "the run %s has %d records: continue_as_new would speed up its recovery"
             _log.warning(text, self.path, _MANY_RECORDS)
 
-    def adopt(self, head: Head, version: int) -> None:
+    def adopt(self, head: RunHead, version: int) -> None:
         """Note that the Store has this head, and that the run still belongs to this node."""
         self.head = self.stored = head
         self.version, self.checks = version, (Check(self.key, version),)
@@ -449,7 +449,7 @@ class OwnedRun:
         if ended.unread:
             _log.warning("the run %s %s", self.path, ended.left_unread)
 
-    async def _try_to_end(self, ended: Head, mailbox: Check) -> bool:
+    async def _try_to_end(self, ended: RunHead, mailbox: Check) -> bool:
         """Return False if the run's mailbox has changed, or the lease for its head was lost."""
         retention = self.runs.retention_of(ended)
         try:
@@ -479,7 +479,9 @@ class OwnedRun:
         commit = Commit((), (self.key, *indexes, *others, *await self._garbage()), (*self.checks, mailbox))
         return commit if size_of(commit) <= self.runs.store.guarantees.max_commit_keys else None
 
-    async def _retain(self, ended: Head, mailbox: Check, lease: int) -> tuple[Head, Commit, Sequence[str]]:
+    async def _retain(
+        self, ended: RunHead, mailbox: Check, lease: int
+    ) -> tuple[RunHead, Commit, Sequence[str]]:
         """Return the last head as it is stored, its commit, and the keys that have to be deleted later."""
         keys, result, arguments = self.runs.keys, ended.result, ended.arguments
         if pieces_of(arguments):
@@ -512,7 +514,7 @@ class OwnedRun:
         # The index goes last: while it exists, another node would finish the deletion.
         return ended, Commit(puts, deletes[1:], checks), [*garbage, deletes[0]]
 
-    async def _copy_for(self, parent: Parent, head: Head, result: bytes) -> Commit:
+    async def _copy_for(self, parent: Parent, head: RunHead, result: bytes) -> Commit:
         """Return the write of the run's last head to its parent's journal, if that still has the entry."""
         entry = await self.runs.store.get(parent.key)
         if entry is None or read_record(entry.value).name != self.path:
@@ -535,7 +537,7 @@ class OwnedRun:
         return [*sorted(keys), *pieces]
 
 
-async def read_records(runs: Runs, head: Head) -> tuple[dict[str, StepRecord], list[Entry]]:
+async def read_records(runs: Runs, head: RunHead) -> tuple[dict[str, StepRecord], list[Entry]]:
     """Return the records of a run's last turn by position, and all entries that its journal has."""
     payloads, prefix = runs.payloads(head.path), runs.keys.journal(head.path, head.turn)
     entries = [] if head.has_ended else await read_all(runs.store, prefix)
@@ -551,7 +553,7 @@ def _is_page(entry: Entry, prefix: str) -> bool:
     return "/" not in entry.key[len(prefix) :]
 
 
-async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> list[str]:
+async def stale_pieces(store: Store, keys: RunKeys, path: str, *kept: bytes) -> list[str]:
     """Return the keys of the large values of a run that none of `kept` needs."""
     needed = tuple(filter(None, map(pieces_of, kept)))
     pieces = pages(store, keys.pieces(path), size=8)  # Each may have 256 KiB.

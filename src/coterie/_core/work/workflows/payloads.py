@@ -16,7 +16,7 @@ from ...kernel.executions import Owner
 from ...ports import Store
 from ...ports.codec import PLAIN_PAYLOADS, PayloadHook, record_decoder
 from ...ports.store import Commit, Put
-from .keys import Keys
+from .keys import RunKeys
 
 __all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "check_size", "is_verbatim", "pieces_of"]
 
@@ -64,7 +64,9 @@ class Payloads:
     has_pieces: bool = False
     """Whether a value was kept in pieces."""
 
-    def __init__(self, store: Store, keys: Keys, path: str, hook: PayloadHook, owner: Owner | None) -> None:
+    def __init__(
+        self, store: Store, keys: RunKeys, path: str, hook: PayloadHook, owner: Owner | None
+    ) -> None:
         self._store = store
         self._keys = keys
         self._path = path

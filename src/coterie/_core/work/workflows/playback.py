@@ -13,7 +13,7 @@ from ...kernel.executions import revive
 from .body import Body
 from .calls import Recorded, StepCall, UndoCall, WaitCall
 from .loop import Stuck
-from .records import CANCEL, UNDO, Cause, Detail, Head, read_detail, step_numbers
+from .records import CANCEL, UNDO, Cause, RunHead, StepDetail, read_detail, step_numbers
 
 __all__ = ["Playback"]
 
@@ -33,9 +33,9 @@ class Playback:
 
     def __init__(
         self,
-        make_body: Callable[[Mapping[str, Detail]], Body],
+        make_body: Callable[[Mapping[str, StepDetail]], Body],
         errors: ErrorRegistry,
-        head: Head,
+        head: RunHead,
         records: Mapping[str, StepRecord],
     ) -> None:
         details = {position: read_detail(record.detail) for position, record in records.items()}
@@ -73,7 +73,7 @@ class Playback:
         if call.undo is not None:
             self.body.undoable[call.position] = call
 
-    def deliver(self, position: str, record: StepRecord, detail: Detail) -> None:
+    def deliver(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Give the body the record of an open call, or of the run's cancellation.
 
         Raises `Stuck` if the result does not fit its type.
@@ -94,7 +94,7 @@ class Playback:
         """Return whether a fork has copied the undo of a step too. Otherwise it never undoes that step."""
         return position + UNDO in self._records
 
-    def _answer(self, call: Recorded, record: StepRecord, detail: Detail) -> None:
+    def _answer(self, call: Recorded, record: StepRecord, detail: StepDetail) -> None:
         if detail.cause is None:
             self.body.answer(call, detail.at, _result(call, record), None)
         else:
@@ -106,7 +106,7 @@ class Playback:
                 return revive(cause.preserved)
         return self._errors.from_failure(cause.failure)
 
-    def _match(self, position: str, record: StepRecord, detail: Detail) -> None:
+    def _match(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Deliver a record, or note how it differs. Later ones may still match, and need their undo."""
         body, target = self.body, position.removesuffix(UNDO)
         call = body.open.get(target)
@@ -116,7 +116,7 @@ class Playback:
             elif call is None and position != CANCEL:
                 if not (detail.until and position in body.withdrawn):
                     self._note_unmatched(position, record, detail)
-            elif detail.interrupted and call is not None and target not in body.doomed:
+            elif detail.interrupted and call is not None and target not in body.to_interrupt:
                 self._note_difference(
                     position, f", {record.name!r}, was cancelled, but the body waits for it now"
                 )
@@ -125,7 +125,7 @@ class Playback:
         except Stuck as stuck:
             self.divergence = self.divergence or stuck
 
-    def _note_unmatched(self, position: str, record: StepRecord, detail: Detail) -> None:
+    def _note_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Note a record that no open call has. A call that differs only in its arguments gets it anyway."""
         unrecorded = [call for call in self.body.open.values() if call.position not in self._records]
         similar = next((call for call in unrecorded if call.name == record.name), None)

@@ -78,8 +78,8 @@ class Player:
         """Record that a step was interrupted, and return its record. If `unsure`, it may have begun."""
         raise NotImplementedError
 
-    async def prepare(self, calls: list[Recorded], doomed: set[str]) -> None:
-        """Do what has to precede some calls. Those at the positions `doomed` are only interrupted."""
+    async def prepare(self, calls: list[Recorded], to_interrupt: set[str]) -> None:
+        """Do what has to precede some calls. Those at the positions `to_interrupt` are only interrupted."""
         raise NotImplementedError
 
     def deadline(self, call: SleepCall) -> Coro[float]:
@@ -111,10 +111,10 @@ class Player:
                         raise reason
                     return
                 calls = await self._take_changes(body)
-                await self.prepare(calls, body.doomed)
+                await self.prepare(calls, body.to_interrupt)
                 if self.is_alone:  # The usual case needs no task.
                     ((position, call),) = body.open.items()
-                    if position in body.doomed:
+                    if position in body.to_interrupt:
                         record = await self.interrupt(cast("StepCall", call), unsure=position in unsure)
                     else:
                         record = await self.act(call, unsure=position in unsure)
@@ -141,7 +141,7 @@ class Player:
         playback.deliver(position, record, read_detail(record.detail))
 
     async def _take_changes(self, body: Body) -> list[Recorded]:
-        """Stop serving the waits that the body has withdrawn, and return its new and its doomed calls.
+        """Stop serving the waits that the body has withdrawn, and return its new and its to_interrupt calls.
 
         The body has just got a record, and no other task has run since. So no wait has its turn, and none
         can be in the middle of a commit.
@@ -170,7 +170,9 @@ class Player:
         timers = [call for call in calls if isinstance(call, SleepCall)]
         for call in calls:
             if not isinstance(call, SleepCall):
-                self._start(call, doomed=call.position in body.doomed, unsure=call.position in unsure)
+                self._start(
+                    call, to_interrupt=call.position in body.to_interrupt, unsure=call.position in unsure
+                )
         if timers:
             tasks = [asyncio.create_task(self.deadline(timer)) for timer in timers]
             try:
@@ -181,12 +183,12 @@ class Player:
                 self._timers.add(timer.position, task.result())
         self._served_timer = self._timers.earliest()
         if self._served_timer:
-            self._start(body.open[self._served_timer], doomed=False, unsure=False)
+            self._start(body.open[self._served_timer], to_interrupt=False, unsure=False)
 
-    def _start(self, call: Recorded, *, doomed: bool, unsure: bool) -> None:
+    def _start(self, call: Recorded, *, to_interrupt: bool, unsure: bool) -> None:
         """Begin a call, or interrupt it, unless that has happened already."""
         position, acting = call.position, self.tasks.get(call.position)
-        if doomed and position not in self._interrupted:
+        if to_interrupt and position not in self._interrupted:
             self._interrupted[position] = acting
             if acting is not None:
                 acting.cancel()

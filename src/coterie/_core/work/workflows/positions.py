@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from .records import Detail
+from .records import StepDetail
 
 __all__ = ["Positions"]
 
@@ -21,7 +21,7 @@ __all__ = ["Positions"]
 class Positions:
     """The positions for one play of a body. `recorded` has the details of its records so far, by position."""
 
-    def __init__(self, recorded: Mapping[str, Detail]) -> None:
+    def __init__(self, recorded: Mapping[str, StepDetail]) -> None:
         self._recorded = recorded
         self._counts: Counter[str] = Counter()
         self._steps = {

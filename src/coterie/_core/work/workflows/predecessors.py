@@ -12,16 +12,16 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from ...kernel import Runtime
-from ...kernel.questions import Question
+from ...kernel.node_requests import NodeRequest
 from ...kernel.stalls import ask_unless_silent
-from .records import Head
+from .records import RunHead
 from .workload import THREADS, WORKERS
 
 __all__ = ["Predecessors"]
 
 _log = logging.getLogger("coterie.workflows")
 
-_WORKS_ON = Question[str, bool]("works on")
+_WORKS_ON = NodeRequest[str, bool]("works on")
 _PATIENCE_S = 60.0
 """How long the second node that has fallen silent in a run may take to wake."""
 _REJOIN_S = 10.0
@@ -38,7 +38,7 @@ class Predecessors:
         """By owner and run, the oldest first."""
         _WORKS_ON.answer(runtime, works_on)
 
-    async def is_at_work(self, head: Head) -> bool:
+    async def is_at_work(self, head: RunHead) -> bool:
         """Return whether to leave a run to its owner for now."""
         if head.address == self._runtime.address or not (head.takeovers or head.pool in {THREADS, WORKERS}):
             return False
@@ -60,5 +60,5 @@ class Predecessors:
             del since[oldest]
         return True
 
-    async def _ask(self, head: Head) -> bool | None:
+    async def _ask(self, head: RunHead) -> bool | None:
         return await ask_unless_silent(self._runtime, _WORKS_ON, head.address, head.path)

@@ -1,6 +1,6 @@
 """What the Store keeps of the runs of workflows.
 
-A run is one entry, its `Head`. The version of that entry is the fence of the run: each write of the owner
+A run is one entry, its `RunHead`. The version of that entry is the fence of the run: each write of the owner
 demands that it has not changed.
 """
 
@@ -32,11 +32,11 @@ __all__ = [
     "UNTIL",
     "Cause",
     "Chunk",
-    "Detail",
-    "Head",
     "Parent",
-    "Receipt",
+    "RunHead",
+    "SignalReceipt",
     "Status",
+    "StepDetail",
     "checked_id",
     "clipped",
     "encode",
@@ -149,7 +149,7 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
 
-class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """What a workflow adds to the record of a step."""
 
     at: float
@@ -181,7 +181,7 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         return bool(self.until and self.arguments)
 
 
-class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class SignalReceipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """Says that a run was given the signal with an id."""
 
     digest: bytes
@@ -227,7 +227,9 @@ _SHORT_NAMES = {
 """How the fields that most runs keep after their end are stored. Full names would double their size."""
 
 
-class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, rename=_SHORT_NAMES.get):
+class RunHead(
+    msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, rename=_SHORT_NAMES.get
+):
     """The state of a run. Times are in seconds since 1970.
 
     A time that is not set is the integer 0. The encoder leaves that out, but would store a float 0.0.
@@ -326,7 +328,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     """How many signals of each kind it had not taken when it ended."""
     ended: float = 0.0
 
-    def released(self, due: float) -> Head:
+    def released(self, due: float) -> RunHead:
         """Return this head without an owner, ready for any node to take. `due` is its place in the order."""
         return msgspec.structs.replace(
             self,
@@ -342,7 +344,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
             mismatch="",
         )
 
-    def has_claim_of(self, other: Head) -> bool:
+    def has_claim_of(self, other: RunHead) -> bool:
         """Return whether the run has had no other owner since it was as in `other`."""
         return (self.owner, self.claims, self.created) == (other.owner, other.claims, other.created)
 
@@ -479,10 +481,10 @@ def checked_id(of: str, id_: str) -> str:
     return id_
 
 
-read_head: Callable[[bytes], Head] = record_decoder(Head, "a run of a workflow")
+read_head: Callable[[bytes], RunHead] = record_decoder(RunHead, "a run of a workflow")
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 """Returns the encoding of one of the records of this module."""
-read_detail: Callable[[bytes], Detail] = record_decoder(Detail, "a step of a workflow")
+read_detail: Callable[[bytes], StepDetail] = record_decoder(StepDetail, "a step of a workflow")
 read_journal: Callable[[bytes], dict[str, StepRecord]] = record_decoder(
     dict[str, StepRecord], "what a workflow has done"
 )
@@ -490,7 +492,7 @@ read_journal: Callable[[bytes], dict[str, StepRecord]] = record_decoder(
 read_answers: Callable[[bytes], dict[str, bytes]] = record_decoder(
     dict[str, bytes], "the answers of a workflow to queries"
 )
-read_receipt: Callable[[bytes], Receipt] = record_decoder(Receipt, "the receipt for a signal")
+read_receipt: Callable[[bytes], SignalReceipt] = record_decoder(SignalReceipt, "the receipt for a signal")
 read_signals: Callable[[bytes], list[tuple[str, bytes]]] = record_decoder(
     list[tuple[str, bytes]], "the signals to a workflow"
 )

@@ -15,7 +15,7 @@ from .body import Continue
 from .definition import WorkflowDefinition
 from .loop import Stuck
 from .playback import Playback
-from .records import TASK_STEP, UNDO, Head, Status, step_numbers
+from .records import TASK_STEP, UNDO, RunHead, Status, step_numbers
 from .task import Task
 
 __all__ = ["Replayed", "replay"]
@@ -35,7 +35,7 @@ class Replayed(msgspec.Struct):
 def replay(
     workflows: Mapping[str, WorkflowDefinition[..., Any]],
     errors: ErrorRegistry,
-    head: Head,
+    head: RunHead,
     records: Mapping[str, StepRecord],
 ) -> Replayed:
     """Play the body of a run as far as its records go.
@@ -65,7 +65,7 @@ def replay(
     return replayed
 
 
-def _problem(workflow: WorkflowDefinition[..., Any], head: Head, playback: Playback) -> str:
+def _problem(workflow: WorkflowDefinition[..., Any], head: RunHead, playback: Playback) -> str:
     """Return why the body does not fit the records or the end of a run, or nothing."""
     if (stuck := playback.problem) is not None:
         return str(stuck)

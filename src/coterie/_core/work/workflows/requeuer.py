@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from ...kernel import read_all
 from ...kernel.commits import erase
-from ...kernel.members import Event, EventKind
+from ...kernel.members import EventKind, MemberEvent
 from ...kernel.membership import MembershipBlock
 from ...kernel.timers import Timers
 from ...ports.background import wait_at_most
@@ -28,7 +28,7 @@ from .keys import path_in_index
 from .node_runs import NodeRuns
 from .ownership import stale_pieces
 from .predecessors import Predecessors
-from .records import Head, Status
+from .records import RunHead, Status
 from .runs import POLL_S
 
 __all__ = ["Requeuer"]
@@ -69,7 +69,7 @@ class Requeuer:
     def check(self, path: str, *, unused_claim: int = 0) -> None:
         """Soon release a run if the Store assigns it to this node, and it does not work on it.
 
-        `unused_claim` is the `Head.claims` of a claim that got no answer, so that no work has followed it.
+        `unused_claim` is the `RunHead.claims` of a claim that got no answer, so that no work has followed it.
         """
         self._doubtful[path] = unused_claim or self._doubtful.get(path, 0)
         self._has_orphans.set()
@@ -78,7 +78,7 @@ class Requeuer:
         """Note that this node has just taken or left a run."""
         self._worked_at = self._time()
 
-    def note_event(self, event: Event) -> None:
+    def note_event(self, event: MemberEvent) -> None:
         """Follow the membership of the cluster."""
         if event.kind is EventKind.LEFT and event.member.workflows:
             self._gone[event.member.id] = None
@@ -125,7 +125,7 @@ class Requeuer:
         if self._keys.index(head) == index:
             await self._make_ready(head, version, head.released(head.due))
 
-    async def _make_ready(self, head: Head, version: int, ready: Head) -> None:
+    async def _make_ready(self, head: RunHead, version: int, ready: RunHead) -> None:
         await self._store.commit(self._keys.change(head, version, ready))
         self._runner.share(ready.ready_queue, ready.workflow)
 
@@ -218,7 +218,7 @@ class Requeuer:
         if head.owner == owner and (head.has_ended or not await self._predecessors.is_at_work(head)):
             await self._release(head, version, has_died=has_died)
 
-    async def _release(self, head: Head, version: int, *, has_died: bool, has_begun: bool = True) -> None:
+    async def _release(self, head: RunHead, version: int, *, has_died: bool, has_begun: bool = True) -> None:
         """Take a run from its owner. It goes ahead of the runs that have started since it began."""
         if head.has_ended:
             await self._clean_up(head, version)
@@ -228,7 +228,7 @@ class Requeuer:
             ready = replace(head.released(head.began), takeovers=takeovers, is_orphaned=is_orphaned)
             await self._make_ready(head, version, ready)
 
-    async def _clean_up(self, head: Head, version: int) -> None:
+    async def _clean_up(self, head: RunHead, version: int) -> None:
         """Delete what a run that has ended does not need any more. Its owner had begun to do that."""
         keys, path = self._keys, head.path
         prefixes = keys.journal(path, head.turn), keys.output_pages(path)

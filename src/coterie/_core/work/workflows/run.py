@@ -59,12 +59,12 @@ from .ownership import OwnedRun
 from .payloads import check_size
 from .player import Left
 from .queues import TICKS
-from .records import TASK_STEP, UNDO, Cause, Detail, Head, Status, clipped, encode, read_detail
+from .records import TASK_STEP, UNDO, Cause, RunHead, Status, StepDetail, clipped, encode, read_detail
 from .runs import Runs
 from .steps import encode_result
 from .task import Task
 from .tracing import playing, stepping
-from .workload import Workload
+from .workload import RunLoad
 
 __all__ = ["INTERRUPTED", "Run", "TaskRun", "text_of"]
 
@@ -98,16 +98,16 @@ class Run(OwnedRun):
     def __init__(
         self,
         runs: Runs,
-        workload: Workload,
+        workload: RunLoad,
         workflow: WorkflowDefinition[..., Any],
-        head: Head,
+        head: RunHead,
         version: int,
         *,
         adopted: bool,
     ) -> None:
         super().__init__(runs, head, version)
         self.workflow: WorkflowDefinition[..., Any] = workflow
-        self.workload: Workload = workload
+        self.workload: RunLoad = workload
         self.adopted: bool = adopted
         self.must_save: bool = False
         """Whether a caller waits for the run's first commit, so that it must not wait for a transaction."""
@@ -125,7 +125,7 @@ class Run(OwnedRun):
         raise NotImplementedError
 
     def number(self, position: str) -> int:
-        """Return the `Detail.number` for the record of a call."""
+        """Return the `StepDetail.number` for the record of a call."""
         return 1
 
     def has_number(self, position: str) -> bool:
@@ -139,13 +139,13 @@ class Run(OwnedRun):
         """Store what the next owner needs, after `Left` was raised."""
         await self.save()
 
-    def carry_on_cancelled(self, head: Head, version: int) -> bool:
+    def carry_on_cancelled(self, head: RunHead, version: int) -> bool:
         """Go on under `head`, which says that the run is cancelled, if a step has to finish first."""
         return False
 
     @property
     def mismatch(self) -> str:
-        """The value for `Head.mismatch`, if the run is parked now."""
+        """The value for `RunHead.mismatch`, if the run is parked now."""
         return ""
 
     @property
@@ -492,7 +492,7 @@ class Run(OwnedRun):
     ) -> bytes:
         """Return the detail of a record that is about to be committed. Later records wait for it."""
         now = self.runs.clock.time()
-        detail = Detail(
+        detail = StepDetail(
             now,
             call.digests[-1],
             cause=cause,

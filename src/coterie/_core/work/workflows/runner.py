@@ -32,7 +32,7 @@ from .dispatcher import Dispatcher
 from .node_runs import NodeRuns
 from .payloads import INLINE_BYTES
 from .predecessors import Predecessors
-from .records import Cause, Head, Status, read_head
+from .records import Cause, RunHead, Status, read_head
 from .requeuer import Requeuer
 from .run import Run, TaskRun
 from .runs import REFRESH, WAKE, Start, lenders_here
@@ -105,20 +105,20 @@ class Runner(NodeRuns):
                     return head.id
         return await super().start(start, step)
 
-    def _claimed_at_start(self, head: Head) -> Head:
+    def _claimed_at_start(self, head: RunHead) -> RunHead:
         begins = head.ready and not head.queue and self.workload.serves("") and self.workload.fits(head)
         return self.owned(head) if begins and not 0 < head.expires <= head.created else head
 
-    async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
+    async def _commit_start(self, draft: Draft, step: Step, head: RunHead) -> bool:
         claimed = head.status is Status.RUNNING and self.keys.head(head.path) in draft.puts
         return await self._claim(self.commit(draft, step, head.id.encode()), [head] if claimed else [])
 
-    def _started(self, head: Head) -> None:
+    def _started(self, head: RunHead) -> None:
         self.events.add((head.workflow, "started"))
 
     # Waiting for runs.
 
-    async def _settled(self, path: str) -> Head:
+    async def _settled(self, path: str) -> RunHead:
         lending = None
         if lenders := lenders_here():
             lending = self._background.run("lending a slot in a queue", partial(self._lend, path, lenders))
@@ -164,7 +164,7 @@ class Runner(NodeRuns):
 
     # Telling nodes of work.
 
-    def _offer(self, head: Head) -> None:
+    def _offer(self, head: RunHead) -> None:
         if head.queue:
             self.share(head.ready_queue, head.workflow)
         else:
@@ -266,7 +266,7 @@ class Runner(NodeRuns):
 
     # Runs that this node takes.
 
-    def owned(self, head: Head) -> Head:
+    def owned(self, head: RunHead) -> RunHead:
         """Return a run that is ready with this node as the owner, and with a slot in its queue."""
         return replace(
             head,
@@ -282,7 +282,7 @@ class Runner(NodeRuns):
             idle=head.idle and head.cause is not None,
         )
 
-    async def take(self, found: Sequence[tuple[Head, int]], also: Commit | None = None) -> None:
+    async def take(self, found: Sequence[tuple[RunHead, int]], also: Commit | None = None) -> None:
         """Take ready runs, in one commit with `also`. Raises `Conflict` unless they have these versions."""
         heads = [self.owned(head) for head, _ in found]
         commits = [self.keys.change(*before, head) for before, head in zip(found, heads, strict=True)]
@@ -294,7 +294,7 @@ class Runner(NodeRuns):
             self.events.add((head.workflow, "adopted"))
 
     async def _claim(
-        self, committing: Awaitable[int | None], heads: Sequence[Head], adopted: Collection[str] = ()
+        self, committing: Awaitable[int | None], heads: Sequence[RunHead], adopted: Collection[str] = ()
     ) -> bool:
         """Await the commit of `heads`, which name this node as their owner, and start working on them.
 
@@ -329,7 +329,7 @@ class Runner(NodeRuns):
             self._begin(head, version, taken, adopted=path in adopted)
         return True
 
-    def _begin(self, head: Head, version: int, taken: Sequence[str], *, adopted: bool) -> Run:
+    def _begin(self, head: RunHead, version: int, taken: Sequence[str], *, adopted: bool) -> Run:
         """Start working on a run. Its end gives back the room that it has `taken`."""
         workflow = self.workflows[head.workflow].of(head)
         kind = TaskRun if isinstance(workflow, Task) else WorkflowRun
@@ -364,7 +364,7 @@ class Runner(NodeRuns):
         if len(self.runs) == MAX_RUNS - 1:
             self._dispatcher.wake()
 
-    def _measure(self, head: Head, last_failure: Cause | None) -> None:
+    def _measure(self, head: RunHead, last_failure: Cause | None) -> None:
         meter = self.meters[head.workflow]
         meter.count += head.status is not Status.DUE
         meter.errors += head.status in {Status.FAILED, Status.PARKED}
@@ -375,7 +375,7 @@ class Runner(NodeRuns):
         if head.ended:  # By the wall clocks of up to two nodes.
             meter.ended(max(0.0, head.ended - head.created))
 
-    def _note_failure(self, kind: str, head: Head, cause: Cause) -> None:
+    def _note_failure(self, kind: str, head: RunHead, cause: Cause) -> None:
         outage = cause.code in {each.code for each in (*OUTAGES, TimedOut)}
         self.runtime.failures.add(kind, head.workflow, self.meters[head.workflow], str(cause), outage=outage)
 

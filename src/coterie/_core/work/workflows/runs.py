@@ -33,13 +33,13 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel import Attempts, Operations, Retention, Runtime, Step
-from ...kernel.chores import Chore
 from ...kernel.clock import ClusterClock
 from ...kernel.commits import joined
 from ...kernel.error_registry import ErrorRegistry
 from ...kernel.executions import OUTAGES, PLAIN, Owner
+from ...kernel.maintenance import MaintenanceJob
 from ...kernel.membership import Member, MembershipBlock, MemberState
-from ...kernel.questions import Question
+from ...kernel.node_requests import NodeRequest
 from ...kernel.telemetry.logs import request_id
 from ...ports import Entropy, Store
 from ...ports.background import Background, backoff_s, wait_at_most
@@ -51,8 +51,8 @@ from ...ports.wire import to_failure
 from ...state.strong.draft import Draft
 from .calls import Coro, RunningStep
 from .definition import WorkflowDefinition
-from .keys import Keys
-from .options import Options
+from .keys import RunKeys
+from .options import RunOptions
 from .outputs import Output
 from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
@@ -62,9 +62,9 @@ from .records import (
     CANCELLED,
     Cause,
     Chunk,
-    Head,
     Parent,
-    Receipt,
+    RunHead,
+    SignalReceipt,
     Status,
     encode,
     path_of,
@@ -73,7 +73,7 @@ from .records import (
     read_receipt,
     read_signals,
 )
-from .signals import Message
+from .signals import SignalMessage
 from .tracing import starting
 from .workload import pool_for
 
@@ -81,11 +81,11 @@ __all__ = ["POLL_S", "REFRESH", "WAKE", "Runs", "Start", "in_time", "lenders_her
 
 T = TypeVar("T")
 
-WAKE: Question[tuple[str, str], bool] = Question[tuple[str, str], bool]("workflows")
+WAKE: NodeRequest[tuple[str, str], bool] = NodeRequest[tuple[str, str], bool]("workflows")
 """Tells a node of a ready queue, and of a workflow that waits in it. The answer is whether it has room.
 
 Without a queue, the node looks for timers."""
-REFRESH: Question[str, None] = Question[str, None]("run changed")
+REFRESH: NodeRequest[str, None] = NodeRequest[str, None]("run changed")
 """Tells the owner of a run that somebody else has changed its head."""
 _MAX_WOKEN = 8
 """How many nodes are asked for one run. The others look for work when they have finished some."""
@@ -117,8 +117,8 @@ class Start(msgspec.Struct, frozen=True):
     arguments: bytes
     digest: bytes
     """Of the arguments."""
-    options: Options
-    message: Message | None = None
+    options: RunOptions
+    message: SignalMessage | None = None
     """A signal for the run, whether it is new or not."""
     awaited: bool = False
     """Whether the caller goes on to wait for the run."""
@@ -128,7 +128,7 @@ class Start(msgspec.Struct, frozen=True):
     chunk: Chunk | None = None
 
 
-class Outbox(Protocol):
+class StartOutbox(Protocol):
     """A table with starts that have committed in SQL, and that a node has yet to apply."""
 
     async def has_pending(self, path: str) -> bool:
@@ -152,7 +152,7 @@ class Runs:
         self.store: Store = ports.store
         self.clock: ClusterClock = runtime.bindings[ClusterClock]
         self.entropy: Entropy = ports.entropy
-        self.keys: Keys = Keys(runtime.app.name)
+        self.keys: RunKeys = RunKeys(runtime.app.name)
         self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
         self.queries: Collection[str] = runtime.app.declared(Query)
         self.outputs: Collection[str] = runtime.app.declared(Output)
@@ -161,7 +161,7 @@ class Runs:
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations
         self.runtime: Runtime = runtime
-        self.outboxes: list[Outbox] = []
+        self.outboxes: list[StartOutbox] = []
         """One for each database of the team."""
         self._watches = 0
         """How many callers wait for the end of a run by a watch."""
@@ -170,7 +170,7 @@ class Runs:
         self._unannounced: dict[tuple[str, str, str], None] = {}
         """The arguments of `notify` that no node was told of yet."""
         self._retentions: dict[float, Retention] = {}
-        self.timekeeping: Chore = Chore(runtime, lambda node: (node.workflows, node.queues))
+        self.timekeeping: MaintenanceJob = MaintenanceJob(runtime, lambda node: (node.workflows, node.queues))
         """Only its owners wake for timers, and poll often."""
         self._announcing: asyncio.Task[None] | None = None
         self._background = Background(ports.entropy.random)
@@ -181,7 +181,7 @@ class Runs:
         """Return how the values of a run are kept."""
         return Payloads(self.store, self.keys, path, self.payload_hook, owner)
 
-    def retention_of(self, head: Head) -> Retention:
+    def retention_of(self, head: RunHead) -> Retention:
         """Return the leases for a run that has ended. Unless it has succeeded, a person may still need it."""
         keep_s = head.keep_s
         if keep_s is None or (head.status is not Status.DONE and keep_s <= self.runtime.config.runs_s):
@@ -210,7 +210,7 @@ class Runs:
                 return head.id
         raise Conflict(f"the run {path} changed during each attempt to start it")
 
-    async def _draft_start_when_free(self, draft: Draft, start: Start) -> Head:
+    async def _draft_start_when_free(self, draft: Draft, start: Start) -> RunHead:
         """Do as `draft_start`, but give a run that still holds a unique id a few seconds to release it."""
         for polls in range(_ENDING_POLLS):
             with suppress(_StillEnding):
@@ -219,7 +219,7 @@ class Runs:
             await asyncio.sleep(backoff_s(polls, first_s=0.01, longest_s=0.5))
         return await self.draft_start(draft, start, claim=True)
 
-    async def signal(self, path: str, message: Message, step: Step = PLAIN) -> None:
+    async def signal(self, path: str, message: SignalMessage, step: Step = PLAIN) -> None:
         """Send a run a signal. The same commit records `step`."""
         async for _ in Attempts(self.entropy):
             draft = Draft(self.store)
@@ -232,15 +232,15 @@ class Runs:
         """Put a run's answer to an update into the receipt, unless that has one."""
         async for _ in Attempts(self.entropy):
             draft, key = Draft(self.store), self.keys.receipt(await self.read(path), update, id_)
-            receipt = read_receipt(found) if (found := await draft.read(key)) else Receipt(b"")
+            receipt = read_receipt(found) if (found := await draft.read(key)) else SignalReceipt(b"")
             if not receipt.answer:
-                answered = Receipt(receipt.digest, self.payload_hook.encode(answer))
+                answered = SignalReceipt(receipt.digest, self.payload_hook.encode(answer))
                 await draft.retain(key, encode(answered), self.retention)
             if await self.commit(draft, PLAIN) is not None:
                 return
         raise Conflict(f"the update {id_!r} to {path} changed during each attempt to answer it")
 
-    async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
+    async def _commit_start(self, draft: Draft, step: Step, head: RunHead) -> bool:
         return await self.commit(draft, step, head.id.encode()) is not None
 
     async def commit(self, draft: Draft, step: Step, result: bytes = b"") -> int | None:
@@ -254,7 +254,7 @@ class Runs:
         draft.notify()
         return version
 
-    async def draft_start(self, draft: Draft, start: Start, *, claim: bool = False) -> Head:
+    async def draft_start(self, draft: Draft, start: Start, *, claim: bool = False) -> RunHead:
         """Add a start to `draft`, and return the run: a new one, or the one that has this id already.
 
         With `claim`, this node may name itself as the owner. Raises `KeyReused` if the id is taken by a run
@@ -281,13 +281,13 @@ class Runs:
             await self.draft_signal(draft, head.path, start.message)
         return head
 
-    async def new_head(self, start: Start) -> Head:
+    async def new_head(self, start: Start) -> RunHead:
         """Return the head of a run that starts now, and is not debounced."""
         now, options = await self.clock.now(), start.options
         due = options.due(await self.clock.after(0) if options.after_s else now)
         return await self._new(start, start.id, now, due)
 
-    async def _new(self, start: Start, id_: str, now: float, due: float) -> Head:
+    async def _new(self, start: Start, id_: str, now: float, due: float) -> RunHead:
         """Return the head of a run that has yet to begin."""
         workflow, options, arguments = start.workflow, start.options, start.arguments
         queue, timeout_s = "" if options.queue is None else options.queue.name, options.timeout_s or 0
@@ -295,7 +295,7 @@ class Runs:
             arguments = await self.payloads(path_of(workflow.name, id_)).keep(arguments)
         if (keep_s := workflow.keep_s) is not None and start.awaited:
             keep_s = max(keep_s, _AWAITED_S)
-        return Head(
+        return RunHead(
             workflow=workflow.name,
             patches=workflow.patches,
             id=id_,
@@ -330,11 +330,11 @@ class Runs:
             return max(1.0, expires.timestamp())
         return await self.clock.after(delay_s + expires)
 
-    def _claimed_at_start(self, head: Head) -> Head:
+    def _claimed_at_start(self, head: RunHead) -> RunHead:
         """Return a new run with this program as its owner, if it can begin here at once."""
         return head
 
-    async def _draft_debounced(self, draft: Draft, start: Start) -> Head:
+    async def _draft_debounced(self, draft: Draft, start: Start) -> RunHead:
         """Postpone the latest run for the id of `start` and replace its arguments, or start a new one."""
         workflow, options, now = start.workflow.name, start.options, await self.clock.after(0)
         key = self.keys.latest(path_of(workflow, start.id))
@@ -350,7 +350,7 @@ class Runs:
         self._draft_head(draft, before, head)
         return head
 
-    def _check_same(self, head: Head, start: Start) -> None:
+    def _check_same(self, head: RunHead, start: Start) -> None:
         """Raise `KeyReused` unless `start` repeats the start of this run."""
         if (who := _caller()) is not None and not _same(principal_in(head.context), who):
             raise KeyReused(f"the id of the run {head.path} is taken", hint="put the user into the id")
@@ -360,7 +360,7 @@ class Runs:
                 hint="use a new id for each piece of work",
             )
 
-    async def draft_signal(self, draft: Draft, path: str, message: Message) -> None:
+    async def draft_signal(self, draft: Draft, path: str, message: SignalMessage) -> None:
         """Add a signal to `draft`. It wakes the run if that waits for it."""
         name, mailbox = message.name, self.keys.mail(path)
         if (head := await self._drafted(draft, path)) is None:
@@ -380,11 +380,11 @@ class Runs:
         if name in head.signals:
             self._draft_head(draft, head, head.released(self.clock.time()))
 
-    async def _draft_receipt(self, draft: Draft, head: Head, message: Message) -> bool:
+    async def _draft_receipt(self, draft: Draft, head: RunHead, message: SignalMessage) -> bool:
         """Note that a run is given the signal with an id; return False if it was given that before."""
         key = self.keys.receipt(head, message.name, message.id)
         if (receipt := await draft.read(key)) is None:
-            await draft.retain(key, encode(Receipt(message.digest)), self.retention)
+            await draft.retain(key, encode(SignalReceipt(message.digest)), self.retention)
         elif read_receipt(receipt).digest not in {b"", message.digest}:
             raise KeyReused(
                 f"the run {head.path} was given the signal {message.id!r} before, with another value",
@@ -392,12 +392,12 @@ class Runs:
             )
         return receipt is None
 
-    async def _drafted(self, draft: Draft, path: str) -> Head | None:
+    async def _drafted(self, draft: Draft, path: str) -> RunHead | None:
         """Return a run as it is once `draft` commits."""
         value = await draft.read(self.keys.head(path))
         return None if value is None else read_head(value)
 
-    def _draft_head(self, draft: Draft, before: Head | None, after: Head) -> None:
+    def _draft_head(self, draft: Draft, before: RunHead | None, after: RunHead) -> None:
         """Replace a head that `draft` has read, and its indexes."""
         change, key = self.keys.change(before, ABSENT, after), self.keys.head(after.path)
         if before is None:
@@ -410,7 +410,7 @@ class Runs:
             draft.delete(index)
         draft.callbacks.append(partial(self.announce, after))
 
-    def _started(self, head: Head) -> None:
+    def _started(self, head: RunHead) -> None:
         """Note that this program has started a run."""
 
     # Reading and waiting.
@@ -473,19 +473,19 @@ class Runs:
             poll(), until, partial(DeadlineExceeded, f"the run {path} is still in the outbox", hint=hint)
         )
 
-    async def read(self, path: str) -> Head:
+    async def read(self, path: str) -> RunHead:
         """Return the state of a run; raise `NotFound` if there is none."""
         head, _ = await self.find(path)
         return head
 
-    async def find(self, path: str) -> tuple[Head, int]:
+    async def find(self, path: str) -> tuple[RunHead, int]:
         """Return the state of a run, and its version."""
         entry = await self.store.get(self.keys.head(path))
         if entry is None:
             raise _no_run(path)
         return read_head(entry.value), entry.version
 
-    async def wait(self, path: str) -> Head:
+    async def wait(self, path: str) -> RunHead:
         """Wait until a run has ended or is parked, within the deadline of the calling code."""
         settled = self._settled(path)
         if (deadline := current().deadline) is not None:
@@ -519,7 +519,7 @@ class Runs:
                     raise Parked(f"the run {path} is parked: {head.error}", hint=hint)
         raise AssertionError("the count never ends")
 
-    async def _settled(self, path: str) -> Head:
+    async def _settled(self, path: str) -> RunHead:
         """Return the state of a run once it has ended or is parked."""
         while self._watches >= _MAX_WATCHES:  # Thousands of them would keep any engine busy.
             news = self._looking.setdefault(path, asyncio.Event())
@@ -539,7 +539,7 @@ class Runs:
         finally:
             self._watches -= 1
 
-    async def _watch_end(self, path: str) -> Head:
+    async def _watch_end(self, path: str) -> RunHead:
         async with aclosing(self.heads(path)) as heads:
             async for head in heads:
                 if head.is_settled:
@@ -590,7 +590,7 @@ class Runs:
                 elif change.key == self.keys.head(path) and read_head(change.value).is_settled:
                     return
 
-    async def heads(self, path: str) -> AsyncGenerator[Head, None]:
+    async def heads(self, path: str) -> AsyncGenerator[RunHead, None]:
         """Yield the state of a run and each change, until it ends or is parked."""
         async with aclosing(self.changes(path)) as changes:
             async for change in changes:
@@ -609,7 +609,7 @@ class Runs:
 
         cause = Cause.of(to_failure(Cancelled(f"the run {path} was cancelled")))
 
-        def cancelled(head: Head) -> Head | None:
+        def cancelled(head: RunHead) -> RunHead | None:
             if head.has_ended or head.cause is not None:
                 return None
             if head.pivot:
@@ -625,7 +625,7 @@ class Runs:
         """Cancel a run if its deadline has passed."""
         now = await self.clock.now()
 
-        def timed_out(head: Head) -> Head | None:
+        def timed_out(head: RunHead) -> RunHead | None:
             if not head.can_time_out or now < head.ends_at:
                 return None
             why = f"did not end within {head.timeout_s:g} s"
@@ -647,7 +647,7 @@ class Runs:
             arguments = await payloads.keep(await payloads.read(arguments))
         deadline = before.timeout_s and await self.clock.after(before.timeout_s)
 
-        def again(head: Head) -> Head | None:
+        def again(head: RunHead) -> RunHead | None:
             if not head.has_ended or head.status is Status.DONE:
                 return None
             if head.chunk is not None and head.began:
@@ -681,7 +681,9 @@ class Runs:
 
         return await self._hand_over(path, again, step)
 
-    async def _hand_over(self, path: str, change: Callable[[Head], Head | None], step: Step = PLAIN) -> bool:
+    async def _hand_over(
+        self, path: str, change: Callable[[RunHead], RunHead | None], step: Step = PLAIN
+    ) -> bool:
         """Change a run, unless `change` returns None; return whether it was changed.
 
         A running one keeps its owner, who has to end the step in progress. Any other becomes ready.
@@ -705,7 +707,7 @@ class Runs:
                 return True
         raise Conflict(f"the run {path} changed during each attempt to change its state")
 
-    async def _check_replaceable(self, head: Head) -> None:
+    async def _check_replaceable(self, head: RunHead) -> None:
         """Raise `Conflict` unless a run that is over has nothing left to stop, to undo or to delete."""
         if not head.has_ended and not (head.idle and head.status is Status.DUE):
             raise _StillEnding(
@@ -714,7 +716,7 @@ class Runs:
             )
         await self._check_cleaned_up(head)
 
-    async def _check_cleaned_up(self, head: Head) -> None:
+    async def _check_cleaned_up(self, head: RunHead) -> None:
         """Raise `Conflict` if a run has ended, but its last owner still deletes its pages."""
         if head.has_ended and head.owner:
             index = self.keys.index(msgspec.structs.replace(head, status=Status.RUNNING))
@@ -725,14 +727,14 @@ class Runs:
 
     # Telling nodes of work. A message that gets lost only delays the work until the next poll.
 
-    async def tell_owner(self, head: Head) -> None:
+    async def tell_owner(self, head: RunHead) -> None:
         """Tell the owner in `head`, if there is one, that the run has changed."""
         for node in self.nodes:
             if node.id == head.owner:
                 with suppress(CoterieError):
                     await REFRESH.ask(self.runtime.channels[node.address], head.path, timeout_s=1.0)
 
-    def announce(self, head: Head) -> None:
+    def announce(self, head: RunHead) -> None:
         """Tell a node of a run that is ready, or that has a timer before the next poll."""
         is_due = head.status is Status.DUE
         if is_due and head.ready:
@@ -741,7 +743,7 @@ class Runs:
         if timer != math.inf and not head.has_ended and timer - self.clock.time() < POLL_S:
             self._expect_timer()
 
-    def _offer(self, head: Head) -> None:
+    def _offer(self, head: RunHead) -> None:
         self.notify(head.ready_queue, head.workflow)
 
     def _expect_timer(self) -> None:

@@ -14,12 +14,12 @@ from ...ports.codec import UNENCODABLE, Codec, canonical_digest, codec_for
 from .payloads import INLINE_BYTES
 from .records import checked_id
 
-__all__ = ["Message", "Signal", "checked_validator"]
+__all__ = ["Signal", "SignalMessage", "checked_validator"]
 
 R = TypeVar("R")
 
 
-class Message(msgspec.Struct, frozen=True):
+class SignalMessage(msgspec.Struct, frozen=True):
     """A signal on its way to a run."""
 
     name: str
@@ -51,7 +51,7 @@ class Signal(Generic[R]):
     def __repr__(self) -> str:
         return f"<signal {self.name}>"
 
-    def message(self, value: R, id_: str = "") -> Message:
+    def message(self, value: R, id_: str = "") -> SignalMessage:
         """Encode `value`. Raises `InvalidArgument` if it has the wrong type, or what the validator raises."""
         try:
             value = self.codec.validate(value)
@@ -66,7 +66,7 @@ class Signal(Generic[R]):
         if self._validate is not None and _refuses(self._validate, value):
             raise InvalidArgument(f"the validator of {self.name!r} refuses this value")
         digest = canonical_digest(value)
-        return Message(self.name, encoded, digest, id_ if id_ == "" else checked_id("a signal", id_))
+        return SignalMessage(self.name, encoded, digest, id_ if id_ == "" else checked_id("a signal", id_))
 
 
 def _refuses(validate: Callable[[R], object], value: R) -> bool:

@@ -29,9 +29,9 @@ from ...kernel.names import quoted
 from ...kernel.rate import grant_units
 from ...ports.codec import record_decoder
 from ...ports.store import Check, Commit, Put, Store, version_of
-from .keys import Keys
+from .keys import RunKeys
 from .queues import Queue
-from .records import Head, encode
+from .records import RunHead, encode
 
 __all__ = ["Slots"]
 
@@ -59,7 +59,7 @@ _read_served = record_decoder(_Served, "a queue of workflows")
 class Slots:
     """The free slots of a queue, for one node that wants to take runs."""
 
-    def __init__(self, store: Store, keys: Keys, queue: Queue) -> None:
+    def __init__(self, store: Store, keys: RunKeys, queue: Queue) -> None:
         self.free_at: float = math.inf
         """When the rate lets the next run begin, if that is what runs wait for."""
         self.passed_over: set[str] = set()
@@ -85,7 +85,7 @@ class Slots:
         free = self._within_rate(free) if free > 0 else 0
         return await self._next(free) if free else []
 
-    async def lend(self, now: float, lender: str, head: Head, version: int) -> Commit | None:
+    async def lend(self, now: float, lender: str, head: RunHead, version: int) -> Commit | None:
         """Return the commit that gives a waiting run the slot of `lender`, or None if that has to wait."""
         slots, key, per_key = await self._read(now), quoted(head.key), self._queue.per_key
         if lender not in slots or any(each.lender == lender for each in slots.values()):

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from ...kernel.telemetry.logs import redact
-from .records import Head, Status
+from .records import RunHead, Status
 
 __all__ = ["RunStatus"]
 
@@ -31,7 +31,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How many signals of each kind it had not taken when it ended."""
 
     @classmethod
-    def of(cls, head: Head) -> RunStatus:
+    def of(cls, head: RunHead) -> RunStatus:
         """Return the status of a run."""
         return cls(
             id=head.id,

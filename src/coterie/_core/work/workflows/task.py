@@ -24,7 +24,7 @@ from .calls import Arguments, Coro, StepCall, StepKind
 from .chunks import Chunks
 from .definition import WorkflowDefinition
 from .queues import Queue
-from .records import FOREVER_S, TASK_STEP, Head, checked_id
+from .records import FOREVER_S, TASK_STEP, RunHead, checked_id
 from .steps import worker_step
 from .workflow import Workflow, in_several_commits
 from .workload import ASYNC, THREADS, WORKERS
@@ -123,7 +123,7 @@ class Task(Workflow[P, R]):
         if isinstance(function, Workflow):
             raise InvalidConfiguration(f"{function!r} cannot be a task as well", hint="keep one decorator")
 
-    def of(self, head: Head) -> WorkflowDefinition[..., Any]:
+    def of(self, head: RunHead) -> WorkflowDefinition[..., Any]:
         return self if head.chunk is None else self._chunks
 
     def step_of(self, arguments: bytes) -> StepCall:

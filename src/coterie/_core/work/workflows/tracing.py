@@ -6,7 +6,7 @@ from ...kernel.claims import Lost
 from ...kernel.telemetry.tracing import Attributes, Span, child_span, resumed_span
 from ...ports.context import Carrier
 from .player import Left
-from .records import Head
+from .records import RunHead
 
 __all__ = ["playing", "starting", "stepping"]
 
@@ -23,7 +23,7 @@ def starting(workflow: str, id_: str) -> Carrier | None:
         return span.carrier
 
 
-def playing(head: Head) -> Span:
+def playing(head: RunHead) -> Span:
     """Start the span for the time that this node works on a run."""
     attributes = _attributes(head.workflow, head.id)
     return resumed_span(head.context, f"workflow {head.workflow}", "consumer", attributes, expected=_EXPECTED)

@@ -12,7 +12,7 @@ from ...ports.codec import UNENCODABLE, Codec, codec_for, decodable
 from ...ports.context import current
 from .calls import Coro
 from .runs import Runs
-from .signals import Message, Signal, checked_validator
+from .signals import Signal, SignalMessage, checked_validator
 from .steps import step, step_here
 
 __all__ = ["Request", "Update", "message_of"]
@@ -58,7 +58,7 @@ class Update(Signal[Request[A, R]]):
         return f"<update {self.name}>"
 
 
-def message_of(signal: Signal[A], value: A, id_: str) -> Message:
+def message_of(signal: Signal[A], value: A, id_: str) -> SignalMessage:
     """Encode a signal that waits for no answer. Raises `InvalidArgument` for anything else."""
     given: object = signal
     if isinstance(given, Update):

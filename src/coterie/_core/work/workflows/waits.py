@@ -13,7 +13,7 @@ from ...ports.background import cancel_and_wait
 from ...ports.store import ABSENT, Check, Commit, Put, Store
 from .calls import Recorded, SleepCall, WaitCall
 from .player import Left, Player
-from .records import FOREVER_S, UNTIL, Detail, Status, encode, read_detail
+from .records import FOREVER_S, UNTIL, Status, StepDetail, encode, read_detail
 from .run import Run
 from .runs import POLL_S
 
@@ -55,7 +55,7 @@ class Waits:
             await self._idle(call.position, _Wait(until))
         await self._player.take_turn(call)  # An earlier record may make the body cancel the timer.
         now = max(until, self._clock.time())
-        detail = Detail(
+        detail = StepDetail(
             now, took_s=now - until + call.seconds, number=order.number(call.position), delay_s=call.seconds
         )
         record = StepRecord(call.name, b"", encode(detail))
@@ -71,7 +71,7 @@ class Waits:
             return read_detail(recorded.detail).until
         until = await self._clock.after(seconds)
         if seconds:
-            detail = Detail(until - seconds, until=until, delay_s=seconds)
+            detail = StepDetail(until - seconds, until=until, delay_s=seconds)
             run.add(position, StepRecord(call.name, b"", encode(detail)))
         if may_suspend and seconds > _SHORT_S:  # One commit both records and suspends.
             await run.move(status=Status.DUE, due=until, owner="", takeovers=0)
@@ -102,7 +102,7 @@ class Waits:
                 mail.remove(first)
                 value = run.runs.payload_hook.decode(first[1])
                 taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
-            detail = Detail(self._clock.time(), number=number)
+            detail = StepDetail(self._clock.time(), number=number)
             record = StepRecord(call.name, value, encode(detail))
             if await run.store(
                 {}, Commit(taking.puts, taking.deletes, (unchanged,)), (call.position, record)

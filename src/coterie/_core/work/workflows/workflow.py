@@ -44,15 +44,15 @@ from .body import body_here
 from .calls import Coro
 from .definition import WorkflowDefinition
 from .history import Filter, find_runs, fork, terminate
-from .options import Options, check_attributes
+from .options import RunOptions, check_attributes
 from .output_log import follow_output
 from .outputs import Output, OutputItem
 from .payloads import is_verbatim
 from .queries import Query
 from .queues import Queue
-from .records import Head, Status, checked_id, path_of
+from .records import RunHead, Status, checked_id, path_of
 from .runs import Runs, Start
-from .signals import Message, Signal
+from .signals import Signal, SignalMessage
 from .status import RunStatus
 from .steps import digest
 from .updates import Update, message_of
@@ -117,12 +117,12 @@ class Handle(Synchronous, Generic[R]):
     async def result_for(self, digest: bytes) -> R:
         """Do as `result`. With a `digest`, raise `NotFound` if a run with other arguments has the id."""
         name, settled = f"result of {self.path}", self._settled
-        head = await recorded(name, settled, Head, answers=_WAITED, is_final=attrgetter("has_ended"))
+        head = await recorded(name, settled, RunHead, answers=_WAITED, is_final=attrgetter("has_ended"))
         if digest and head.digest != digest:
             raise NotFound(f"the run {self.path} has ended, and a later one has replaced its result")
         return self.workflow.result_of(head)
 
-    async def _settled(self) -> Head:
+    async def _settled(self) -> RunHead:
         runs = await self._runs()
         head = await runs.wait(self.path)
         result = head.result if is_verbatim(head.result) else await runs.payloads(self.path).read(head.result)
@@ -135,7 +135,7 @@ class Handle(Synchronous, Generic[R]):
             if await (runs := self.workflow.runs()).is_on_its_way(self.path):
                 await runs.check_access(self.workflow.name, self.path, self.id)
                 name, now = self.workflow.name, runs.clock.time()
-                due = Head(
+                due = RunHead(
                     workflow=name, id=self.id, status=Status.DUE, arguments=b"", digest=b"", created=now
                 )
                 return RunStatus.of(due)
@@ -204,7 +204,7 @@ class Handle(Synchronous, Generic[R]):
         answer = await recorded(f"answer to {name}", wait, bytes, id_, answers=_WAITED, is_final=bool)
         return update.answers.decode(answer)
 
-    def staged(self, draft: Draft, message: Message, /) -> None:
+    def staged(self, draft: Draft, message: SignalMessage, /) -> None:
         """Implement `Transaction.signal`."""
         runs, path = self.workflow.runs(), self.path
 
@@ -278,7 +278,9 @@ class Handle(Synchronous, Generic[R]):
 class Starter(Synchronous, Generic[P, R]):
     """A workflow with options: what `Workflow.options` returns. It can start any number of runs."""
 
-    def __init__(self, workflow: Workflow[P, R], options: Options, message: Message | None = None) -> None:
+    def __init__(
+        self, workflow: Workflow[P, R], options: RunOptions, message: SignalMessage | None = None
+    ) -> None:
         self.presence: Presence = workflow.presence
         self.workflow = workflow
         self.chosen = options
@@ -425,7 +427,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         latest `longest_s` after the first start. It gets the arguments of the last start. A start after it
         has begun creates another run, so each run gets its own id, which is in the handle.
         """
-        options = Options(
+        options = RunOptions(
             id="" if id is None else checked_id("a run", id),  # An empty one would start a run each time.
             after_s=after_s,
             at=at,
@@ -504,7 +506,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         check_attributes(attributes)
         runs = self.runs()
 
-        def may(head: Head) -> bool:
+        def may(head: RunHead) -> bool:
             return runs.may_access(self.name, head.id, principal_in(head.context))
 
         chosen = tuple(map(Status, statuses or Status))
@@ -520,8 +522,8 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         self,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        options: Options,
-        message: Message | None,
+        options: RunOptions,
+        message: SignalMessage | None,
         id_: str,
         *,
         awaited: bool = False,
@@ -552,7 +554,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         authorize("start", self.name, id_, lambda: self._defaults | given)
         return given
 
-    def result_of(self, head: Head) -> R:
+    def result_of(self, head: RunHead) -> R:
         """Return the result in the head of a run that has ended or is parked, or raise its error."""
         if head.status is Status.DONE:
             # The run may be one of another version.

@@ -18,7 +18,7 @@ from .calls import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
 from .loop import Stuck
 from .playback import Playback
 from .player import Player
-from .records import CANCEL, FOREVER_S, UNTIL, Cause, Detail, Head, Status, encode, past_records
+from .records import CANCEL, FOREVER_S, UNTIL, Cause, RunHead, Status, StepDetail, encode, past_records
 from .run import INTERRUPTED, Run, text_of
 from .waits import Waits
 from .workflow import Workflow
@@ -74,7 +74,7 @@ class WorkflowRun(Run, Player):
     async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
         return await self.waits.child(position, waiting)
 
-    def carry_on_cancelled(self, head: Head, version: int) -> bool:
+    def carry_on_cancelled(self, head: RunHead, version: int) -> bool:
         # A pivot that is not stored yet has lost the race, and must not commit.
         if not self._uninterruptible or self.halted or self.head.cause or self.head is not self.stored:
             return False
@@ -137,7 +137,7 @@ class WorkflowRun(Run, Player):
     async def _record_cancel(self) -> StepRecord:
         """Record at which point the body is told of the cancellation, so that each replay agrees."""
         number = self.order.number(CANCEL)
-        detail = Detail(self.runs.clock.time(), number=number, interrupted=self.head.was_parked)
+        detail = StepDetail(self.runs.clock.time(), number=number, interrupted=self.head.was_parked)
         self.add(CANCEL, record := StepRecord(CANCEL, b"", encode(detail)))
         await self.save()
         return record
@@ -214,7 +214,7 @@ class WorkflowRun(Run, Player):
                 self.head = replace(self.head, pivot=call.name)
             if not (call.is_of_a_task or call.is_transaction or call.position + UNTIL in self.records):
                 now, needs_undo = self.runs.clock.time(), call.undo is not None
-                detail = Detail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=needs_undo)
+                detail = StepDetail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=needs_undo)
                 self.add(call.position + UNTIL, StepRecord(call.name, b"", encode(detail)))
         if not self.is_alone:  # Before the calls begin: a change of the head would fail their commits.
             await self.save()

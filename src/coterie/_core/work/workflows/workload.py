@@ -1,4 +1,4 @@
-"""`Workload`: how many runs a node works on, and whether it takes more."""
+"""`RunLoad`: how many runs a node works on, and whether it takes more."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from typing import Protocol
 
 from ...errors import InvalidConfiguration
 from ...kernel import Runtime
-from ...kernel.questions import Question
+from ...kernel.node_requests import NodeRequest
 from ...kernel.telemetry.recent import RecentCount
 from ...ports.threads import SPARE_THREADS, ProgramThreads
 from ...ports.usage import Usage
 from .queues import DEFAULT, Queue, run_queues_of, served_as
-from .records import ASIDE, CANCELLED, Head
+from .records import ASIDE, CANCELLED, RunHead
 
-__all__ = ["ASYNC", "MAX_RUNS", "PACE", "THREADS", "WORKERS", "Workload", "pool_for"]
+__all__ = ["ASYNC", "MAX_RUNS", "PACE", "THREADS", "WORKERS", "RunLoad", "pool_for"]
 
 MAX_RUNS = 20_000
 """How many runs a node works on. Others wait for a node that has room."""
@@ -27,8 +27,8 @@ MAX_ASYNC_TASKS = 100
 """How many `async` tasks without a queue run on a node. A backlog would otherwise begin all at once."""
 ASYNC, THREADS, WORKERS = "~async", "~threads", "~workers"
 """The pools of a node that a task may need a slot in. No queue has such a name."""
-PACE = Question[list[str], list[tuple[float, float]]]("queues.pace")
-"""See `Workload.pace`."""
+PACE = NodeRequest[list[str], list[tuple[float, float]]]("queues.pace")
+"""See `RunLoad.pace`."""
 _RATE_S = 30.0
 _MAX_LINGERING = 32
 """Each of them has a watch, and thousands of those would keep any engine busy."""
@@ -44,7 +44,7 @@ def pool_for(workflow: _Definition, queue: str) -> str:
     return "" if queue and workflow.pool == ASYNC else workflow.pool
 
 
-class Workload:
+class RunLoad:
     """The load of a node that works on `runs`."""
 
     def __init__(self, runs: Sized, runtime: Runtime, workflows: Mapping[str, _Definition]) -> None:
@@ -101,7 +101,7 @@ class Workload:
         return (((queue := self._queues.get(name)) and queue.per_node) or math.inf) - self._used[name]
 
     def room_in(self, ready_queue: str) -> float:
-        """Return how many runs the node would take from a `Head.ready_queue` now."""
+        """Return how many runs the node would take from a `RunHead.ready_queue` now."""
         queue, tilde, _ = ready_queue.partition("~")
         if ready_queue.startswith(ASIDE):
             room = math.inf if ready_queue[1:] in self._workflows else 0
@@ -113,14 +113,14 @@ class Workload:
             room = self.free(queue) if queue in self._queues else 0
         return 0 if self.leaving else min(room, MAX_RUNS - len(self._runs))
 
-    def fits(self, head: Head, besides: Sequence[Head] = ()) -> bool:
+    def fits(self, head: RunHead, besides: Sequence[RunHead] = ()) -> bool:
         """Return whether a run has room, even if the node takes those `besides` it."""
         for name in self.needs(head):
             if self.free(name) <= (sum(name in self.needs(each) for each in besides) if besides else 0):
                 return False
         return self.has_room
 
-    def needs(self, head: Head) -> tuple[str, ...]:
+    def needs(self, head: RunHead) -> tuple[str, ...]:
         """Return the pool and the queue in which a run takes up room."""
         if head.cause is not None:  # It only has to be undone.
             return ()
@@ -130,7 +130,7 @@ class Workload:
             return (pool,) if pool else ()
         return (pool, head.queue) if pool else (head.queue,)
 
-    def pool_of(self, head: Head) -> str:
+    def pool_of(self, head: RunHead) -> str:
         """Return the pool that a run needs here, if any. Its starter may have had another version."""
         return pool_for(self._workflows[head.workflow], head.queue)
 
@@ -158,7 +158,7 @@ class Workload:
         now = self._time()
         return [(now - self._moved.get(name, self._began), self._begun[name].per_s(now)) for name in names]
 
-    async def rest(self, head: Head, pause: Awaitable[None]) -> None:
+    async def rest(self, head: RunHead, pause: Awaitable[None]) -> None:
         """Let others have a task's slot in its pool during a pause, and wait for a slot afterwards."""
         if not (pool := self.pool_of(head)) or head.cause is not None:
             await pause
@@ -175,7 +175,7 @@ class Workload:
                 self._used[pool] += 1
 
     @contextmanager
-    def lending(self, head: Head) -> Generator[None, None, None]:
+    def lending(self, head: RunHead) -> Generator[None, None, None]:
         """Let others have the slot of an `async` task while it waits for a run, which may need that slot."""
         if ASYNC not in self.needs(head):
             yield

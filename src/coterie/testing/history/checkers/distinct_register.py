@@ -16,13 +16,13 @@ from operator import attrgetter
 from ..operations import Interval, show
 from ..verdict import Verdict, passed, violated
 from .common import PLAIN, freeze, shrink, unwritten
-from .register_operations import READS, SWAPS, Register, swap_values, value_units, written
+from .register_operations import READS, SWAPS, RegisterOperations, swap_values, value_units, written
 from .zones import conflict
 
 __all__ = ["decide_distinct"]
 
 
-def decide_distinct(group: Sequence[Interval], register: Register) -> Verdict:
+def decide_distinct(group: Sequence[Interval], register: RegisterOperations) -> Verdict:
     """Decide the operations of one key, gathered in `register`, in which no value is repeated."""
     blocks = _Blocks(register)
     verdict = blocks.build()
@@ -40,7 +40,7 @@ def decide_distinct(group: Sequence[Interval], register: Register) -> Verdict:
 class _Blocks:
     """`first_end` and `last_start` of each value that was seen or certainly written."""
 
-    def __init__(self, register: Register) -> None:
+    def __init__(self, register: RegisterOperations) -> None:
         self.register = register
         self.first: dict[Hashable, int] = {}
         self.last: dict[Hashable, int] = {}
@@ -206,7 +206,7 @@ _Clash = tuple[list[Interval], list[Interval]]
 
 def _clash(group: Sequence[Interval], initial: Hashable) -> _Clash | None:
     """Return the trimmed operations of two blocks that cannot be ordered, or None if there are no such."""
-    blocks = _Blocks(Register.gather(group, initial))
+    blocks = _Blocks(RegisterOperations.gather(group, initial))
     if blocks.build() is not None or blocks.join_swaps() is not None:
         return None
     found = conflict(blocks.zones())
@@ -226,7 +226,7 @@ def _explain(clash: _Clash, initial: Hashable, anomaly: str) -> Verdict:
     return violated(anomaly, sentence, witness)
 
 
-def _future(register: Register, value: Hashable, writer: Interval) -> Verdict:
+def _future(register: RegisterOperations, value: Hashable, writer: Interval) -> Verdict:
     read = next(r for r in register.reads if r.end < writer.start and freeze(r.result) == value)
     sentence = f"{read} ended before {writer}, the only write of that value, began"
     return violated("future-read", sentence, [read, writer])

@@ -11,7 +11,15 @@ from ..operations import NEVER, Interval
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, per_key, shrink, these, unwritten
 from .distinct_register import decide_distinct
-from .register_operations import READS, SWAPS, Register, swap_values, value_units, was_refused, written
+from .register_operations import (
+    READS,
+    SWAPS,
+    RegisterOperations,
+    swap_values,
+    value_units,
+    was_refused,
+    written,
+)
 from .search import REJECT, Budget, search, shortest_prefix, until
 
 __all__ = ["check_map", "check_register"]
@@ -54,7 +62,7 @@ def _decide(group: list[Interval], initial: Hashable, budget: Budget) -> Verdict
         verdict = _decide(failures, initial, budget)
         if not verdict.ok:
             return verdict
-    register = Register.gather(group, initial)
+    register = RegisterOperations.gather(group, initial)
     if not register.repeated and not refused:
         return decide_distinct(group, register)
     present = _relevant(group)
@@ -112,7 +120,7 @@ def _reads(op: Interval) -> bool:
     return op.f in READS or was_refused(op)
 
 
-def _explain(group: list[Interval], register: Register) -> Verdict:
+def _explain(group: list[Interval], register: RegisterOperations) -> Verdict:
     initial = register.initial
     values = set(register.writers)
     for read in register.reads:

@@ -13,7 +13,7 @@ __all__ = [
     "READS",
     "SWAPS",
     "WRITES",
-    "Register",
+    "RegisterOperations",
     "swap_values",
     "value_units",
     "was_refused",
@@ -31,7 +31,7 @@ _EXPECTED = (
 
 
 @dataclass(slots=True)
-class Register:
+class RegisterOperations:
     """The operations of one register that may have had an effect, sorted by what they do."""
 
     initial: Hashable
@@ -46,7 +46,7 @@ class Register:
     """Whether a value is written twice, so that a read does not tell which write it saw."""
 
     @classmethod
-    def gather(cls, group: Iterable[Interval], initial: Hashable) -> Register:
+    def gather(cls, group: Iterable[Interval], initial: Hashable) -> RegisterOperations:
         """Sort the operations of one key. Raises `InvalidArgument` for any other operation."""
         register = cls(initial, {initial: None})
         reads, writers = register.reads, register.writers

@@ -7,14 +7,16 @@ from collections.abc import Mapping
 from coterie._core.node import App
 from coterie.actors.spec import ActorSpec
 
-from ..program import ActorType, Support
+from ..program import DeclaredActor, Support
 
 __all__ = ["SUPPORT"]
 
 
 class _Actors(Support):
-    def actors(self, app: App) -> Mapping[str, ActorType]:
-        return {name: ActorType(each.cls, each.repeatable) for name, each in app.declared(ActorSpec).items()}
+    def actors(self, app: App) -> Mapping[str, DeclaredActor]:
+        return {
+            name: DeclaredActor(each.cls, each.repeatable) for name, each in app.declared(ActorSpec).items()
+        }
 
 
 SUPPORT = _Actors()

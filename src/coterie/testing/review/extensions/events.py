@@ -10,8 +10,8 @@ from coterie._core.node import App
 from coterie._core.state.strong import Transaction
 from coterie.events import Subscription, Topic, View
 
-from ..changes import Change, Verdict, changes_of_type
-from ..program import DeclaredPart, Part, Program, Support
+from ..changes import Compatibility, DeclarationChange, changes_of_type
+from ..program import DeclaredPart, Part, ReviewedProgram, Support
 
 __all__ = ["SUPPORT"]
 
@@ -19,7 +19,7 @@ __all__ = ["SUPPORT"]
 class _Events(Support):
     batches: Sequence[tuple[type, str, str]] = ((Topic, "publish", "publish_many"),)
 
-    def parts(self, program: Program) -> Iterator[DeclaredPart]:
+    def parts(self, program: ReviewedProgram) -> Iterator[DeclaredPart]:
         for name, group in program.app.declared(Subscription).items():
             given = (None, Transaction) if group.transaction else ()
             yield Part("handler", name, group.timeout_s, group.repeatable), group.handler, given
@@ -27,43 +27,51 @@ class _Events(Support):
     def has_topics(self, app: App) -> bool:
         return bool(app.declared(Topic))
 
-    def changes(self, old: App, new: App) -> Iterable[Change]:
+    def changes(self, old: App, new: App) -> Iterable[DeclarationChange]:
         return [*_topics(old, new), *_groups(old, new), *_views(old, new)]
 
 
-def _topics(old: App, new: App) -> Iterator[Change]:
+def _topics(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in old.declared(Topic).keys() - new.declared(Topic).keys():
         reason = "old nodes may still publish to it: first release a version that does not, then remove it"
-        yield Change(Verdict.TWO_STEPS, f"the topic {name!r}", reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, f"the topic {name!r}", reason)
     for name in new.declared(Topic).keys() - old.declared(Topic).keys():
-        yield Change(Verdict.COMPATIBLE, f"the topic {name!r}", "it is new: only new nodes handle its events")
+        yield DeclarationChange(
+            Compatibility.COMPATIBLE, f"the topic {name!r}", "it is new: only new nodes handle its events"
+        )
     for name in old.declared(Topic).keys() & new.declared(Topic).keys():
         yield from _topic(f"the topic {name!r}", old.declared(Topic)[name], new.declared(Topic)[name])
 
 
-def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Change]:
+def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationChange]:
     yield from changes_of_type(what, old.codec.info, new.codec.info, "; old handlers do not see new fields")
     before, after = urlsplit(old.at), urlsplit(new.at)
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
         reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"
-        yield Change(Verdict.BREAKS, what, reason)
+        yield DeclarationChange(Compatibility.BREAKS, what, reason)
     elif old.declared_partitions != new.declared_partitions and not new.at:
         most = max(old.declared_partitions, new.declared_partitions)
-        yield Change(Verdict.COMPATIBLE, what, f"it will have {most} partitions: their number can only grow")
+        yield DeclarationChange(
+            Compatibility.COMPATIBLE, what, f"it will have {most} partitions: their number can only grow"
+        )
     elif old.at != new.at:
-        yield Change(Verdict.COMPATIBLE, what, "its URL has changed: it must lead to the same brokers")
+        yield DeclarationChange(
+            Compatibility.COMPATIBLE, what, "its URL has changed: it must lead to the same brokers"
+        )
     if (was := type(old.format).__name__) != type(new.format).__name__:
-        yield Change(Verdict.BREAKS, what, f"its stored events have the format {was}: declare a new topic")
+        yield DeclarationChange(
+            Compatibility.BREAKS, what, f"its stored events have the format {was}: declare a new topic"
+        )
     if old.has_keys != new.has_keys:
         reason = "only one version gives its events keys: those of the other are handled in any order"
-        yield Change(Verdict.COMPATIBLE, what, reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
     if old.retention_s != new.retention_s:
         shorter_s = min(old.retention_s, new.retention_s)
         reason = f"its retention has changed: events older than {shorter_s:g} s may be deleted at once"
-        yield Change(Verdict.COMPATIBLE, what, reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
 
 
-def _groups(old: App, new: App) -> Iterator[Change]:
+def _groups(old: App, new: App) -> Iterator[DeclarationChange]:
     of_views = {
         each.name for app in (old, new) for view in app.declared(View).values() for each in view.subscriptions
     }
@@ -79,23 +87,29 @@ def _groups(old: App, new: App) -> Iterator[Change]:
             reason = "another start does not move a group that has run: use `coterie topics replay`"
         else:
             continue
-        yield Change(Verdict.COMPATIBLE, f"the group {name!r}", reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, f"the group {name!r}", reason)
 
 
-def _views(old: App, new: App) -> Iterator[Change]:
+def _views(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in old.declared(View).keys() & new.declared(View).keys():
         before, after, what = old.declared(View)[name], new.declared(View)[name], f"the view {name!r}"
         read, reads = ([each.topic.name for each in view.subscriptions] for view in (before, after))
         was, now = (each.operator.window and each.operator.window.shape for each in (before, after))
         if read != reads:
-            yield Change(Verdict.BREAKS, what, "it reads other topics: declare a new view next to it")
+            yield DeclarationChange(
+                Compatibility.BREAKS, what, "it reads other topics: declare a new view next to it"
+            )
         elif before.operator.kind != after.operator.kind:
-            yield Change(Verdict.BREAKS, what, f"it was {before.operator.kind}: give it another name")
+            yield DeclarationChange(
+                Compatibility.BREAKS, what, f"it was {before.operator.kind}: give it another name"
+            )
         elif before.version != after.version:
             reason = f"version {after.version} is rebuilt, and refuses to start if it lacks events for that"
-            yield Change(Verdict.COMPATIBLE, what, reason)
+            yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
         elif was != now:
-            yield Change(Verdict.BREAKS, what, "its state is for another window: raise its version")
+            yield DeclarationChange(
+                Compatibility.BREAKS, what, "its state is for another window: raise its version"
+            )
 
 
 SUPPORT = _Events()

@@ -9,7 +9,7 @@ from coterie._core.state.strong import StrongMap
 from coterie.replicated import LargeMap, MergedMap
 from coterie.replicated.crdt.shapes import mismatch, shape_of
 
-from ..changes import Change, Verdict, changes_of_type
+from ..changes import Compatibility, DeclarationChange, changes_of_type
 from ..program import Support
 
 __all__ = ["SUPPORT"]
@@ -20,18 +20,24 @@ class _Replicated(Support):
         merged = {name: each.consistency for name, each in app.declared(MergedMap).items()}
         return merged | dict.fromkeys(app.declared(LargeMap), "large")
 
-    def changes(self, old: App, new: App) -> Iterator[Change]:
+    def changes(self, old: App, new: App) -> Iterator[DeclarationChange]:
         before, after = ({**app.declared(MergedMap), **app.declared(LargeMap)} for app in (old, new))
         for name in (before.keys() & new.declared(StrongMap).keys()) | (
             after.keys() & old.declared(StrongMap).keys()
         ):
-            yield Change(Verdict.BREAKS, f"the map {name!r}", "its consistency has changed: use a new name")
+            yield DeclarationChange(
+                Compatibility.BREAKS, f"the map {name!r}", "its consistency has changed: use a new name"
+            )
         for name in before.keys() & after.keys():
             what, a, b = f"the map {name!r}", before[name], after[name]
             if a.log != b.log or type(a) is not type(b):
-                yield Change(Verdict.BREAKS, what, "its consistency has changed: use a new name")
+                yield DeclarationChange(
+                    Compatibility.BREAKS, what, "its consistency has changed: use a new name"
+                )
             elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
-                yield Change(Verdict.BREAKS, what, f"new nodes will not start on its data: {reason}")
+                yield DeclarationChange(
+                    Compatibility.BREAKS, what, f"new nodes will not start on its data: {reason}"
+                )
             else:
                 for path in sorted(a.kind.codecs.keys() & b.kind.codecs.keys()):
                     yield from changes_of_type(what, a.kind.codecs[path].info, b.kind.codecs[path].info)

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from coterie import Retry
 from coterie.services.resilience import Guard, Policy
 
-from ..findings import Finding
-from ..program import Part, Place, Program, Use, catches_outages, place_of
+from ..findings import DesignFinding
+from ..program import Part, Place, ReviewedProgram, Use, catches_outages, place_of
 
 __all__ = ["attempts_of", "multiplied_retries"]
 
@@ -30,13 +30,13 @@ class _Level(NamedTuple):
     """Whether the program has asked for it."""
 
 
-def multiplied_retries(program: Program) -> Iterator[Finding]:
+def multiplied_retries(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield the end of each chain that has two levels of retries."""
     worst = _worst_chains(program)
     for place, levels in worst.items():
         if not any(len(other) > len(levels) and other[: len(levels)] == levels for other in worst.values()):
             shown = " x ".join(f"{each.attempts} by {each.what}" for each in levels)
-            yield Finding(
+            yield DesignFinding(
                 "multiplied-retries",
                 place,
                 f"retries multiply to as many as {_product(levels)} attempts: {shown}",
@@ -45,7 +45,7 @@ def multiplied_retries(program: Program) -> Iterator[Finding]:
             )
 
 
-def _worst_chains(program: Program) -> dict[Place, list[_Level]]:
+def _worst_chains(program: ReviewedProgram) -> dict[Place, list[_Level]]:
     """Follow the calls from each part, and return the levels above those that are multiplied."""
     above = {part: _of_callers(part) for part in program.parts}
     worst: dict[Place, list[_Level]] = {}

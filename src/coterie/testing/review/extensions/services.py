@@ -17,21 +17,21 @@ from coterie.services.methods import method_of
 from coterie.services.policies import policy_of
 from coterie.services.spec import MethodSpec, ParameterSpec
 
-from ..changes import Change, Verdict, changes_of_type
-from ..findings import Finding
-from ..program import Callee, DeclaredPart, Part, Program, Support
-from ..source import Instance, library_of
+from ..changes import Compatibility, DeclarationChange, changes_of_type
+from ..findings import DesignFinding
+from ..program import Callee, DeclaredPart, Part, ReviewedProgram, Support
+from ..source import SelfPlaceholder, library_of
 from .retries import attempts_of, multiplied_retries
 
 __all__ = ["SUPPORT"]
 
 
 class _Services(Support):
-    def parts(self, program: Program) -> Iterator[DeclaredPart]:
+    def parts(self, program: ReviewedProgram) -> Iterator[DeclaredPart]:
         catalog = services_of(program.app)
         for service in catalog.services.values():
             actor = program.actors.get(service.name)
-            instance = Instance((actor or service).cls)
+            instance = SelfPlaceholder((actor or service).cls)
             for name, method in service.methods.items():
                 policy = policy_of(service, method, client=None, app=catalog.policy)
                 timeout_s = None if method.streaming else policy.timeout_s
@@ -40,7 +40,7 @@ class _Services(Support):
                 part = Part(kind, method.target, timeout_s, is_repeatable, method, attempts_of(policy))
                 yield part, method_of(instance.cls, name), (instance,)
 
-    def callee(self, program: Program, target: object) -> Callee | None:
+    def callee(self, program: ReviewedProgram, target: object) -> Callee | None:
         if not isinstance(target, MethodType) or library_of(target) != "coterie":
             return None
         catalog, tuned = services_of(program.app), None
@@ -66,30 +66,32 @@ class _Services(Support):
             has_fallback=falls_back(target),
         )
 
-    def findings(self, program: Program) -> Iterable[Finding]:
+    def findings(self, program: ReviewedProgram) -> Iterable[DesignFinding]:
         return multiplied_retries(program)
 
-    def changes(self, old: App, new: App) -> Iterable[Change]:
+    def changes(self, old: App, new: App) -> Iterable[DeclarationChange]:
         return [*_services(old, new), *_exports(old, new)]
 
 
-def _services(old: App, new: App) -> Iterator[Change]:
+def _services(old: App, new: App) -> Iterator[DeclarationChange]:
     before, after = _methods(old), _methods(new)
     for name in before.keys() - after.keys():
         reason = "old callers still need it: first release a version that does not call it, then remove it"
-        yield Change(Verdict.TWO_STEPS, name, reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, name, reason)
     for name in after.keys() - before.keys():
-        yield Change(Verdict.COMPATIBLE, name, "it is new: calls go to the nodes that have it")
+        yield DeclarationChange(
+            Compatibility.COMPATIBLE, name, "it is new: calls go to the nodes that have it"
+        )
     for name in before.keys() & after.keys():
         yield from _method(before[name], after[name])
 
 
-def _exports(old: App, new: App) -> Iterator[Change]:
+def _exports(old: App, new: App) -> Iterator[DeclarationChange]:
     for name, export in old.declared(Export).items():
         for version in export.versions:
             if not new.declared(Export).get(name, Export(name, ())).satisfies(version):
                 reason = "other apps may still ask for it: export it until all of them have moved on"
-                yield Change(Verdict.TWO_STEPS, f"the export {name} {version}", reason)
+                yield DeclarationChange(Compatibility.TWO_STEPS, f"the export {name} {version}", reason)
 
 
 def _methods(app: App) -> dict[str, MethodSpec]:
@@ -100,10 +102,10 @@ def _methods(app: App) -> dict[str, MethodSpec]:
     }
 
 
-def _method(old: MethodSpec, new: MethodSpec) -> Iterator[Change]:
+def _method(old: MethodSpec, new: MethodSpec) -> Iterator[DeclarationChange]:
     if old.streaming != new.streaming:
         reason = "it returns a stream in one version only: give the new method another name"
-        yield Change(Verdict.TWO_STEPS, new.target, reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, new.target, reason)
         return
     before, after = ({each.name: each for each in method.parameters} for method in (old, new))
     for name in before.keys() | after.keys():
@@ -117,23 +119,23 @@ def _method(old: MethodSpec, new: MethodSpec) -> Iterator[Change]:
 
 def _parameter(
     method: MethodSpec, name: str, old: ParameterSpec | None, new: ParameterSpec | None
-) -> Iterator[Change]:
+) -> Iterator[DeclarationChange]:
     what = f"{method.target}({name})"
     if new is None:
         reason = "old callers may still give it: first release a version that does not, then remove it"
-        yield Change(Verdict.TWO_STEPS, what, reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     elif old is None and new.required:
         reason = "old callers do not give it: first release it with a default, then remove the default"
-        yield Change(Verdict.TWO_STEPS, what, reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     elif old is None:
         reason = "it is new: calls that give it go to the nodes that know it"
-        yield Change(Verdict.COMPATIBLE, what, reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
     elif new.required and not old.required:
         reason = "old callers may leave it out: first release a version that always gives it"
-        yield Change(Verdict.TWO_STEPS, what, reason)
+        yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     elif old.required != new.required or old.default != new.default:
         reason = "the default has changed: until the end of the upgrade it depends on the node that answers"
-        yield Change(Verdict.COMPATIBLE, what, reason)
+        yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
 
 
 SUPPORT = _Services()

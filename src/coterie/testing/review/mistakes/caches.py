@@ -6,11 +6,11 @@ import ast
 from collections.abc import Iterator
 
 from coterie._core.node import App
-from coterie._core.ports.guarantees import Durability, Scope
+from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.state.coordination.locks import Lockable, ReadWriteLock
 
-from ..findings import Finding
-from ..program import Place, Program, place_of
+from ..findings import DesignFinding
+from ..program import Place, ReviewedProgram, place_of
 from ..source import function_of
 
 __all__ = ["caches_that_coordinate"]
@@ -18,12 +18,12 @@ __all__ = ["caches_that_coordinate"]
 _MAKERS = (App.lock, App.read_write_lock, App.semaphore, App.election)
 
 
-def caches_that_coordinate(program: Program) -> Iterator[Finding]:
+def caches_that_coordinate(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield a finding if the program coordinates on such an engine."""
     store = program.store
-    forgets = store and store.scope is Scope.NETWORK and store.durability is Durability.NONE
+    forgets = store and store.scope is SharingScope.NETWORK and store.durability is Durability.NONE
     if store and forgets and (places := sorted(_coordination(program))):
-        yield Finding(
+        yield DesignFinding(
             "cache-as-coordinator",
             places[0],
             f"{store.engine} is set up as a cache, and may forget locks and leaders; "
@@ -33,7 +33,7 @@ def caches_that_coordinate(program: Program) -> Iterator[Finding]:
         )
 
 
-def _coordination(program: Program) -> Iterator[Place]:
+def _coordination(program: ReviewedProgram) -> Iterator[Place]:
     for part in program.parts:
         for code in part.codes:
             if part.kind == "leader" and code is part.codes[0]:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ..findings import Finding
-from ..program import Part, Program
+from ..findings import DesignFinding
+from ..program import Part, ReviewedProgram
 
 __all__ = ["long_chains"]
 
 _MAX_SERVICES = 3
 
 
-def long_chains(program: Program) -> Iterator[Finding]:
+def long_chains(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield the call that leads to a fourth service, if no call on the way there has a fallback."""
 
-    def follow(part: Part, services: tuple[str, ...]) -> Iterator[Finding]:
+    def follow(part: Part, services: tuple[str, ...]) -> Iterator[DesignFinding]:
         for use in part.uses:
             if not (callee := use.callee) or callee.has_fallback or callee.runs == "actor":
                 continue
@@ -25,7 +25,7 @@ def long_chains(program: Program) -> Iterator[Finding]:
             if len(chain) > _MAX_SERVICES:
                 problem = f"a call waits for {' -> '.join(chain)}, so it fails if any of them is down or slow"
                 remedy = "merge services, publish an event in place of a call, or declare a fallback"
-                yield Finding("call-chain", use.place, problem, remedy)
+                yield DesignFinding("call-chain", use.place, problem, remedy)
             elif called := program.methods.get(callee.method.target):
                 yield from follow(called, chain)
 

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
-from ..findings import Finding
-from ..program import Place, Program
+from ..findings import DesignFinding
+from ..program import Place, ReviewedProgram
 
 __all__ = ["circles"]
 
 
-def circles(program: Program) -> Iterator[Finding]:
+def circles(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield a finding for each call that has to go before no circle is left."""
     calls: dict[str, dict[str, Place]] = {}
     for part, use, callee in program.calls("method"):
@@ -21,7 +21,7 @@ def circles(program: Program) -> Iterator[Finding]:
     while circle := _circle(calls):
         places = {pair: calls[pair[0]][pair[1]] for pair in pairwise(circle)}
         caller, called = max(places, key=places.__getitem__)
-        yield Finding(
+        yield DesignFinding(
             "circle",
             calls[caller].pop(called),
             f"services call each other in a circle, so none can be deployed alone: {' -> '.join(circle)}",

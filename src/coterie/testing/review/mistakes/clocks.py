@@ -8,8 +8,8 @@ import secrets
 from collections.abc import Iterator
 from random import Random
 
-from ..findings import Finding
-from ..program import Program
+from ..findings import DesignFinding
+from ..program import ReviewedProgram
 from ..source import Code, library_of
 
 __all__ = ["clocks_in_workflows", "is_unique", "is_wall_clock"]
@@ -26,19 +26,19 @@ _UNIQUE = {
 }
 
 
-def clocks_in_workflows(program: Program) -> Iterator[Finding]:
+def clocks_in_workflows(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each such call, unless its value is only logged; and each call of a service outside of a step."""
     for part, use in program.uses("workflow"):
         if use.callee:
             problem = f"the body of {part} calls {use.callee.method.target} directly, which parks the run"
             remedy = f"use step({ast.unparse(use.function)}, ...)"
-            yield Finding("unrepeatable-workflow", use.place, problem, remedy)
+            yield DesignFinding("unrepeatable-workflow", use.place, problem, remedy)
         is_clock = _is_among(use.target, _CLOCKS)
         is_random = isinstance(use.handle, Random) or use.target is secrets.randbelow
         if not (is_clock or is_random or is_unique(use.target)):
             continue
         if not any(_is_only_logged(each.code, each.call) for each in use.chain()):
-            yield Finding(
+            yield DesignFinding(
                 "unrepeatable-workflow",
                 use.place,
                 f"the body of {part} calls {ast.unparse(use.function)}(), and a replay gets another value",

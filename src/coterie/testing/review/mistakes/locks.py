@@ -10,8 +10,8 @@ from coterie._core.node import App
 from coterie._core.state.coordination.locks import Lockable
 from coterie._core.state.strong import StrongMap
 
-from ..findings import Finding
-from ..program import Part, Program, Use, place_of
+from ..findings import DesignFinding
+from ..program import Part, ReviewedProgram, Use, place_of
 from ..source import Code, function_of
 
 __all__ = ["is_lock", "needless_locks", "shared_bottlenecks"]
@@ -25,7 +25,7 @@ def is_lock(code: Code, node: ast.AST) -> bool:
     return any(isinstance(each, Lockable) or function_of(each) is App.lock for each in values)
 
 
-def needless_locks(program: Program) -> Iterator[Finding]:
+def needless_locks(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each lock around one operation of a strong map, unless a lock holds more than that elsewhere."""
     held: defaultdict[tuple[Code, ast.AST], list[Use]] = defaultdict(list)
     for _, use in program.uses():
@@ -40,10 +40,10 @@ def needless_locks(program: Program) -> Iterator[Finding]:
         if is_single and not any(isinstance(each, ast.For | ast.While) for each in ast.walk(lock)):
             problem = f"a lock protects only {ast.unparse(use.function)}, which is atomic by itself"
             remedy = "remove the lock: it costs two commits, and makes callers wait for each other"
-            yield Finding("needless-lock", place_of(code, lock), problem, remedy)
+            yield DesignFinding("needless-lock", place_of(code, lock), problem, remedy)
 
 
-def shared_bottlenecks(program: Program) -> Iterator[Finding]:
+def shared_bottlenecks(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each lock or actor with a fixed name that several methods need, whatever their arguments."""
     users: defaultdict[str, dict[Part, Use]] = defaultdict(dict)
     for part, use in program.uses("method"):
@@ -57,4 +57,4 @@ def shared_bottlenecks(program: Program) -> Iterator[Finding]:
             places = tuple(use.place for use in uses.values())
             problem = f"all calls of {' and '.join(map(str, uses))} wait for {what}, and stop while it hangs"
             remedy = "name it after what the call works on, such as the customer or the article"
-            yield Finding("shared-bottleneck", places[0], problem, remedy, places)
+            yield DesignFinding("shared-bottleneck", places[0], problem, remedy, places)

@@ -8,8 +8,8 @@ from enum import EnumType
 
 from coterie._core.state.strong import StrongMap
 
-from ..findings import Finding
-from ..program import Program, Use
+from ..findings import DesignFinding
+from ..program import ReviewedProgram, Use
 from ..source import Code, names_in
 
 __all__ = ["calls_in_loops"]
@@ -18,7 +18,7 @@ _COLLECTIONS = (dict, list, tuple, set, frozenset, range, str, EnumType)
 _BATCHES = ((StrongMap, "get", "get_many"), (StrongMap, "put", "put_many"))
 
 
-def calls_in_loops(program: Program) -> Iterator[Finding]:
+def calls_in_loops(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each loop that waits for a call per item, unless the order of the calls seems to matter."""
     batches = (*_BATCHES, *(each for support in program.supports for each in support.batches))
     for part, use in program.uses():
@@ -39,7 +39,7 @@ def calls_in_loops(program: Program) -> Iterator[Finding]:
                 break
             if _is_made_for_each_item(each):
                 problem = f"{part} calls {what} for each item, and waits for one call after the other"
-                yield Finding("call-in-loop", each.place, problem, remedy, (use.place,))
+                yield DesignFinding("call-in-loop", each.place, problem, remedy, (use.place,))
                 break
 
 

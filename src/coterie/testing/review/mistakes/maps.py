@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 from coterie._core.state.strong import StrongMap
 
-from ..findings import Finding
-from ..program import Program, Use
+from ..findings import DesignFinding
+from ..program import ReviewedProgram, Use
 from ..source import Code, is_installed, names_in, tree_of
 from .clocks import is_unique
 
@@ -22,7 +22,7 @@ __all__ = ["maps_that_only_grow"]
 _READS = {"get", "get_many", "get_item", "scan", "watch"}
 
 
-def maps_that_only_grow(program: Program) -> Iterator[Finding]:
+def maps_that_only_grow(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each map whose writes all add to a value, or all add a new key that nobody looks up."""
     for name, mapping in program.app.declared(StrongMap).items():
         uses = [use for _, use in program.uses() if use.handle is mapping]
@@ -45,7 +45,7 @@ def maps_that_only_grow(program: Program) -> Iterator[Finding]:
         if not does_more and not _has_other_uses(mapping, writes, harmless):
             places = tuple(each.place for each in writes)
             told = f"the strong map {name} is only ever added to: {problem}"
-            yield Finding("only-added-to", places[0], told, remedy, places)
+            yield DesignFinding("only-added-to", places[0], told, remedy, places)
 
 
 def _adds_to_a_value(use: Use) -> bool:

@@ -10,9 +10,9 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from typing import Literal, NamedTuple, get_args
 
-from ..findings import Finding
-from ..program import Part, Place, Program, place_of
-from ..source import Code, Instance
+from ..findings import DesignFinding
+from ..program import Part, Place, ReviewedProgram, place_of
+from ..source import Code, SelfPlaceholder
 
 __all__ = ["state_in_memory"]
 
@@ -31,7 +31,7 @@ class _Access(NamedTuple):
     name: str
 
 
-def state_in_memory(program: Program) -> Iterator[Finding]:
+def state_in_memory(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each attribute of a service, and each global, that one call changes and a later one reads."""
     variables: dict[object, list[_Access]] = defaultdict(list)
     for part in program.parts:
@@ -46,7 +46,7 @@ def state_in_memory(program: Program) -> Iterator[Finding]:
         writes = [each for each in accesses if each.how != "reads" and each.part not in tidy]
         reader = next((a.part for a in accesses if a.how == "reads" and a.part not in parts["sets"]), None)
         if writes and reader:
-            yield Finding(
+            yield DesignFinding(
                 "state-in-memory",
                 writes[0].place,
                 f"{writes[0].part} keeps state in {writes[0].name}, and {reader} reads it; "
@@ -60,7 +60,7 @@ def _variable(part: Part, code: Code, node: ast.AST) -> tuple[object, bool] | No
     """Return what identifies the variable that a node names, and whether it is one of Python's containers."""
     match node:
         case ast.Attribute(value=ast.Name() as owner, attr=name) if part.kind == "method":
-            if isinstance(instance := code.value_of(owner), Instance):
+            if isinstance(instance := code.value_of(owner), SelfPlaceholder):
                 values = (instance.attribute(name), *instance.assigned(name))
                 return (instance.cls, name), any(map(_is_container, values))
         case ast.Name(id=name) if not code.is_local(name):

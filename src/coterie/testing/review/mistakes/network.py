@@ -6,8 +6,8 @@ import ast
 import itertools
 from collections.abc import Iterator
 
-from ..findings import Finding
-from ..program import Program, Use, catches_outages, place_of
+from ..findings import DesignFinding
+from ..program import ReviewedProgram, Use, catches_outages, place_of
 from ..source import Code, library_of
 
 __all__ = ["calls_without_timeouts", "retry_loops"]
@@ -21,7 +21,7 @@ _WAIT_FOREVER = {
 _MANY_ATTEMPTS = 10
 
 
-def calls_without_timeouts(program: Program) -> Iterator[Finding]:
+def calls_without_timeouts(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each call of such a function without a timeout. Calls of services have one by default."""
     for part, use in program.uses():
         if getattr(use.target, "__name__", "") not in _WAIT_FOREVER.get(library_of(use.target), ()):
@@ -31,17 +31,17 @@ def calls_without_timeouts(program: Program) -> Iterator[Finding]:
         )
         if not is_limited and use.function is use.call.func:
             problem = f"{part} calls {ast.unparse(use.function)} without a timeout, and so may wait for ever"
-            yield Finding("no-timeout", use.place, problem, "pass timeout=")
+            yield DesignFinding("no-timeout", use.place, problem, "pass timeout=")
 
 
-def retry_loops(program: Program) -> Iterator[Finding]:
+def retry_loops(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each loop that catches the failure of a call, and repeats it many times without a pause."""
     for part, use in program.uses():
         for inner, loop in itertools.pairwise(use.around):
             if isinstance(inner, ast.Try) and _is_long(use.code, loop) and _repeats(use, inner, loop):
                 problem = f"{part} repeats {ast.unparse(use.function)} at once, which worsens an outage"
                 remedy = "leave retries to a Policy or a Guard, which have a backoff and a budget"
-                yield Finding("retry-storm", place_of(use.code, loop), problem, remedy, (use.place,))
+                yield DesignFinding("retry-storm", place_of(use.code, loop), problem, remedy, (use.place,))
 
 
 def _is_long(code: Code, loop: ast.AST) -> bool:

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 from coterie._core.state.strong import StrongMap
 
-from ..findings import Finding
-from ..program import Program, Use
+from ..findings import DesignFinding
+from ..program import ReviewedProgram, Use
 from ..source import Code
 from .clocks import is_wall_clock
 from .locks import is_lock
@@ -16,7 +16,7 @@ from .locks import is_lock
 __all__ = ["reads_before_writes", "writes_by_wall_clock"]
 
 
-def reads_before_writes(program: Program) -> Iterator[Finding]:
+def reads_before_writes(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each `put` of a key whose old value the function has read, without a lock or a condition.
 
     Actors, leaders and schedules are left out, since only one of them runs at a time.
@@ -32,10 +32,10 @@ def reads_before_writes(program: Program) -> Iterator[Finding]:
             if is_same and (get.call.lineno < put.call.lineno or get.call in ast.walk(put.call)):
                 problem = f"{part} reads the key {key} and then writes it, so a write in between is lost"
                 remedy = "use update(key, function), put(..., expect=version), or a transaction"
-                yield Finding("read-then-write", put.place, problem, remedy, (get.place,))
+                yield DesignFinding("read-then-write", put.place, problem, remedy, (get.place,))
 
 
-def writes_by_wall_clock(program: Program) -> Iterator[Finding]:
+def writes_by_wall_clock(program: ReviewedProgram) -> Iterator[DesignFinding]:
     """Yield each `put` whose key is a time, or that stores a time and depends on a comparison with it."""
     for part, put in program.uses():
         if not _is_put(put) or len(put.call.args) < 2:
@@ -54,7 +54,7 @@ def writes_by_wall_clock(program: Program) -> Iterator[Finding]:
         if _has_a_time(code, key) or (is_compared and is_stored):
             problem = f"{part} orders writes by the wall clock, but the clocks of nodes differ"
             remedy = "order by the versions of a map, by the offsets of a topic, or with a Register"
-            yield Finding("wall-clock-order", put.place, problem, remedy)
+            yield DesignFinding("wall-clock-order", put.place, problem, remedy)
 
 
 def _is_put(use: Use) -> bool:

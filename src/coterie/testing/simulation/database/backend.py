@@ -1,4 +1,4 @@
-"""`Backend`: a real connection to the server of a universe. No virtual time passes while it works."""
+"""`ServerProcess`: a real connection to the server of a universe. No virtual time passes while it works."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from pathlib import Path
 from ..errors import SimulationError
 from ..host.seal import connect_own
 from .dialect import SLEEPS
-from .messages import Message, query, startup
+from .messages import PostgresMessage, query, startup
 
-__all__ = ["PATIENCE_S", "SOCKET", "Backend"]
+__all__ = ["PATIENCE_S", "SOCKET", "ServerProcess"]
 
 SOCKET = ".s.PGSQL.5432"
 PATIENCE_S = 120.0
@@ -32,7 +32,7 @@ _ENDS = {
 """For each message that is answered, the answers that may be its last."""
 
 
-class Backend:
+class ServerProcess:
     """One process of the server whose data are in `folder`."""
 
     def __init__(self, folder: Path, parameters: dict[bytes, bytes] | None = None) -> None:
@@ -47,17 +47,17 @@ class Backend:
         self._socket = connect_own(str(folder / SOCKET))
         self._unsent = self._unread = b""
         self._awaited: deque[bytes] = deque()
-        self._answers: list[Message] = []
+        self._answers: list[PostgresMessage] = []
         self._is_skipping = False
-        self._reason: Message | None = None
-        self.greeting: list[Message] = self.exchange(startup(_OWN | (parameters or {})))
+        self._reason: PostgresMessage | None = None
+        self.greeting: list[PostgresMessage] = self.exchange(startup(_OWN | (parameters or {})))
         self._clock = posix.open(folder / f"clock-{self.pid}", posix.O_WRONLY | posix.O_CREAT, 0o600)
 
     def set_clock(self, transaction_s: float, statement_s: float, now_s: float) -> None:
         """Say what time of day the functions of SQL return."""
         posix.pwrite(self._clock, b"%20.6f%20.6f%20.6f" % (transaction_s, statement_s, now_s), 0)
 
-    def send(self, request: Sequence[Message]) -> None:
+    def send(self, request: Sequence[PostgresMessage]) -> None:
         """Begin a request; `work` continues it."""
         self.is_ready = False
         self._unsent += b"".join(map(bytes, request))
@@ -71,7 +71,10 @@ class Backend:
             if self._is_skipping and self._awaited[0] != b"S":
                 self._awaited.popleft()
             elif len(self._unread) >= max(size, 5):
-                answer, self._unread = Message(self._unread[:1], self._unread[5:size]), self._unread[size:]
+                answer, self._unread = (
+                    PostgresMessage(self._unread[:1], self._unread[5:size]),
+                    self._unread[size:],
+                )
                 self._note(answer)
             elif not self._transfer():
                 return False
@@ -93,12 +96,12 @@ class Backend:
         self.is_open = bool(data)
         return True
 
-    def _note(self, answer: Message) -> None:
+    def _note(self, answer: PostgresMessage) -> None:
         kind, awaited = answer.kind, self._awaited[0]
         if kind == b"K":
             self.pid = int.from_bytes(answer.body[:4])
         elif kind == b"A":  # A notification names the real process that has sent it.
-            answer = Message(kind, bytes(4) + answer.body[4:])
+            answer = PostgresMessage(kind, bytes(4) + answer.body[4:])
         elif kind == b"Z":
             self.status, self.is_ready, self._is_skipping = answer.body, True, False
         elif kind == b"N" and answer.field(b"C") == SLEEPS:
@@ -111,12 +114,12 @@ class Backend:
         if kind in _ENDS[awaited]:
             self._awaited.popleft()
 
-    def take(self) -> list[Message]:
+    def take(self) -> list[PostgresMessage]:
         """Return the answers that have come, and forget them."""
         answers, self._answers = self._answers, []
         return answers
 
-    def exchange(self, message: Message) -> list[Message]:
+    def exchange(self, message: PostgresMessage) -> list[PostgresMessage]:
         """Return the answers to a message of the simulator's own, which waits for no lock."""
         before = self.take()
         self.send([message])
@@ -142,7 +145,7 @@ class Backend:
         self.sleeps_until = None
         posix.kill(self.pid, signal.SIGCONT)
 
-    def interrupt(self, reason: Message) -> None:
+    def interrupt(self, reason: PostgresMessage) -> None:
         """Let the statement that waits fail with an error."""
         self._reason = reason
         posix.kill(self.pid, signal.SIGINT)

@@ -17,7 +17,7 @@ from ..host.seal import bridging
 from ..loop.threads import running_thread
 from ..network.sockets import SimulatedSocket
 from .bridge import Bridge
-from .host import ADDRESS, Database
+from .host import ADDRESS, SimulatedDatabase
 
 __all__ = ["DRIVERS", "Drivers", "refuse_others"]
 
@@ -42,7 +42,7 @@ _SWEEP_S = 0.1
 class Drivers:
     """Adapts the drivers that the program has imported, until `patches` is closed."""
 
-    def __init__(self, database: Database, patches: Patches) -> None:
+    def __init__(self, database: SimulatedDatabase, patches: Patches) -> None:
         self._database = database
         self._patches = patches
         self._bridges: list[Bridge] = []

@@ -16,14 +16,14 @@ from ..errors import Refused, os_error
 from ..program.aim import Aim
 from ..program.writes import Writes
 from ..world import World
-from .backend import Backend
+from .backend import ServerProcess
 from .dialect import with_own_timeouts
-from .locks import Locks
+from .locks import LockWaits
 from .messages import read_greeting
-from .server import Server
-from .session import Session, Surroundings
+from .server import PostgresServer
+from .session import SimulatedSession, Surroundings
 
-__all__ = ["ADDRESS", "HOST", "URL", "Database"]
+__all__ = ["ADDRESS", "HOST", "URL", "SimulatedDatabase"]
 
 HOST = "db"
 ADDRESS = (HOST, 5432)
@@ -32,18 +32,18 @@ _KEEPALIVE_S = 10.0
 """How often the server looks for clients whose machine has gone. Until then they keep their locks."""
 
 
-class Database:
+class SimulatedDatabase:
     """The database of one universe. Whatever its clients call it, there is only one."""
 
-    def __init__(self, world: World, server: Server, aim: Aim, writes: Writes) -> None:
+    def __init__(self, world: World, server: PostgresServer, aim: Aim, writes: Writes) -> None:
         self.world = world
         self.server = server
         self.places: dict[object, str] = {}
         """The program's line that last sent, by the address of a socket; or last connected, by a host's."""
-        self._around = Surroundings(world, aim, writes, Locks(server.monitor), listeners=[])
-        self._sessions: dict[int, Session] = {}
+        self._around = Surroundings(world, aim, writes, LockWaits(server.monitor), listeners=[])
+        self._sessions: dict[int, SimulatedSession] = {}
         self._numbers = itertools.count(1)
-        self._spare: dict[object, list[Backend]] = {}
+        self._spare: dict[object, list[ServerProcess]] = {}
         """By their parameters. Django connects for each request, and a new backend is slow to start."""
         self._name = b""
         self._roles = server.monitor.ask("SELECT rolname FROM pg_roles WHERE rolcanlogin")
@@ -96,8 +96,8 @@ class Database:
     ) -> None:
         parameters, peer = self._parameters(given), writer.get_extra_info("peername")
         spare = self._spare.setdefault(tuple(parameters.items()), [])
-        backend = spare.pop() if spare else Backend(self.server.folder, parameters)
-        session = Session(
+        backend = spare.pop() if spare else ServerProcess(self.server.folder, parameters)
+        session = SimulatedSession(
             self._around, backend, writer, next(self._numbers), lambda: self.places.get(peer, "")
         )
         self._sessions[session.number] = session

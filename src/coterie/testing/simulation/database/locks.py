@@ -9,20 +9,20 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 from ..errors import Refused
-from .backend import PATIENCE_S, Backend
+from .backend import PATIENCE_S, ServerProcess
 from .messages import error
 
-__all__ = ["Locks"]
+__all__ = ["LockWaits"]
 
 
-class Locks:
+class LockWaits:
     """The backends that are stopped since they wait for a lock. `monitor` asks the server about them."""
 
-    def __init__(self, monitor: Backend) -> None:
+    def __init__(self, monitor: ServerProcess) -> None:
         self._monitor = monitor
         self._waiting: dict[int, asyncio.Event] = {}
 
-    def drive(self, backend: Backend) -> bool:
+    def drive(self, backend: ServerProcess) -> bool:
         """Let a backend work until it has answered (True), or waits. The one that closes a cycle fails."""
         asleep = f"SELECT 1 FROM pg_stat_get_activity({backend.pid}) WHERE wait_event_type = 'Lock'"  # noqa: S608
         waited_s = 0.0
@@ -38,7 +38,7 @@ class Locks:
         return True
 
     @contextmanager
-    def waiting(self, backend: Backend, is_over: asyncio.Event) -> Generator[None, None, None]:
+    def waiting(self, backend: ServerProcess, is_over: asyncio.Event) -> Generator[None, None, None]:
         """Stop a backend that waits for a lock. Within the block, `is_over` is set when it has got it."""
         if backend.sleeps_until is None:
             backend.stop()

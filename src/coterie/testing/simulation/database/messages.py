@@ -6,14 +6,23 @@ import asyncio
 import struct
 from typing import NamedTuple
 
-__all__ = ["Greeting", "Message", "bound", "error", "query", "read_greeting", "read_request", "startup"]
+__all__ = [
+    "Greeting",
+    "PostgresMessage",
+    "bound",
+    "error",
+    "query",
+    "read_greeting",
+    "read_request",
+    "startup",
+]
 
 _CANCEL, _TLS, _GSS = 80877102, 80877103, 80877104
 _LAST_OF_REQUEST = b"QSHcfX"
 """Query, Sync, Flush, CopyDone, CopyFail, Terminate. A client waits only after one of these."""
 
 
-class Message(NamedTuple):
+class PostgresMessage(NamedTuple):
     """A message of either side. The first one of a client has no `kind`."""
 
     kind: bytes
@@ -35,23 +44,23 @@ class Greeting(NamedTuple):
     cancels: int = 0
 
 
-def startup(parameters: dict[bytes, bytes]) -> Message:
+def startup(parameters: dict[bytes, bytes]) -> PostgresMessage:
     """Return the message that begins a session."""
     pairs = b"".join(b"%s\0%s\0" % pair for pair in parameters.items())
-    return Message(b"", struct.pack("!hh", 3, 0) + pairs + b"\0")
+    return PostgresMessage(b"", struct.pack("!hh", 3, 0) + pairs + b"\0")
 
 
-def query(sql: str) -> Message:
+def query(sql: str) -> PostgresMessage:
     """Return the message that runs statements without parameters."""
-    return Message(b"Q", sql.encode() + b"\0")
+    return PostgresMessage(b"Q", sql.encode() + b"\0")
 
 
-def error(state: str, text: str, severity: str = "ERROR") -> Message:
+def error(state: str, text: str, severity: str = "ERROR") -> PostgresMessage:
     """Return an error with its SQLSTATE."""
-    return Message(b"E", f"S{severity}\0V{severity}\0C{state}\0M{text}\0\0".encode())
+    return PostgresMessage(b"E", f"S{severity}\0V{severity}\0C{state}\0M{text}\0\0".encode())
 
 
-def bound(bind: Message) -> tuple[bytes, list[str]]:
+def bound(bind: PostgresMessage) -> tuple[bytes, list[str]]:
     """Return the name of the statement that a Bind is for, and its values in words."""
     _, name, body = bind.body.split(b"\0", 2)
     at = 4 + 2 * int.from_bytes(body[:2])  # After the formats and the number of values.
@@ -82,11 +91,11 @@ async def read_greeting(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     return Greeting(dict(zip(words[::2], words[1::2], strict=False)))
 
 
-async def read_request(reader: asyncio.StreamReader) -> list[Message]:
+async def read_request(reader: asyncio.StreamReader) -> list[PostgresMessage]:
     """Read the messages that a client sends before it waits."""
-    request: list[Message] = []
+    request: list[PostgresMessage] = []
     while not request or request[-1].kind not in _LAST_OF_REQUEST:
-        request.append(Message(await reader.readexactly(1), await _read_body(reader)))
+        request.append(PostgresMessage(await reader.readexactly(1), await _read_body(reader)))
     return request
 
 

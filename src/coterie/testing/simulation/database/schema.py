@@ -9,7 +9,7 @@ import sys
 from coterie._core.node import App
 from coterie._core.work.tables import BaseTables
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 
 __all__ = ["create_schema"]
 
@@ -19,7 +19,7 @@ async def create_schema(app: App, url: str) -> None:
 
     `url` leads to the simulated database, as the program's own connections do.
     """
-    if (create := app.state(Declared).schema) is None:
+    if (create := app.state(SimulationDeclarations).schema) is None:
         await asyncio.to_thread(_migrate)
     elif inspect.iscoroutinefunction(create):
         await create(url)

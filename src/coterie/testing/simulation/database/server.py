@@ -15,10 +15,10 @@ from pathlib import Path
 from ...postgres.folder import Folder, is_ready, tail
 from ..errors import SimulationError
 from ..host.patches import outside
-from .backend import PATIENCE_S, Backend
+from .backend import PATIENCE_S, ServerProcess
 from .dialect import SETUP, TIMEOUTS
 
-__all__ = ["Server", "Template"]
+__all__ = ["DatabaseTemplate", "PostgresServer"]
 
 _SETTINGS = {
     "listen_addresses": "",
@@ -38,7 +38,7 @@ _SETTINGS = {
 }
 
 
-class Template(Folder):
+class DatabaseTemplate(Folder):
     """The data with which each universe begins. They last as long as this process and its forks."""
 
     def __init__(self) -> None:
@@ -47,26 +47,26 @@ class Template(Folder):
         self.configure(_SETTINGS | {"io_method": "sync"} if version >= 18 else _SETTINGS)
 
 
-class Server:
+class PostgresServer:
     """A running server. With `in_place` it works on the template itself, which is still empty."""
 
-    def __init__(self, template: Template, *, in_place: bool = False) -> None:
+    def __init__(self, template: DatabaseTemplate, *, in_place: bool = False) -> None:
         self._last_line = b"\n" if in_place else b""
         with outside():
             self.folder: Path = template.data if in_place else template.path / str(os.getpid())
             self._shell = template.serve(self.folder)
-            self.monitor: Backend = self._connect()
+            self.monitor: ServerProcess = self._connect()
             """The simulator's own connection."""
         if in_place:
             for sql in (SETUP, "DROP DATABASE template0", "DROP DATABASE template1"):
                 self.monitor.ask(sql)
 
-    def _connect(self) -> Backend:
+    def _connect(self) -> ServerProcess:
         end_s = time.monotonic() + PATIENCE_S
         while time.monotonic() < end_s:
             time.sleep(0.005)
             if is_ready(self.folder):
-                return Backend(self.folder)
+                return ServerProcess(self.folder)
         raise SimulationError(f"PostgreSQL has not started\n{tail(self.folder.parent / 'log')}")
 
     def end(self) -> None:

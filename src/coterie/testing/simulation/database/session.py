@@ -1,4 +1,4 @@
-"""`Session`: one connection of a program. It passes requests on, and knows their timeouts and faults."""
+"""`SimulatedSession`: one connection of a program. It passes requests on, and knows their timeouts and faults."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from ..errors import Refused
 from ..program.aim import Aim, Hit
 from ..program.writes import Writes
 from ..world import World
-from .backend import Backend
+from .backend import ServerProcess
 from .dialect import TIMEOUTS, Statement, seconds, statement_of
-from .locks import Locks
-from .messages import Message, bound, error, read_request
+from .locks import LockWaits
+from .messages import PostgresMessage, bound, error, read_request
 
-__all__ = ["Session", "Surroundings"]
+__all__ = ["SimulatedSession", "Surroundings"]
 
 _LOST, _LATE = "loses the answer to its commit", "has its commit held up"
 _KILLED_BEFORE, _KILLED_AFTER = "is killed before its commit", "is killed after its commit"
@@ -35,17 +35,17 @@ class Surroundings(NamedTuple):
     world: World
     aim: Aim
     writes: Writes
-    locks: Locks
-    listeners: list[Session]
+    locks: LockWaits
+    listeners: list[SimulatedSession]
 
 
-class Session:
+class SimulatedSession:
     """`number` is the process id that its client is told, and `place` returns the line that has sent last."""
 
     def __init__(
         self,
         around: Surroundings,
-        backend: Backend,
+        backend: ServerProcess,
         writer: asyncio.StreamWriter,
         number: int,
         place: Callable[[], str],
@@ -69,7 +69,7 @@ class Session:
 
     async def serve(self, reader: asyncio.StreamReader) -> None:
         """Answer requests until the connection ends."""
-        backend, key = self._backend, Message(b"K", self.number.to_bytes(4) + bytes(4))
+        backend, key = self._backend, PostgresMessage(b"K", self.number.to_bytes(4) + bytes(4))
         self._reply([key if each.kind == b"K" else each for each in backend.greeting])
         if not backend.is_ready:  # The server has not let it in.
             return
@@ -91,9 +91,9 @@ class Session:
     def notify(self) -> None:
         """Pass notifications on now. They would otherwise arrive at a moment of real time."""
         if self._backend.is_ready and self._backend.status == b"I":
-            self._reply([each for each in self._backend.exchange(Message(b"S")) if each.kind == b"A"])
+            self._reply([each for each in self._backend.exchange(PostgresMessage(b"S")) if each.kind == b"A"])
 
-    async def _next(self, reader: asyncio.StreamReader) -> list[Message]:
+    async def _next(self, reader: asyncio.StreamReader) -> list[PostgresMessage]:
         """Return the next request, or nothing if the client says goodbye or has been idle for too long."""
         name, state, words = _IDLE if self._backend.status == b"I" else _IDLE_IN_TRANSACTION
         idling = asyncio.timeout(self._timeouts.get(name))
@@ -106,7 +106,7 @@ class Session:
             return []
         return [] if request[-1].kind == b"X" else request
 
-    async def _answer(self, given: list[Message]) -> bool:
+    async def _answer(self, given: list[PostgresMessage]) -> bool:
         """Carry a request out. Return False if its answer is lost."""
         around, backend, place = self._around, self._backend, self._place()
         request, statements = self._understand(given)
@@ -140,19 +140,21 @@ class Session:
                 listener.notify()
         return action not in {_LOST, _KILLED_AFTER}
 
-    def _understand(self, given: list[Message]) -> tuple[list[Message], list[tuple[Statement, str]]]:
+    def _understand(
+        self, given: list[PostgresMessage]
+    ) -> tuple[list[PostgresMessage], list[tuple[Statement, str]]]:
         """Return a request as the server is to get it, and the statements that it runs, with their values."""
-        request: list[Message] = []
+        request: list[PostgresMessage] = []
         statements: list[tuple[Statement, str]] = []
         for kind, body in given:
-            message = Message(kind, body)
+            message = PostgresMessage(kind, body)
             if kind == b"Q":
                 statements.append((statement := statement_of(body[:-1]), ""))
-                message = Message(kind, statement.rewritten + b"\0")
+                message = PostgresMessage(kind, statement.rewritten + b"\0")
             elif kind == b"P":
                 name, sql, types = body.split(b"\0", 2)
                 statement = self._prepared[name] = statement_of(sql)
-                message = Message(kind, b"\0".join((name, statement.rewritten, types)))
+                message = PostgresMessage(kind, b"\0".join((name, statement.rewritten, types)))
             elif kind == b"B" and (found := bound(message))[0] in self._prepared:
                 statements.append((self._prepared[found[0]], ", ".join(found[1])))
             self._sets_timeouts |= b"timeout" in body.lower()
@@ -181,7 +183,7 @@ class Session:
         stream = self._around.world.tape.stream(f"sql/latency/{self._host}")
         return stream.spread(0.005, 0.3, calm=0.005) if stream.chance(0.1) else 0.0002
 
-    async def _run(self, request: list[Message]) -> list[Message]:
+    async def _run(self, request: list[PostgresMessage]) -> list[PostgresMessage]:
         """Return the server's answers. Virtual time passes while it waits for locks, or sleeps."""
         backend, locks, now = self._backend, self._around.locks, asyncio.get_running_loop().time
         began_s, end_s = time.time(), now() + self._timeouts.get("statement_timeout", math.inf)
@@ -224,6 +226,6 @@ class Session:
         if tables:
             self._around.writes.add(self._host, frozenset(tables), f"[{self.number}] {text}", place)
 
-    def _reply(self, answers: list[Message]) -> None:
+    def _reply(self, answers: list[PostgresMessage]) -> None:
         if answers and not self._writer.is_closing():
             self._writer.write(b"".join(map(bytes, answers)))

@@ -11,7 +11,7 @@ from coterie._core.node import App
 from coterie._core.work.tables import BaseTables
 from coterie.errors import InvalidConfiguration
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 from ..errors import without_simulator
 from ..host import sqlite_files
 from ..host.patches import Patches
@@ -19,12 +19,12 @@ from ..nodes import load_app
 from ..program.stage import Stage
 from ..program.trial import Trial
 from ..universes.forks import run_forked
-from ..universes.universe import Request, Verdict
+from ..universes.universe import UniverseRequest, Verdict
 from ..world import World
 from .drivers import DRIVERS, Drivers, refuse_others
-from .host import HOST, URL, Database
+from .host import HOST, URL, SimulatedDatabase
 from .schema import create_schema
-from .server import Server, Template
+from .server import DatabaseTemplate, PostgresServer
 from .sqlite import attach
 
 __all__ = ["make_template", "own_database"]
@@ -35,7 +35,7 @@ _SETUP = "setup"
 class Templates(NamedTuple):
     """The data with which universes begin."""
 
-    postgres: Template | None
+    postgres: DatabaseTemplate | None
     """None if the program needs no PostgreSQL."""
     sqlite: dict[str, bytes]
 
@@ -45,10 +45,10 @@ def make_template(trial: Trial, app: App) -> Templates:
 
     The tables are created in a universe, so that the program's own connections lead to the template.
     """
-    template = Templates(None if sys.modules.keys().isdisjoint(DRIVERS) else Template(), {})
+    template = Templates(None if sys.modules.keys().isdisjoint(DRIVERS) else DatabaseTemplate(), {})
     if not (
         template.postgres
-        or app.state(Declared).schema
+        or app.state(SimulationDeclarations).schema
         or app.declared(BaseTables)
         or "django.apps" in sys.modules
     ):
@@ -71,7 +71,7 @@ def make_template(trial: Trial, app: App) -> Templates:
             raise error
         return world.sqlite.contents()
 
-    result = run_forked(fill, Request(seed=0))
+    result = run_forked(fill, UniverseRequest(seed=0))
     if result.verdict is not Verdict.OK:
         trace = "" if result.promise == "Refused" else f"\n{without_simulator(result.detail)}"
         raise InvalidConfiguration(f"the tables could not be created: {result.message}{trace}")
@@ -87,8 +87,8 @@ async def own_database(
     with closing(Patches()) as patches:
         refuse_others(patches, () if template.postgres is None else DRIVERS)
         if template.postgres is not None:
-            server = Server(template.postgres, in_place=in_place)
-            stage.database = Database(stage.world, server, stage.aim, stage.writes)
+            server = PostgresServer(template.postgres, in_place=in_place)
+            stage.database = SimulatedDatabase(stage.world, server, stage.aim, stage.writes)
             patches.on_close(stage.database.close)
             Drivers(stage.database, patches)
             await stage.world.start(HOST, stage.database.main)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from .scene import Arrow, Scene, Span
+from .scene import Arrow, Scene, SceneSpan
 
 __all__ = ["focus"]
 
@@ -15,7 +15,7 @@ _AROUND = 14
 
 def focus(scene: Scene, *, most: int = 60) -> Scene:
     """Return the scene with about `most` operations and calls at most, and their messages."""
-    chosen: dict[Span, None] = {}
+    chosen: dict[SceneSpan, None] = {}
     for group in (scene.witness, *_around(scene)):
         for span in group:
             if len(chosen) >= most:
@@ -31,7 +31,7 @@ def focus(scene: Scene, *, most: int = 60) -> Scene:
     return replace(scene, hosts=hosts or scene.hosts, spans=spans, arrows=arrows)
 
 
-def _around(scene: Scene) -> Iterable[Sequence[Span]]:
+def _around(scene: Scene) -> Iterable[Sequence[SceneSpan]]:
     """Yield groups of spans, the most important first."""
     plain = [span for span in scene.spans if span.kind != "handler"]
     if scene.witness:
@@ -50,7 +50,7 @@ def _around(scene: Scene) -> Iterable[Sequence[Span]]:
     yield plain[-20:]
 
 
-def _related(scene: Scene, span: Span) -> Iterable[Span]:
+def _related(scene: Scene, span: SceneSpan) -> Iterable[SceneSpan]:
     """Yield the spans that belong to one: handlers of a call, their operations, the call of a handler."""
     if span.kind != "operation":
         for other in scene.spans:
@@ -66,18 +66,18 @@ def _related(scene: Scene, span: Span) -> Iterable[Span]:
             return
 
 
-def _within(scene: Scene, handler: Span) -> Iterable[Span]:
+def _within(scene: Scene, handler: SceneSpan) -> Iterable[SceneSpan]:
     for other in scene.spans:
         if other.kind == "operation" and other.host == handler.host and _covers(handler, other):
             yield other
 
 
-def _covers(outer: Span, inner: Span) -> bool:
+def _covers(outer: SceneSpan, inner: SceneSpan) -> bool:
     end_s = outer.start_s + 5.0 if outer.end_s is None else outer.end_s
     return outer.start_s <= inner.start_s <= end_s
 
 
-def _arrows(scene: Scene, spans: Sequence[Span]) -> Iterable[Arrow]:
+def _arrows(scene: Scene, spans: Sequence[SceneSpan]) -> Iterable[Arrow]:
     moments = {(span.host, span.start_s) for span in spans} | {
         (span.host, span.end_s) for span in spans if span.kind == "handler"
     }

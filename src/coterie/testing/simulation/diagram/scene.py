@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ..trace import Event
+from ..trace import TraceEvent
 from ..universes.universe import Result
 
-__all__ = ["Arrow", "Band", "Outage", "Scene", "Span", "compose"]
+__all__ = ["Arrow", "Band", "Outage", "Scene", "SceneSpan", "compose"]
 
 _QUIET = "observer"
 _ENGINE = "engine"
@@ -23,7 +23,7 @@ _SHOWN = 22
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class SceneSpan:
     """Something that took time on one host. `end_s` is None if nothing is known of its end."""
 
     host: str
@@ -79,14 +79,14 @@ class Scene:
     """Everything that happened in a universe, ordered by time."""
 
     hosts: list[str]
-    spans: list[Span] = field(default_factory=list)
+    spans: list[SceneSpan] = field(default_factory=list)
     arrows: list[Arrow] = field(default_factory=list)
     bands: list[Band] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
     end_s: float = 0.0
 
     @property
-    def witness(self) -> list[Span]:
+    def witness(self) -> list[SceneSpan]:
         return [span for span in self.spans if span.witness]
 
 
@@ -119,7 +119,7 @@ def compose(result: Result) -> Scene:
     return scene
 
 
-def _hosts(events: Iterable[Event]) -> list[str]:
+def _hosts(events: Iterable[TraceEvent]) -> list[str]:
     """Return the hosts: first those that only call, then those that answer, and the engine last."""
     seen: dict[str, None] = {}
     answering: set[str] = set()
@@ -142,7 +142,7 @@ def _named(text: str, hosts: Sequence[str]) -> tuple[str, ...]:
     return tuple(name for name in hosts if re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", text))
 
 
-def _operation(event: Event) -> Span:
+def _operation(event: TraceEvent) -> SceneSpan:
     detail = event.detail
     argument, result, outcome = detail["argument"], detail["result"], detail["outcome"]
     words = [detail["f"], str(detail["key"])]
@@ -152,7 +152,7 @@ def _operation(event: Event) -> Span:
         words.append(_short(argument))
     if detail["f"] == "get" and outcome == "ok":
         words += ["→", _short(result)]
-    return Span(
+    return SceneSpan(
         event.host,
         "operation",
         event.time_s,
@@ -184,13 +184,13 @@ def _short(value: Any) -> str:
     return f"{body}·{found[1]}" if found else body
 
 
-def _add_call(scene: Scene, event: Event) -> None:
+def _add_call(scene: Scene, event: TraceEvent) -> None:
     detail = event.detail
     number = len(scene.spans)
     label = " ".join([str(detail["key"]), *_ending(detail)])
     ending = f"{detail['outcome']} {detail['error'] or ''}"
     tip = f"{event.host} calls {detail['key']} at {detail['target']}\n{ending}"
-    span = Span(
+    span = SceneSpan(
         event.host,
         "call",
         event.time_s,
@@ -220,14 +220,14 @@ def _add_call(scene: Scene, event: Event) -> None:
             scene.arrows.append(Arrow(host, end_s, event.host, back_s, "reply"))
 
 
-def _add_packet(scene: Scene, event: Event) -> None:
+def _add_packet(scene: Scene, event: TraceEvent) -> None:
     target = event.detail["to"]
     if event.host in scene.hosts and target in scene.hosts and event.host != target:
         arrival_s = event.detail.get("arrive_s") if event.kind == "packet" else None
         scene.arrows.append(Arrow(event.host, event.time_s, target, arrival_s, "packet"))
 
 
-def _outages(events: Iterable[Event], end_s: float) -> Iterable[Outage]:
+def _outages(events: Iterable[TraceEvent], end_s: float) -> Iterable[Outage]:
     down: dict[str, float] = {}
     for event in events:
         if event.kind in _DOWN:

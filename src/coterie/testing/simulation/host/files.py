@@ -19,7 +19,15 @@ from typing import Any, Self
 from ..errors import os_error, refuse
 from .disk import FIRST_DIRECTORIES, Disk, File
 
-__all__ = ["FIRST_FD", "Entries", "Entry", "Files", "SimulatedFile", "describe", "open_flags"]
+__all__ = [
+    "FIRST_FD",
+    "DirectoryEntries",
+    "DirectoryEntry",
+    "Files",
+    "SimulatedFile",
+    "describe",
+    "open_flags",
+]
 
 FIRST_FD = 1 << 30
 """Above all real descriptors, and those of simulated sockets."""
@@ -97,7 +105,7 @@ class SimulatedFile(io.RawIOBase):
         return size
 
 
-class Entry:
+class DirectoryEntry:
     """What `os.scandir` yields."""
 
     def __init__(self, folder: str, where: str, name: str) -> None:
@@ -130,16 +138,16 @@ class Entry:
         return False
 
 
-class Entries:
+class DirectoryEntries:
     """The result of `os.scandir`."""
 
-    def __init__(self, entries: list[Entry]) -> None:
+    def __init__(self, entries: list[DirectoryEntry]) -> None:
         self._entries = iter(entries)
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[DirectoryEntry]:
         return self
 
-    def __next__(self) -> Entry:
+    def __next__(self) -> DirectoryEntry:
         return next(self._entries)
 
     def __enter__(self) -> Self:

@@ -18,7 +18,7 @@ from typing import Any
 from ..errors import os_error, refuse
 from .disk import File
 from .environment import Environment
-from .files import FIRST_FD, Entries, Entry, Files, SimulatedFile, describe, open_flags
+from .files import FIRST_FD, DirectoryEntries, DirectoryEntry, Files, SimulatedFile, describe, open_flags
 from .patches import Answer, Patches, refused
 
 __all__ = ["patch"]
@@ -231,9 +231,9 @@ def _really(replaced: Any, *args: Any) -> Any:
     return replaced.__wrapped__(*args)
 
 
-def _scan(files: Files, where: str, path: Any) -> Entries:
+def _scan(files: Files, where: str, path: Any) -> DirectoryEntries:
     folder = "" if isinstance(path, int) else os.fsdecode(path)
-    return Entries([Entry(folder, where, name) for name in _list(files, where, "")])
+    return DirectoryEntries([DirectoryEntry(folder, where, name) for name in _list(files, where, "")])
 
 
 def _access(files: Files, where: str, _path: Any, _mode: int) -> bool:

@@ -19,7 +19,7 @@ from .deadlocks import waiting_for
 from .environment import Environment
 from .patches import Patches, current_environment
 
-__all__ = ["Lock", "patch"]
+__all__ = ["SimulatedLock", "patch"]
 
 
 def patch(patches: Patches) -> None:
@@ -29,7 +29,7 @@ def patch(patches: Patches) -> None:
         patches.replace(queue, "SimpleQueue", lambda _: _SimpleQueue)
         for name in ("Lock", "_allocate_lock"):  # Not where they are imported by name: `import` uses them.
             patches.on_close(setattr, threading, name, getattr(threading, name))
-            setattr(threading, name, Lock)
+            setattr(threading, name, SimulatedLock)
 
 
 class _State:
@@ -80,7 +80,7 @@ class _State:
         self._count = count
 
 
-class Lock:
+class SimulatedLock:
     """`threading.Lock`. Hosts share installed libraries, so it has a state for each process.
 
     The world's own code shares the state of whoever has made the lock, so that tests can use events.
@@ -121,7 +121,7 @@ class Lock:
         self._state().release()
 
 
-class RLock(Lock):
+class RLock(SimulatedLock):
     """`threading.RLock`, with the methods that a `Condition` looks for."""
 
     _is_reentrant = True

@@ -11,7 +11,7 @@ from typing import Any
 from ..errors import os_error, refuse
 from .environment import Environment
 from .patches import Answer, Patches
-from .process import Process, State
+from .process import Process, ProcessState
 
 __all__ = ["patch"]
 
@@ -54,7 +54,7 @@ def _kill(here: Process, pid: int, number: int) -> None:
 def _exit(here: Process, status: int) -> None:
     if status:
         here.error = SystemExit(status)
-    here.end(State.ENDED)
+    here.end(ProcessState.ENDED)
     raise SystemExit
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from types import ModuleType
 from typing import Any
 
-from ..loop.scope import SCOPE, Handle, Scope, TimerHandle, drop, hold, leak
+from ..loop.scope import SCOPE, ProcessScope, ScopedHandle, TimerHandle, drop, hold, leak
 from ..loop.tasks import pending_tasks
 from ..network.loop import SimulationLoop
 from ..network.stack import Stack
@@ -18,7 +18,7 @@ from .disk import Disk
 from .environment import Environment, HostClock
 from .files import Files
 
-__all__ = ["Host", "Main", "Process", "State"]
+__all__ = ["Host", "Main", "Process", "ProcessState"]
 
 Main = Callable[..., Coroutine[Any, Any, Any]]
 
@@ -27,7 +27,7 @@ _HARMLESS = frozenset({signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIG
 _STOPPING = frozenset({signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
 
 
-class State(enum.Enum):
+class ProcessState(enum.Enum):
     """Whether a process runs, or how it ended."""
 
     RUNNING = "running"
@@ -53,10 +53,10 @@ class Process(Environment):
         self.host = host
         self.main = main
         self.args = args
-        self.state: State = State.RUNNING
+        self.state: ProcessState = ProcessState.RUNNING
         self.error: BaseException | None = None
         """What the main coroutine raised."""
-        self.scope: Scope = Scope(host.name)
+        self.scope: ProcessScope = ProcessScope(host.name)
         host.loop.environments[self.scope] = self
         self.ended: asyncio.Future[None] = host.loop.create_future()
         self._step_s = 0.0
@@ -69,7 +69,7 @@ class Process(Environment):
 
     @property
     def alive(self) -> bool:
-        return self.state in {State.RUNNING, State.PAUSED}
+        return self.state in {ProcessState.RUNNING, ProcessState.PAUSED}
 
     def start(self) -> None:
         """Begin to run the main coroutine."""
@@ -89,7 +89,7 @@ class Process(Environment):
         except BaseException as error:  # noqa: BLE001 - `World.check_processes` raises it
             self.error = error
         await self._cancel_the_rest()
-        self.end(State.ENDED)
+        self.end(ProcessState.ENDED)
 
     async def _cancel_the_rest(self) -> None:
         own = asyncio.current_task()
@@ -106,7 +106,7 @@ class Process(Environment):
         """Return the tasks of this process that have not ended."""
         return [task for task in pending_tasks(self.host.loop) if getattr(task, "scope", None) is self.scope]
 
-    def end(self, state: State) -> None:
+    def end(self, state: ProcessState) -> None:
         """End the process; nothing of it runs from here on. Idempotent."""
         if not self.alive:
             return
@@ -125,14 +125,14 @@ class Process(Environment):
 
     def pause(self) -> None:
         """Stop as after SIGSTOP. The kernel still works for the process."""
-        if self.state is State.RUNNING:
-            self.state = State.PAUSED
+        if self.state is ProcessState.RUNNING:
+            self.state = ProcessState.PAUSED
             self.scope.gate = hold
 
     def resume(self) -> None:
         """Go on. Timers that came due meanwhile fire now."""
-        if self.state is State.PAUSED:
-            self.state = State.RUNNING
+        if self.state is ProcessState.PAUSED:
+            self.state = ProcessState.RUNNING
             self.scope.gate = None
             self._release()
             self._run_callbacks()
@@ -140,7 +140,7 @@ class Process(Environment):
     def slow(self, step_s: float) -> None:
         """Run one callback each `step_s` seconds; 0 for full speed."""
         self._step_s = step_s
-        if self.state is State.RUNNING:
+        if self.state is ProcessState.RUNNING:
             self._run_callbacks()
 
     def _run_callbacks(self) -> None:
@@ -154,7 +154,7 @@ class Process(Environment):
         while backlog:
             self.host.loop.push(backlog.popleft())
 
-    def _pace(self, scope: Scope, handle: Handle) -> None:
+    def _pace(self, scope: ProcessScope, handle: ScopedHandle) -> None:
         """The gate of a slow process: one callback at a time, in order."""
         scope.backlog.append(handle)
         if not self._stepping:
@@ -189,7 +189,7 @@ class Process(Environment):
         if number == signal.SIGCONT:
             self.resume()
         if number == signal.SIGKILL or (handler is signal.SIG_DFL and number not in _HARMLESS):
-            self.end(State.KILLED)
+            self.end(ProcessState.KILLED)
         elif handler is signal.default_int_handler and self._task is not None:
             self._later(self._task.cancel)
         elif isinstance(handler, tuple):

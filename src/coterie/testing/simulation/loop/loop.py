@@ -7,7 +7,7 @@ Time moves only when nothing is left to do at the present moment, and then at on
 so an hour of waiting costs nothing. Each pass over the ready callbacks takes `PASS_S` of virtual
 time, as it would on a real machine, so that a loop which spins on `sleep(0)` sees time pass.
 
-Everything runs in a `Scope`, inherited by what it schedules, which is how one loop carries many
+Everything runs in a `ProcessScope`, inherited by what it schedules, which is how one loop carries many
 hosts: a killed or paused host is a scope whose gate is shut. Order is the order of scheduling, the
 same in every run; with `schedule` set, a tape's stream interleaves the callbacks of different scopes
 that are ready at one moment. Within a scope asyncio promises first in, first out, and that is kept.
@@ -29,7 +29,18 @@ from typing import Any, TypeVar, TypeVarTuple
 from ..errors import BudgetExhausted, Deadlock, Refused
 from ..tape import Stream
 from ..trace import Trace
-from .scope import ARGS, CALLBACK, CONTEXT, ORDER, SCOPE, WHEN, Handle, Scope, SimulatedTask, TimerHandle
+from .scope import (
+    ARGS,
+    CALLBACK,
+    CONTEXT,
+    ORDER,
+    SCOPE,
+    WHEN,
+    ProcessScope,
+    ScopedHandle,
+    SimulatedTask,
+    TimerHandle,
+)
 from .tasks import describe_waiting
 
 __all__ = ["EPOCH_S", "PASS_S", "VirtualLoop"]
@@ -51,16 +62,16 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     virtual_time: bool = True
     """Tells nodes not to sample their metrics: a simulated month would take millions of samples."""
-    _ready: deque[Handle]
+    _ready: deque[ScopedHandle]
     _scheduled: list[TimerHandle]
     _stopping: bool
 
     def __init__(self, *, max_events: int = 1 << 62, trace: Trace | None = None) -> None:
         super().__init__(selectors.SelectSelector())  # which is never asked
         self.trace: Trace = trace or Trace()
-        self.world: Scope = Scope("world")
+        self.world: ProcessScope = ProcessScope("world")
         """The scope of what belongs to no host: the test itself, and the network."""
-        self.scope: Scope = self.world
+        self.scope: ProcessScope = self.world
         """The scope of the callback that runs now."""
         self.events: int = 0
         """How many callbacks have run."""
@@ -75,7 +86,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Interleaves scopes at random when it is set."""
         self.unhandled: list[dict[str, Any]] = []
         """The contexts of exceptions that nobody caught, each with the name of its `scope`."""
-        self.on_exit: Callable[[Scope, BaseException], object] | None = None
+        self.on_exit: Callable[[ProcessScope, BaseException], object] | None = None
         """Called with a `SystemExit` of a process, which ends that process and no other."""
         self.threads: dict[Any, None] = {}
         """Each `SimulatedThread` that has not ended, in order."""
@@ -90,9 +101,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._order = 0
         self._hash = 0
         self._tasks_named = 0
-        self._generators: dict[int, Scope] = {}
-        self._handlers: dict[Scope, Any] = {}
-        self._factories: dict[Scope, Any] = {}
+        self._generators: dict[int, ProcessScope] = {}
+        self._handlers: dict[ProcessScope, Any] = {}
+        self._factories: dict[ProcessScope, Any] = {}
 
     # Time and scheduling.
 
@@ -108,7 +119,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         else:
             # A callback belongs to the process of its context, and not to whoever completes the future.
             scope = context.get(SCOPE) or self.scope
-        handle = Handle((0.0, order, callback, args, context, scope))
+        handle = ScopedHandle((0.0, order, callback, args, context, scope))
         self._ready.append(handle)
         return handle
 
@@ -172,7 +183,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return timer
 
     @contextmanager
-    def within(self, scope: Scope) -> Generator[None, None, None]:
+    def within(self, scope: ProcessScope) -> Generator[None, None, None]:
         """Run a block of code as if it belonged to `scope`. The block may not wait."""
         before, self.scope = self.scope, scope
         token = SCOPE.set(scope)
@@ -182,11 +193,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             SCOPE.reset(token)
             self.scope = before
 
-    def push(self, handle: Handle) -> None:
+    def push(self, handle: ScopedHandle) -> None:
         """Make a held-back handle ready."""
         self._ready.append(handle)
 
-    def run_now(self, handle: Handle) -> None:
+    def run_now(self, handle: ScopedHandle) -> None:
         """Run a held-back handle at once, in its own scope."""
         if handle[CALLBACK] is None:
             return
@@ -328,7 +339,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def _interleave(self, stream: Stream) -> None:
         """Merge the ready callbacks of the scopes at random; each scope's own stay in their order."""
         ready = self._ready
-        queues: dict[Scope, deque[Handle]] = {}
+        queues: dict[ProcessScope, deque[ScopedHandle]] = {}
         for handle in ready:
             queues.setdefault(handle.scope, deque()).append(handle)
         if len(queues) < 2:
@@ -343,7 +354,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     # Exceptions that nobody caught.
 
-    def callback_failed(self, error: BaseException, handle: Handle) -> None:
+    def callback_failed(self, error: BaseException, handle: ScopedHandle) -> None:
         """Report an exception that a callback raised; let those that end a process end it."""
         if isinstance(error, (SystemExit, KeyboardInterrupt)):
             if self.on_exit is None or handle.scope is self.world:

@@ -23,8 +23,8 @@ __all__ = [
     "SCOPE",
     "THREADS",
     "WHEN",
-    "Handle",
-    "Scope",
+    "ProcessScope",
+    "ScopedHandle",
     "SimulatedTask",
     "TimerHandle",
     "drop",
@@ -35,7 +35,7 @@ __all__ = [
 
 T = TypeVar("T")
 
-SCOPE: ContextVar[Scope] = ContextVar("coterie_scope")
+SCOPE: ContextVar[ProcessScope] = ContextVar("coterie_scope")
 """The scope that a context belongs to. Tasks carry it with them."""
 THREADS: dict[int, Any] = {}
 """Each `SimulatedThread`, by the identity of its real thread."""
@@ -49,7 +49,7 @@ def running_loop() -> Any:
     return loop.outer if type(loop) is DeterministicLoop else loop  # A workflow's body belongs to its host.
 
 
-class Scope:
+class ProcessScope:
     """One process of a host, as the loop sees it.
 
     While `gate` is set, the loop passes callbacks to it instead of running them.
@@ -59,18 +59,18 @@ class Scope:
 
     def __init__(self, name: str) -> None:
         self.name: str = name
-        self.gate: Callable[[Scope, Handle], None] | None = None
-        self.backlog: deque[Handle] = deque()
+        self.gate: Callable[[ProcessScope, ScopedHandle], None] | None = None
+        self.backlog: deque[ScopedHandle] = deque()
 
     def __repr__(self) -> str:
         return f"Scope({self.name!r})"
 
 
-def drop(scope: Scope, handle: Handle) -> None:
+def drop(scope: ProcessScope, handle: ScopedHandle) -> None:
     """The gate of a killed process: its callbacks never run."""
 
 
-def hold(scope: Scope, handle: Handle) -> None:
+def hold(scope: ProcessScope, handle: ScopedHandle) -> None:
     """The gate of a paused process: its callbacks wait, in order, until it continues."""
     scope.backlog.append(handle)
 
@@ -84,7 +84,7 @@ def leak(thing: object) -> None:
 WHEN, ORDER, CALLBACK, ARGS, CONTEXT, SCOPE_OF, LOOP = range(7)
 
 
-class Handle(list[Any]):
+class ScopedHandle(list[Any]):
     """A callback that will run in the scope (the host's process) that scheduled it.
 
     A list in disguise: `[when_s, order, callback, args, context, scope]`. There are several for each
@@ -102,8 +102,8 @@ class Handle(list[Any]):
         return f"<{type(self).__name__} {self[CALLBACK]!r} in {self[SCOPE_OF].name}>"
 
     @property
-    def scope(self) -> Scope:
-        scope: Scope = self[SCOPE_OF]
+    def scope(self) -> ProcessScope:
+        scope: ProcessScope = self[SCOPE_OF]
         return scope
 
     def cancel(self) -> None:
@@ -115,7 +115,7 @@ class Handle(list[Any]):
         return self[CALLBACK] is None
 
 
-class TimerHandle(Handle):
+class TimerHandle(ScopedHandle):
     """A callback that runs at a time of the loop's clock; it holds its loop as well."""
 
     __slots__ = ()
@@ -142,8 +142,8 @@ class SimulatedTask(asyncio.Task[T]):
 
     _order: int
 
-    def __init__(self, coro: Any, scope: Scope, **options: Any) -> None:
-        self.scope: Scope = scope  # First, since an eager task takes its first step while it is made.
+    def __init__(self, coro: Any, scope: ProcessScope, **options: Any) -> None:
+        self.scope: ProcessScope = scope  # First, since an eager task takes its first step while it is made.
         super().__init__(coro, **options)
 
     def __hash__(self) -> int:

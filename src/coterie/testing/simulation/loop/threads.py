@@ -16,7 +16,7 @@ from typing import Any
 
 from ..errors import refuse
 from .loop import PASS_S, VirtualLoop
-from .scope import SCOPE, THREADS, Handle, Scope, running_loop
+from .scope import SCOPE, THREADS, ProcessScope, ScopedHandle, running_loop
 
 __all__ = ["SimulatedThread", "running_thread", "wait_until"]
 
@@ -29,7 +29,7 @@ class SimulatedThread:
 
     def __init__(self, loop: VirtualLoop, thread: threading.Thread, join: Callable[[], None]) -> None:
         self.loop: VirtualLoop = loop
-        self.scope: Scope = loop.scope
+        self.scope: ProcessScope = loop.scope
         self.number: int = loop.next_order()
         self.is_ready: bool = False
         """Whether it has been woken, and only waits for its turn."""
@@ -43,7 +43,7 @@ class SimulatedThread:
         self._go, self._back = allocate_lock(), allocate_lock()
         self._go.acquire()
         self._back.acquire()
-        self._turn: Handle | None = None
+        self._turn: ScopedHandle | None = None
         self.ident: int = 0
         self._is_dismissed = False
         vars(thread).update(run=self._main, _daemonic=True, simulated=self)

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from ..errors import os_error
 from .fabric import Fabric
-from .links import Link
+from .links import NetworkLink
 from .stack import Stack
-from .tcp import Endpoint, Listener
+from .tcp import TcpEndpoint, TcpListenQueue
 
 __all__ = ["SYN_RETRIES_S", "Dialing"]
 
@@ -24,7 +24,7 @@ class Dialing:
         self,
         fabric: Fabric,
         source: Stack,
-        tell: Callable[[Endpoint | OSError], object],
+        tell: Callable[[TcpEndpoint | OSError], object],
         address: str = "",
         port: int = 0,
         *,
@@ -48,7 +48,7 @@ class Dialing:
         """Stop: the program has closed the socket. Idempotent."""
         self._over = True
 
-    def _end(self, outcome: Endpoint | OSError) -> None:
+    def _end(self, outcome: TcpEndpoint | OSError) -> None:
         if not self._over:
             self._over = True
             self._tell(outcome)
@@ -92,7 +92,9 @@ class Dialing:
         # The connection is the listener's when the handshake is complete, and the dialler's one way earlier.
         self._loop.call_in_world(back.control(now), self._established, client, server, listener)
 
-    def _pair(self, target: Stack, listener: Listener, back: Link) -> tuple[Endpoint, Endpoint]:
+    def _pair(
+        self, target: Stack, listener: TcpListenQueue, back: NetworkLink
+    ) -> tuple[TcpEndpoint, TcpEndpoint]:
         there: tuple[str, int] | str
         here: tuple[str, int] | str
         if self._path:
@@ -100,12 +102,12 @@ class Dialing:
         else:
             here = self._local or (self._source.local_address(self._address), self._source.free_port())
             there = (target.local_address(self._address), listener.port)
-        client = Endpoint(self._source, self._fabric.link(self._source, target), here, there)
-        server = Endpoint(target, back, there, here)
+        client = TcpEndpoint(self._source, self._fabric.link(self._source, target), here, there)
+        server = TcpEndpoint(target, back, there, here)
         client.peer, server.peer = server, client
         return client, server
 
-    def _established(self, client: Endpoint, server: Endpoint, listener: Listener) -> None:
+    def _established(self, client: TcpEndpoint, server: TcpEndpoint, listener: TcpListenQueue) -> None:
         if self._over or client.closed:  # Nobody waits any more.
             client.reset()
             server.vanish()
@@ -115,7 +117,7 @@ class Dialing:
         client.expect(arrival)
         self._loop.call_in_world(arrival, self._accepted, server, listener)
 
-    def _accepted(self, server: Endpoint, listener: Listener) -> None:
+    def _accepted(self, server: TcpEndpoint, listener: TcpListenQueue) -> None:
         if listener.closed or server.closed:
             server.reset()
         else:

@@ -14,7 +14,7 @@ from coterie.errors import InvalidArgument
 from ..errors import os_error
 from ..loop.loop import VirtualLoop
 from ..tape import Tape
-from .links import LOOPBACK, PERFECT, Conditions, Cut, Disturbance, Link
+from .links import LOOPBACK, PERFECT, Conditions, Cut, Disturbance, NetworkLink
 from .stack import Stack
 from .udp import MAX_DATAGRAM, Port
 
@@ -37,7 +37,7 @@ class Fabric:
         self.tape = tape
         self._stacks: dict[str, Stack] = {}
         self._by_address: dict[str, Stack] = {}
-        self._links: dict[tuple[str, str], Link] = {}
+        self._links: dict[tuple[str, str], NetworkLink] = {}
         self._own: dict[tuple[str, str], Conditions] = {}
         self._cuts: list[Cut] = []
         self._disturbances: list[Disturbance] = []
@@ -50,17 +50,17 @@ class Fabric:
         self._stacks[name] = self._by_address[address] = stack
         return stack
 
-    def link(self, source: Stack, target: Stack) -> Link:
+    def link(self, source: Stack, target: Stack) -> NetworkLink:
         """Return the link from `source` to `target`."""
         pair = (source.name, target.name)
         found = self._links.get(pair)
         if found is None:
             stream = self.tape.stream(f"link/{source.name}>{target.name}")
-            found = self._links[pair] = Link(*pair, self.conditions, stream)
+            found = self._links[pair] = NetworkLink(*pair, self.conditions, stream)
             self._refresh(found)
         return found
 
-    def _refresh(self, *links: Link) -> None:
+    def _refresh(self, *links: NetworkLink) -> None:
         """Apply cuts and conditions to `links`, or to all."""
         for link in links or self._links.values():
             pair = (link.source, link.target)

@@ -16,7 +16,7 @@ from coterie.errors import InvalidArgument
 
 from ..tape import Stream
 
-__all__ = ["LOOPBACK", "PERFECT", "RTO_MAX_S", "RTO_S", "Conditions", "Cut", "Disturbance", "Link"]
+__all__ = ["LOOPBACK", "PERFECT", "RTO_MAX_S", "RTO_S", "Conditions", "Cut", "Disturbance", "NetworkLink"]
 
 RTO_S = 0.2
 """How long a sender waits for an acknowledgement before it sends again, at first."""
@@ -77,7 +77,7 @@ class Disturbance:
     changes: Mapping[str, Any]
 
 
-class Link:
+class NetworkLink:
     """One direction between two hosts."""
 
     __slots__ = ("_busy_until_s", "_stream", "conditions", "cut", "source", "target")

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, TypeVarTuple
 from ..errors import refuse
 from ..host.environment import Environment
 from ..loop.loop import VirtualLoop
-from ..loop.scope import Scope, leak
+from ..loop.scope import ProcessScope, leak
 from ..tape import Tape
 from .fabric import Fabric
 from .names import lookup
@@ -39,7 +39,7 @@ class SimulationLoop(VirtualLoop):
         self.tape = tape
         self.fabric: Fabric = Fabric(self, tape)
         self.descriptors: Descriptors = Descriptors(self.fabric)
-        self.environments: dict[Scope, Environment] = {
+        self.environments: dict[ProcessScope, Environment] = {
             self.world: Environment(self.descriptors, self.fabric.world, "world", 0)
         }
         # asyncio holds transports weakly, and warns when one is collected that nobody has closed. Those of

@@ -14,12 +14,12 @@ from contextvars import Context, copy_context
 from typing import Any
 
 from ..errors import os_error, refuse
-from ..loop.scope import Scope
+from ..loop.scope import ProcessScope
 from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .dial import Dialing
 from .fabric import Fabric
 from .stack import ANY, Stack, TcpAddress
-from .tcp import Endpoint, Listener
+from .tcp import TcpEndpoint, TcpListenQueue
 from .udp import Port
 
 __all__ = ["Descriptors", "SimulatedSocket", "Wakeup", "Watcher", "wait_for_sockets"]
@@ -62,8 +62,8 @@ class SimulatedSocket:
         self._descriptors = descriptors
         self._fabric = descriptors.fabric
         self.stack = stack
-        self.endpoint: Endpoint | None = None
-        self.listener: Listener | None = None
+        self.endpoint: TcpEndpoint | None = None
+        self.listener: TcpListenQueue | None = None
         self.port: Port | None = None
         self._address: TcpAddress | None = None
         self._path: str | None = None
@@ -78,7 +78,7 @@ class SimulatedSocket:
         self._files = 0
         """How many files of `makefile` keep it open."""
         self._is_closed = False
-        self.scope: Scope = stack.loop.scope
+        self.scope: ProcessScope = stack.loop.scope
         self._fd = _FIRST_FD + stack.loop.next_order()
         descriptors.open[self._fd] = self
 
@@ -177,14 +177,14 @@ class SimulatedSocket:
         if self.listener is not None:
             return
         if self._path is not None:
-            self.listener = Listener(self.stack, "", 0, backlog, self._path)
+            self.listener = TcpListenQueue(self.stack, "", 0, backlog, self._path)
         else:
             address = self._address = self._address or TcpAddress(ANY, self.stack.free_port(), self.has)
             self.stack.bind_tcp(address, listening=True)
-            self.listener = Listener(self.stack, address.host, address.port, backlog)
+            self.listener = TcpListenQueue(self.stack, address.host, address.port, backlog)
         self.listener.on_readable = self.wake
 
-    def connected(self, outcome: Endpoint | OSError) -> None:
+    def connected(self, outcome: TcpEndpoint | OSError) -> None:
         """Take the connection that was dialled or accepted, or the error instead of it."""
         if isinstance(outcome, OSError):
             self._error = outcome.errno or 0
@@ -253,7 +253,7 @@ class SimulatedSocket:
         if not wait_for_sockets([(self, what)], self._timeout):
             raise TimeoutError("timed out")
 
-    def _connected_endpoint(self) -> Endpoint:
+    def _connected_endpoint(self) -> TcpEndpoint:
         if self._fd == -1:
             raise os_error(errno.EBADF)
         if self.endpoint is None:

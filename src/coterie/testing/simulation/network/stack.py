@@ -10,7 +10,7 @@ from itertools import chain
 
 from ..errors import os_error
 from ..loop.loop import VirtualLoop
-from .tcp import ANY, Listener, TcpStack
+from .tcp import ANY, TcpListenQueue, TcpStack
 from .udp import Port
 
 __all__ = ["ANY", "Stack", "TcpAddress"]
@@ -109,7 +109,7 @@ class Stack(TcpStack):
 
     def _free_ports(self) -> None:
         self.bound.clear()
-        bound: list[Listener | Port] = [*chain(*self.listeners.values()), *self.unix.values()]
+        bound: list[TcpListenQueue | Port] = [*chain(*self.listeners.values()), *self.unix.values()]
         for each in [*bound, *chain(*self._ports.values())]:
             each.close()
 

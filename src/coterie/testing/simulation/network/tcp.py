@@ -1,6 +1,6 @@
 """TCP: connections, listeners, and how they end.
 
-An `Endpoint` is one end of a connection and keeps what TCP promises (RFC 9293): bytes arrive in order,
+An `TcpEndpoint` is one end of a connection and keeps what TCP promises (RFC 9293): bytes arrive in order,
 each once; a window bounds what is under way; there are half-close and reset. Losses and partitions delay
 bytes until the sender gives up. The peer of a dead process sees the end of the stream, or a reset; the
 peer of a machine without power sees nothing.
@@ -18,9 +18,9 @@ from collections.abc import Callable
 
 from ..errors import os_error
 from ..loop.loop import VirtualLoop
-from .links import RTO_MAX_S, RTO_S, Link
+from .links import RTO_MAX_S, RTO_S, NetworkLink
 
-__all__ = ["ANY", "GIVE_UP_S", "WINDOW", "Endpoint", "Listener", "TcpStack"]
+__all__ = ["ANY", "GIVE_UP_S", "WINDOW", "TcpEndpoint", "TcpListenQueue", "TcpStack"]
 
 ANY = "0.0.0.0"  # noqa: S104 - what a program binds to for all addresses
 
@@ -41,13 +41,13 @@ class TcpStack:
         self.name = name
         self.up: bool = True
         """Whether the machine has power."""
-        self.endpoints: dict[Endpoint, None] = {}
-        self.listeners: dict[tuple[str, int], list[Listener]] = {}
+        self.endpoints: dict[TcpEndpoint, None] = {}
+        self.listeners: dict[tuple[str, int], list[TcpListenQueue]] = {}
         """By address. Several sockets can share one (SO_REUSEPORT)."""
-        self.unix: dict[str, Listener] = {}
+        self.unix: dict[str, TcpListenQueue] = {}
         self._turn = 0
 
-    def listener_at(self, address: str, port: int) -> Listener | None:
+    def listener_at(self, address: str, port: int) -> TcpListenQueue | None:
         """Return the listener for `address`: one bound to it, or to all addresses.
 
         Several that share it take turns.
@@ -57,7 +57,7 @@ class TcpStack:
         return found[self._turn % len(found)] if found else None
 
 
-class Endpoint:
+class TcpEndpoint:
     """One end of a connection. `send` and `receive` never wait; the `on_*` hooks say when to try again."""
 
     __slots__ = (
@@ -84,13 +84,13 @@ class Endpoint:
         "stack",
     )
 
-    peer: Endpoint
+    peer: TcpEndpoint
 
     def __init__(
-        self, stack: TcpStack, out: Link, local: tuple[str, int] | str, remote: tuple[str, int] | str
+        self, stack: TcpStack, out: NetworkLink, local: tuple[str, int] | str, remote: tuple[str, int] | str
     ) -> None:
         self.stack: TcpStack = stack
-        self.out: Link = out
+        self.out: NetworkLink = out
         self.local: tuple[str, int] | str = local
         self.remote: tuple[str, int] | str = remote
         self.closed: bool = False
@@ -327,7 +327,7 @@ class Endpoint:
             loop.trace.note(loop.time(), self.stack.name, kind, protocol="tcp", **link, **detail)
 
 
-class Listener:
+class TcpListenQueue:
     """Accepts connections, which wait in `queue` for the program."""
 
     def __init__(self, stack: TcpStack, address: str, port: int, backlog: int, path: str = "") -> None:
@@ -336,7 +336,7 @@ class Listener:
         self.port = port
         self.path = path
         self.backlog: int = max(1, backlog)
-        self.queue: deque[Endpoint] = deque()
+        self.queue: deque[TcpEndpoint] = deque()
         self.closed: bool = False
         self.on_readable: Callable[[], object] | None = None
         if not path:
@@ -348,7 +348,7 @@ class Listener:
     def local(self) -> tuple[str, int] | str:
         return self.path or (self.address, self.port)
 
-    def offer(self, endpoint: Endpoint) -> None:
+    def offer(self, endpoint: TcpEndpoint) -> None:
         """Queue a new connection."""
         self.queue.append(endpoint)
         if self.on_readable is not None:

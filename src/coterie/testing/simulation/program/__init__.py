@@ -4,8 +4,8 @@ A `Campaign` runs an app in many universes; `coterie sim` prints what it finds. 
 the clients. What its blocks do is recorded for explanations, diagrams and the `judges` of a `Trial`.
 """
 
-from .campaign import Campaign, Finding, Progress
+from .campaign import Campaign, CampaignProgress, ShrunkFailure
 from .target import importable
 from .trial import Trial
 
-__all__ = ["Campaign", "Finding", "Progress", "Trial", "importable"]
+__all__ = ["Campaign", "CampaignProgress", "ShrunkFailure", "Trial", "importable"]

@@ -17,20 +17,20 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 
 from ..tape import Edits
-from ..universes.finding import Finding, investigate, record
+from ..universes.finding import ShrunkFailure, investigate, record
 from ..universes.fork_server import ForkServer, Target, explore_pinned, run_pinned
-from ..universes.universe import Request, Result, Settings, Verdict
+from ..universes.universe import Result, UniverseRequest, UniverseSettings, Verdict
 from .aim import FAULTS
 from .trial import Trial
 
-__all__ = ["Campaign", "Finding", "Progress"]
+__all__ = ["Campaign", "CampaignProgress", "ShrunkFailure"]
 
 _SCENARIO = "coterie.testing.simulation.program.scenario:scenario"
 _FAILED = frozenset({Verdict.VIOLATED, Verdict.CRASHED})
 
 
 @dataclass(slots=True)
-class Progress:
+class CampaignProgress:
     """What a campaign knows so far."""
 
     total: int
@@ -140,20 +140,20 @@ class Campaign:
         path: Sequence[str],
         seeds: Sequence[int],
         jobs: int = 1,
-        settings: Settings | None = None,
+        settings: UniverseSettings | None = None,
     ) -> None:
         self.target: Target = Target(_SCENARIO, (trial,), tuple(path))
-        self.progress: Progress = Progress(len(seeds))
+        self.progress: CampaignProgress = CampaignProgress(len(seeds))
         self.failing: Result | None = None
         """The first universe that failed."""
         self._seeds = seeds
         self._jobs = jobs
-        self._settings = settings or Settings(max_time_s=trial.duration_s + trial.settle_s + 7300.0)
+        self._settings = settings or UniverseSettings(max_time_s=trial.duration_s + trial.settle_s + 7300.0)
 
-    def run(self) -> Generator[Progress, None, None]:
+    def run(self) -> Generator[CampaignProgress, None, None]:
         """Run universes; yield after each. Ends with the first that fails. Close it to stop."""
         began = time.monotonic()
-        requests = [Request(seed=seed) for seed in self._seeds]
+        requests = [UniverseRequest(seed=seed) for seed in self._seeds]
         results = explore_pinned(self.target, requests, self._settings, jobs=self._jobs)
         with contextlib.closing(results):
             for result in results:
@@ -167,14 +167,14 @@ class Campaign:
 
     def find(
         self, failing: Result, *, budget: int, on_run: Callable[[int, Result], object] | None = None
-    ) -> Finding:
+    ) -> ShrunkFailure:
         """Investigate a universe that failed; see `investigate`."""
         with ForkServer(self.target, self._settings) as server:
             return investigate(server.run, failing, budget=budget, on_run=on_run)
 
-    def replay(self, seed: int, edits: Edits) -> Finding:
+    def replay(self, seed: int, edits: Edits) -> ShrunkFailure:
         """Run one universe twice, the second time with its record and in a fresh interpreter."""
-        first = run_pinned(self.target, Request(seed=seed, edits=edits), self._settings)
+        first = run_pinned(self.target, UniverseRequest(seed=seed, edits=edits), self._settings)
         with ForkServer(self.target, self._settings) as server:
             result = record(server.run, first)
-        return Finding(first=first, result=result, runs=0, repeatable=first.digest == result.digest)
+        return ShrunkFailure(first=first, result=result, runs=0, repeatable=first.digest == result.digest)

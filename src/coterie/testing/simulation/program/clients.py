@@ -10,18 +10,18 @@ from typing import Any
 from coterie._core.kernel.synchronous import as_async
 from coterie.errors import CoterieError
 
-from ...declarations import Declared, Workload
+from ...declarations import SimulationDeclarations, Workload
 from ..nodes import connected
-from .exceptions import Failed, described
+from .exceptions import ProgramFailure, described
 from .stage import Stage
 
-__all__ = ["Client"]
+__all__ = ["WorkloadClient"]
 
 _LEFT_OUT_S = 0.01
 """How long a run takes if it is left out. Time must pass, also for a workload without pauses."""
 
 
-class Client:
+class WorkloadClient:
     """One client of one workload, on a host of its own."""
 
     def __init__(self, stage: Stage, index: int, number: int) -> None:
@@ -32,7 +32,7 @@ class Client:
         self.workload: str = declared.name
         self.refusal: str = ""
         """The last error of Coterie that has ended a run, and that no fault explains."""
-        self.failed: Failed | None = None
+        self.failed: ProgramFailure | None = None
         self.running: bool = False
         """Whether a run is under way."""
         self._stage = stage
@@ -45,7 +45,8 @@ class Client:
         stage = self._stage
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(self.name, client=True)) as app:
             declared = next(
-                (each for each in app.state(Declared).workloads if each.name == self.workload), None
+                (each for each in app.state(SimulationDeclarations).workloads if each.name == self.workload),
+                None,
             )
             if declared is None:
                 return  # This host runs an old version of the program, which has no such users.
@@ -80,7 +81,7 @@ class Client:
                 self.refusal = described(error)
             if not self._stage.exceptions.is_expected(error):
                 sentence = f"the client {self.name} met with {described(error)}"
-                self.failed = Failed(f"workload {declared.name}", sentence, error)
+                self.failed = ProgramFailure(f"workload {declared.name}", sentence, error)
                 self._stage.writes.mark(self.failed.promise)
         finally:
             self.running = False

@@ -11,13 +11,13 @@ from functools import partial
 from coterie._core.kernel import Block
 from coterie._core.node import App
 from coterie._core.state.strong import StrongMap
-from coterie.replicated.crdt import Dot, Entries
+from coterie.replicated.crdt import CrdtEntries, Dot
 from coterie.replicated.edge.block import EdgeBlock
 from coterie.replicated.edge.disk import subscriptions
 from coterie.replicated.merged.durable import WriteObserver
 from coterie.replicated.merged.maps import MergedMap
 
-from ..nodes import Watch, load_app, run_edge
+from ..nodes import HostWatcher, load_app, run_edge
 from ..standin import StandIn
 from .broken import Broken
 from .evidence import Noted
@@ -33,7 +33,9 @@ _RECONNECT_S = 150.0
 class Edges:
     """Adds the writes of edges to the ledger, which then checks that the centre has them."""
 
-    def __init__(self, engine: StandIn, trial: Trial, app: App, ledger: ReplicaLedger, watch: Watch) -> None:
+    def __init__(
+        self, engine: StandIn, trial: Trial, app: App, ledger: ReplicaLedger, watch: HostWatcher
+    ) -> None:
         self.names: list[str] = [f"edge-{number + 1}" for number in range(trial.edges)]
         self._world = engine.world
         self._engine = engine
@@ -106,10 +108,10 @@ class _EdgeWrites(WriteObserver):
         self._ledger = ledger
         self._under_way: dict[Dot, Noted] = {}
 
-    def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
+    def staged(self, key: str, dot: Dot, before: CrdtEntries, after: CrdtEntries) -> None:
         self._under_way[dot] = self._ledger.book.begin(socket.gethostname(), "update", key)
 
-    def stored(self, key: str, dot: Dot, after: Entries) -> None:
+    def stored(self, key: str, dot: Dot, after: CrdtEntries) -> None:
         ledger, noted = self._ledger, self._under_way.pop(dot)
         ledger.book.ok(noted, f"{len(after)} entries")
         ledger.book.add(noted, ledger.book.merged)

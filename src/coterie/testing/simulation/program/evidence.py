@@ -12,17 +12,17 @@ from ...history import NEVER, Interval
 
 __all__ = [
     "Acquired",
-    "Call",
     "Committed",
     "FencedWrite",
     "Keyed",
     "Noted",
+    "ObservedCall",
+    "ObservedRate",
+    "ObservedRead",
     "Passed",
     "Ran",
-    "Rate",
     "Rated",
     "Scanned",
-    "Seen",
     "Streamed",
 ]
 
@@ -61,7 +61,7 @@ class Noted:
 
 
 @dataclass(slots=True, eq=False)
-class Call(Noted):
+class ObservedCall(Noted):
     """A request to a method of a service. `key` is the method, `handled` is where and when it ran."""
 
     number: int = 0
@@ -138,7 +138,7 @@ class FencedWrite:
 
 
 @dataclass(slots=True, eq=False)
-class Seen:
+class ObservedRead:
     """A single read, and the version that it saw."""
 
     noted: Noted
@@ -171,7 +171,7 @@ class Keyed:
 
     runs: list[Noted] = field(default_factory=list)
     """When the method itself ran."""
-    replies: list[tuple[Call, bytes]] = field(default_factory=list)
+    replies: list[tuple[ObservedCall, bytes]] = field(default_factory=list)
     """The replies that its callers got."""
 
 
@@ -210,7 +210,7 @@ class Passed:
     units: int
 
 
-class Rate(Protocol):
+class ObservedRate(Protocol):
     """The numbers of a rate limit."""
 
     @property
@@ -227,7 +227,7 @@ class Rate(Protocol):
 class Rated:
     """What happened under one key of a rate limit."""
 
-    rate: Rate
+    rate: ObservedRate
     hosts: set[str] = field(default_factory=set)
     """Who asked."""
     most: int = 1

@@ -25,7 +25,7 @@ from coterie._core.node import App
 from coterie._core.work.tables.connector import Trouble, trouble_of
 from coterie.errors import CoterieError, InvalidArgument
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 from ..errors import is_own, without_simulator
 from ..host.patches import Patches
 from ..host.process import Process
@@ -35,7 +35,7 @@ from ..world import World
 from .coverage import PARTS
 from .writes import Writes
 
-__all__ = ["Exceptions", "Failed", "described", "raise_failure"]
+__all__ = ["Exceptions", "ProgramFailure", "described", "raise_failure"]
 
 _CALLS: frozenset[str] = frozenset({"serve", "message"})
 """Coterie runs all other code again, so it does no harm there if a database rolls a transaction back."""
@@ -56,7 +56,7 @@ _UNAVAILABLE = (502, 503, 504)
 
 
 @dataclass(slots=True)
-class Failed:
+class ProgramFailure:
     """What went wrong in the program, kept until the universe is judged."""
 
     promise: str
@@ -64,7 +64,7 @@ class Failed:
     error: BaseException
 
 
-def raise_failure(failed: Failed | None) -> None:
+def raise_failure(failed: ProgramFailure | None) -> None:
     """Raise a failure, if there is one, as a broken promise. Its traceback begins within the program."""
     if failed is not None:
         own = failed.error.__traceback__
@@ -89,15 +89,18 @@ class Exceptions(Observer):
         self._world = world
         self._writes = writes
         self._is_upgrade = is_upgrade
-        self._stand_ins = app.state(Declared).stand_ins
-        self._failed: Failed | None = None
+        self._stand_ins = app.state(SimulationDeclarations).stand_ins
+        self._failed: ProgramFailure | None = None
         self._declared: set[tuple[str, str]] = set()
         """By module and name, since each host has its own copy of a class."""
         self.learn(app)
 
     def learn(self, app: App) -> None:
         """Expect what a version of the app declares."""
-        classes = (*(cls for _, cls, _ in app.errors.declared()), *app.state(Declared).expected_errors)
+        classes = (
+            *(cls for _, cls, _ in app.errors.declared()),
+            *app.state(SimulationDeclarations).expected_errors,
+        )
         self._declared.update((cls.__module__, cls.__qualname__) for cls in classes)
 
     def is_expected(self, error: BaseException, *, retried: bool = False) -> bool:
@@ -130,7 +133,7 @@ class Exceptions(Observer):
         if self._world.loop.refusals:  # That fails the universe anyway, and is the likely cause.
             return False
         sentence = f"{part} on {host or self._world.loop.scope.name} has raised {described(error)}"
-        self._failed = self._failed or Failed(f"exception in {part}", sentence, error)
+        self._failed = self._failed or ProgramFailure(f"exception in {part}", sentence, error)
         self._writes.mark(self._failed.promise)
         return False
 
@@ -199,7 +202,7 @@ class Exceptions(Observer):
             self._stray(task.exception(), host=task.scope.name)
 
     @property
-    def failed(self) -> Failed | None:
+    def failed(self) -> ProgramFailure | None:
         """The first exception that was not expected."""
         while unhandled := self._world.loop.unhandled:
             context = unhandled.pop(0)

@@ -19,7 +19,7 @@ from coterie._core.kernel import StoreLease
 from coterie._core.ports.ranges import DAY_S
 from coterie._core.work.schedules import Schedule
 from coterie._core.work.schedules.cron import Cron
-from coterie._core.work.workflows.keys import Keys
+from coterie._core.work.workflows.keys import RunKeys
 
 from ..host.patches import Patches
 from ..standin.server import SHORT_LEASE_S
@@ -153,7 +153,7 @@ class Jumps:
         """Hold the clients back, and wait until nothing is under way; return whether that has come about."""
         stage, world = self._stage, self._world
         stage.rest.close()
-        keys, store = Keys(stage.app.name), stage.engine.memory.store
+        keys, store = RunKeys(stage.app.name), stage.engine.memory.store
         work = (
             keys.owned,
             *keys.default_backlog,

@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-from coterie.replicated.crdt import Dot, Entries
+from coterie.replicated.crdt import CrdtEntries, Dot
 
 from ...history.checkers.causal import GUARANTEES
 from .broken import Broken
 from .evidence import Noted
 
-__all__ = ["KeyHistory", "Past", "Write"]
+__all__ = ["DeltaWrite", "KeyHistory", "Past"]
 
 _EntryId: TypeAlias = tuple[bytes, int, int]
 
@@ -38,7 +38,7 @@ class Past(NamedTuple):
         """Return the past of a session that continues both."""
         return Past(*(ours | theirs for ours, theirs in zip(self, other, strict=True)))
 
-    def after_reading(self, write: Write) -> Past:
+    def after_reading(self, write: DeltaWrite) -> Past:
         """Return the past once the session has seen `write`."""
         if self.read & write.bit:
             return self
@@ -47,7 +47,7 @@ class Past(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Write:
+class DeltaWrite:
     """A delta that a replica has tried to store."""
 
     bit: int
@@ -63,10 +63,10 @@ class KeyHistory:
     """All writes of one key."""
 
     def __init__(self) -> None:
-        self.writes: dict[Dot, Write] = {}
+        self.writes: dict[Dot, DeltaWrite] = {}
         self._replacers: defaultdict[_EntryId, list[Dot]] = defaultdict(list)
 
-    def add(self, dot: Dot, before: Entries, after: Entries, number: int) -> None:
+    def add(self, dot: Dot, before: CrdtEntries, after: CrdtEntries, number: int) -> None:
         """Note the universe's write with this `number`, by what it did on its own replica."""
         old, new = _ids(before), _ids(after)
         if (known := self.writes.get(dot)) is not None:
@@ -74,22 +74,24 @@ class KeyHistory:
                 return
             for entry in self.writes.pop(dot).replaced:  # The disk has refused it, so its dot was free again.
                 self._replacers[entry].remove(dot)
-        write = self.writes[dot] = Write(1 << number, new - old, old - new)
+        write = self.writes[dot] = DeltaWrite(1 << number, new - old, old - new)
         for entry in write.replaced:
             self._replacers[entry].append(dot)
 
-    def shown_by(self, entries: Entries, past: Past) -> Past:
+    def shown_by(self, entries: CrdtEntries, past: Past) -> Past:
         """Return the past of a session that has read `entries`."""
         for _, writer, number, _ in entries:
             if (write := self.writes.get((writer, number))) is not None:
                 past = past.after_reading(write)
         return past
 
-    def check(self, read: Noted, state: Entries, writes: Iterable[Write], promise: str = "") -> Broken | None:
+    def check(
+        self, read: Noted, state: CrdtEntries, writes: Iterable[DeltaWrite], promise: str = ""
+    ) -> Broken | None:
         """Return how `state` fails to reflect one of `writes`, if it does."""
         held, reflected = _ids(state), set[Dot]()
 
-        def has_lost(write: Write) -> bool:
+        def has_lost(write: DeltaWrite) -> bool:
             return any(reflected.isdisjoint(self._replacers[each]) for each in write.added - held)
 
         for dot, write in reversed(self.writes.items()):
@@ -113,7 +115,7 @@ class KeyHistory:
             )
         return None
 
-    def check_session(self, read: Noted, state: Entries, past: Past) -> Broken | None:
+    def check_session(self, read: Noted, state: CrdtEntries, past: Past) -> Broken | None:
         """Return the session guarantee that a read breaks, if there is one."""
         checked = 0
         for guarantee, bits in zip(GUARANTEES, past, strict=True):
@@ -125,5 +127,5 @@ class KeyHistory:
         return None
 
 
-def _ids(entries: Entries) -> set[_EntryId]:
+def _ids(entries: CrdtEntries) -> set[_EntryId]:
     return {entry[:3] for entry in entries}

@@ -21,20 +21,20 @@ from coterie.errors import CoterieError, Outcome
 from ...history import Interval
 from ...history.operations import show
 from ..host.environment import Stretch
-from ..loop.scope import SCOPE, Scope, drop
+from ..loop.scope import SCOPE, ProcessScope, drop
 from .evidence import (
     Acquired,
-    Call,
     Committed,
     FencedWrite,
     Keyed,
     Noted,
+    ObservedCall,
+    ObservedRate,
+    ObservedRead,
     Passed,
     Ran,
-    Rate,
     Rated,
     Scanned,
-    Seen,
     Streamed,
 )
 
@@ -65,12 +65,12 @@ class Notebook:
         self.sending: Callable[[str, Commit], None] = lambda *_: None
         """These two tell `Writes`, if the universe is recorded."""
         self.commits: list[Committed] = []
-        self.seen: list[Seen] = []
+        self.seen: list[ObservedRead] = []
         self.fenced: list[FencedWrite] = []
         self.fences: dict[Check, Fence] = {}
         """The fence of each lock that was given, by the check that stands for it in a commit."""
         self.scanned: list[Scanned] = []
-        self.calls: list[Call] = []
+        self.calls: list[ObservedCall] = []
         self.streams: list[Streamed] = []
         self.keyed: dict[tuple[str, str], Keyed] = {}
         """By method and idempotency key."""
@@ -95,7 +95,7 @@ class Notebook:
         """The position at which the notebook became full."""
         self.activity: int = 0
         """Rises whenever an operation of a client or a node begins or ends."""
-        self._pending: Counter[Scope] = Counter()
+        self._pending: Counter[ProcessScope] = Counter()
         self._clock = clock
         self._limit = limit
         self._position = 0
@@ -159,14 +159,16 @@ class Notebook:
         yield from (each.noted for each in self.streams)
         yield from (each.noted for rated in self.rated.values() for each in rated.passed)
 
-    def call(self, host: str, method: str, target: str, *, quiet: bool) -> Call:
+    def call(self, host: str, method: str, target: str, *, quiet: bool) -> ObservedCall:
         """Note that `host` calls `method` at `target`."""
-        call = Call(host, "call", method, None, self._next(), self._clock(), target=target, quiet=quiet)
+        call = ObservedCall(
+            host, "call", method, None, self._next(), self._clock(), target=target, quiet=quiet
+        )
         call.number = len(self.calls) + 1
         self.add(call, self.calls)
         return call
 
-    def called(self, number: int) -> Call | None:
+    def called(self, number: int) -> ObservedCall | None:
         """Return the call with this number."""
         return self.calls[number - 1] if 0 < number <= len(self.calls) else None
 
@@ -195,7 +197,7 @@ class Notebook:
         else:
             self._lacks_room()
 
-    def asked(self, limit: str, key: str, rate: Rate, host: str, units: int) -> Rated:
+    def asked(self, limit: str, key: str, rate: ObservedRate, host: str, units: int) -> Rated:
         """Note that `host` asks for units of a rate limit; return all that happened under the key."""
         rated = self.rated.get((limit, key))
         if rated is None:

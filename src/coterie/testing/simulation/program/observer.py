@@ -17,10 +17,10 @@ from coterie._core.ports.background import wait_at_most
 from coterie._core.work.workflows import Workflow
 from coterie.errors import CoterieError, Unavailable
 
-from ...declarations import Declared, Promise
+from ...declarations import Promise, SimulationDeclarations
 from ..nodes import connected
 from ..universes.universe import Violation
-from .exceptions import Failed, described, raise_failure
+from .exceptions import ProgramFailure, described, raise_failure
 from .runs import settle_runs
 from .stage import Stage
 
@@ -40,7 +40,7 @@ class PromiseChecker:
     """Checks promises between the operations of a universe, and at its end."""
 
     def __init__(self, stage: Stage) -> None:
-        self.failed: Failed | None = None
+        self.failed: ProgramFailure | None = None
         self.looks: int = 0
         """How often all of `always`, or one promise at the end, held."""
         self.workflow_runs: Counter[str] = Counter()
@@ -76,7 +76,7 @@ class PromiseChecker:
     async def _look(self, app: App) -> None:
         """Check `always` when nothing is under way, if there is such a moment soon."""
         book, gate = self._stage.notebook, self._stage.gate
-        if not app.state(Declared).invariants:
+        if not app.state(SimulationDeclarations).invariants:
             return
         gate.close()
         try:
@@ -86,7 +86,7 @@ class PromiseChecker:
                 await asyncio.sleep(0.05)
             else:
                 return
-            for declared in app.state(Declared).invariants:
+            for declared in app.state(SimulationDeclarations).invariants:
                 before = (book.activity, self._stage.changes)
                 try:
                     async with asyncio.timeout(_CHECK_TIMEOUT_S):
@@ -103,7 +103,7 @@ class PromiseChecker:
             gate.open()
 
     async def _look_for_occasions(self, app: App) -> None:
-        for declared in app.state(Declared).occasions:
+        for declared in app.state(SimulationDeclarations).occasions:
             if declared.name not in self.occurred:
                 with suppress(CoterieError, TimeoutError):
                     async with asyncio.timeout(_CHECK_TIMEOUT_S):
@@ -116,20 +116,22 @@ class PromiseChecker:
     async def _at_the_end(self, app: App) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        for declared in app.state(Declared).goals:
+        for declared in app.state(SimulationDeclarations).goals:
             problem = await self._until(app, declared, began + declared.within_s, again=True)
             if problem is not None:
                 problem.sentence += f", {declared.within_s:g} s after the last fault"
                 self.failed = problem
                 return
             self.looks += 1
-        for declared in app.state(Declared).invariants:
+        for declared in app.state(SimulationDeclarations).invariants:
             self.failed = await self._until(app, declared, loop.time() + 30.0, again=False)
             if self.failed is not None:
                 return
             self.looks += 1
 
-    async def _until(self, app: App, declared: Promise, end_s: float, *, again: bool) -> Failed | None:
+    async def _until(
+        self, app: App, declared: Promise, end_s: float, *, again: bool
+    ) -> ProgramFailure | None:
         """Return how a promise is broken. Retry while it cannot be checked or, with `again`, is broken."""
         loop = asyncio.get_running_loop()
         while True:
@@ -139,7 +141,7 @@ class PromiseChecker:
                     problem = await self._broken(app, declared)
             except (CoterieError, TimeoutError) as error:
                 sentence = f"{declared.name!r} cannot be checked: {type(error).__name__}: {error}"
-                problem = Failed(declared.name, sentence, error)
+                problem = ProgramFailure(declared.name, sentence, error)
                 retry = True
             else:
                 retry = again or changes != self._stage.changes  # A commit came between two of its reads.
@@ -147,9 +149,9 @@ class PromiseChecker:
                 return problem
             await asyncio.sleep(_POLL_S)
 
-    async def _broken(self, app: App, declared: Promise) -> Failed | None:
+    async def _broken(self, app: App, declared: Promise) -> ProgramFailure | None:
         """Return why a promise does not hold, or None. Raises errors of Coterie."""
-        own = app.state(Declared)
+        own = app.state(SimulationDeclarations)
         kind = (
             "always" if declared in own.invariants else "eventually" if declared in own.goals else "sometimes"
         )
@@ -164,16 +166,16 @@ class PromiseChecker:
         except AssertionError as error:
             text = str(error).strip().partition("\n")[0]
             sentence = f"{declared.name!r} does not hold{f': {text}' if text else ''}"
-            return Failed(f"{kind} {declared.name}", sentence, error)
+            return ProgramFailure(f"{kind} {declared.name}", sentence, error)
         except Exception as error:  # The program's own.
             if self._stage.exceptions.is_of_fault(error):
                 raise Unavailable(described(error)) from error
             sentence = f"{declared.name!r} fails with {type(error).__name__}: {error}"
-            return Failed(f"{kind} {declared.name}", sentence, error)
+            return ProgramFailure(f"{kind} {declared.name}", sentence, error)
         if result or (result is None and _only_asserts(declared.function)):
             return None
         sentence = f"{declared.name!r} does not hold: it returns {result!r}"
-        return Failed(f"{kind} {declared.name}", sentence, Violation(sentence))
+        return ProgramFailure(f"{kind} {declared.name}", sentence, Violation(sentence))
 
     def check(self) -> None:
         """Raise the broken promise, if there is one."""

@@ -21,13 +21,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from coterie._core.gateway import GatewayConfig
-from coterie._core.gateway.accepted import Connections
+from coterie._core.gateway.accepted import AcceptedConnections
 from coterie._core.gateway.request import AsgiMessage, Receive, Scope, Send
 from coterie._core.kernel.synchronous import as_async
 from coterie._core.ports.background import backoff_s
 from coterie._core.ports.context import CURRENT
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 from ..errors import os_error, own_place, refuse
 from ..faults import NOWHERE
 from ..host import patched_tls
@@ -98,10 +98,10 @@ class _System:
         stage = self._stage
         watch = stage.watch(self._name, client=True)
         async with connected(stage.engine, stage.trial.app, watch=watch) as app:
-            declared = app.state(Declared).stand_ins[self._name]
+            declared = app.state(SimulationDeclarations).stand_ins[self._name]
             self._asgi = declared.make()
             self._context = contextvars.copy_context()
-            app.state(Declared).webhook_sender = partial(_send_webhook, systems)
+            app.state(SimulationDeclarations).webhook_sender = partial(_send_webhook, systems)
             for port in declared.ports:
                 await stage.world.loop.create_server(self._connection, self._name, port)
             self.listening.set_result(None)
@@ -130,7 +130,7 @@ class _System:
             self._spawn(judged())
             await answered.wait()
 
-        connection = HttpConnection(Connections(GatewayConfig(), serve))
+        connection = HttpConnection(AcceptedConnections(GatewayConfig(), serve))
         return connection
 
     def _spawn(self, work: Coroutine[object, None, None]) -> None:

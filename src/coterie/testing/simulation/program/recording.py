@@ -16,12 +16,12 @@ from coterie._core.ports.store import Change, ChangeBatch, Commit, Entry, Page, 
 from coterie._core.ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuarantees
 from coterie.errors import CoterieError, Outcome
 
-from .evidence import Call, FencedWrite, Seen
+from .evidence import FencedWrite, ObservedCall, ObservedRead
 from .notebook import TAG_BYTES, Notebook
 
 __all__ = ["SERVED", "Gate", "RecordedStore", "RecordedWire", "recorded"]
 
-SERVED: ContextVar[Call | None] = ContextVar("served", default=None)
+SERVED: ContextVar[ObservedCall | None] = ContextVar("served", default=None)
 """The request that the running code answers."""
 _QUIET: ContextVar[bool] = ContextVar("coterie_quiet", default=False)
 """Whether the code runs for the check of a promise, on whatever host."""
@@ -112,7 +112,7 @@ class RecordedStore:
         plain, label = (None, None) if entry is None else book.saw(entry)
         book.ok(noted, label)
         if kept:
-            book.seen.append(Seen(noted, key, 0 if entry is None else entry.version))
+            book.seen.append(ObservedRead(noted, key, 0 if entry is None else entry.version))
         return plain
 
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:

@@ -11,8 +11,8 @@ from functools import reduce
 from typing import Any
 
 from coterie._core.kernel import Block
-from coterie.replicated.crdt import Delta, Dot, Entries, render
-from coterie.replicated.merged.access import Access
+from coterie.replicated.crdt import CrdtEntries, Delta, Dot, render
+from coterie.replicated.merged.access import MergedBinding
 from coterie.replicated.merged.block import ReplicationBlock
 from coterie.replicated.merged.changes import Mutator
 from coterie.replicated.merged.durable import WriteObserver
@@ -66,7 +66,7 @@ class ReplicaLedger(WriteObserver):
     def _attach(self, block: ReplicationBlock) -> None:
         bindings = block.runtime.bindings
         for mapping in block.maps.values():
-            bindings[Access, mapping] = _RecordedAccess(bindings[Access, mapping], self)
+            bindings[MergedBinding, mapping] = _RecordedAccess(bindings[MergedBinding, mapping], self)
         if block.storage is not None:
             self._nodes[socket.gethostname()] = block
             for log in block.storage.logs.values():  # The keeper writes, too.
@@ -92,7 +92,7 @@ class ReplicaLedger(WriteObserver):
         disk.sync_all()
         return f", with a clone of the replica of {source}" if source else ", with an empty replica"
 
-    def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
+    def staged(self, key: str, dot: Dot, before: CrdtEntries, after: CrdtEntries) -> None:
         self._writes += 1
         self.keys[key].add(dot, before, after, self._writes)
 
@@ -151,9 +151,11 @@ class ReplicaLedger(WriteObserver):
 
 
 class _RecordedAccess:
-    """Stands between a map and its `Access`."""
+    """Stands between a map and its `MergedBinding`."""
 
-    def __init__(self, inner: Access, ledger: ReplicaLedger, needs: Dependencies | None = None) -> None:
+    def __init__(
+        self, inner: MergedBinding, ledger: ReplicaLedger, needs: Dependencies | None = None
+    ) -> None:
         self._inner, self._ledger, self._needs = inner, ledger, needs
 
     def after(self, needs: Dependencies) -> _RecordedAccess:
@@ -162,7 +164,7 @@ class _RecordedAccess:
     def _past(self) -> Past:
         return self._ledger.past(self._needs.given if self._needs else ())
 
-    def _judge(self, key: str, noted: Noted, entries: Entries, past: Past, written: int = 0) -> Past:
+    def _judge(self, key: str, noted: Noted, entries: CrdtEntries, past: Past, written: int = 0) -> Past:
         """Check that a causal operation has seen `past`. Return what it has seen, without its own write."""
         ledger, history = self._ledger, self._ledger.keys[key]
         if self._needs is None:
@@ -186,7 +188,7 @@ class _RecordedAccess:
             book.error(noted, error)
             raise
 
-    async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> Entries:
+    async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> CrdtEntries:
         ledger = self._ledger
         past, history = self._past(), ledger.keys[key]
         durable = [each for each in history.writes.values() if each.is_durable] if fresh else []
@@ -202,9 +204,9 @@ class _RecordedAccess:
         ledger = self._ledger
         past, history = self._past(), ledger.keys[key]
         earlier = [each for each in history.writes.values() if each.is_durable] if durable else []
-        drafts: list[Entries] = []
+        drafts: list[CrdtEntries] = []
 
-        def drafted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+        def drafted(before: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
             drafts.append(before)
             return mutate(before, dot)
 
@@ -224,7 +226,7 @@ class _RecordedAccess:
             write.acknowledged, write.past, write.is_durable = noted, past, durable
         return entries, dot
 
-    async def write_once(self, *args: Any, **options: Any) -> Entries:
+    async def write_once(self, *args: Any, **options: Any) -> CrdtEntries:
         """The keeper makes this write, so it is not judged. But its token stands for those that it got."""
         past, entries = self._past(), await self._inner.write_once(*args, **options)
         if self._needs is not None:
@@ -232,5 +234,5 @@ class _RecordedAccess:
         return entries
 
 
-def _text(entries: Entries) -> str:
+def _text(entries: CrdtEntries) -> str:
     return show(render(entries)) if len(entries) <= 8 else f"{len(entries)} entries"

@@ -10,13 +10,13 @@ from typing import TypeVar
 
 from coterie._core.node import App
 from coterie._core.ports.context import current
-from coterie._core.work.workflows import Head, Runs, Status, Workflow
+from coterie._core.work.workflows import RunHead, Runs, Status, Workflow
 from coterie._core.work.workflows.history import Filter, find_runs, read_run
 from coterie._core.work.workflows.replay import replay
 from coterie.errors import CoterieError
 
 from ..universes.universe import Violation
-from .exceptions import Failed
+from .exceptions import ProgramFailure
 
 __all__ = ["SETTLE_S", "settle_runs"]
 
@@ -28,7 +28,7 @@ _POLL_S = 0.5
 _MAX_RUNS = 10_000
 
 
-async def settle_runs(app: App, found: Counter[str]) -> Failed | None:
+async def settle_runs(app: App, found: Counter[str]) -> ProgramFailure | None:
     """Let all runs continue, count in `found` what became of them, and return why one is stuck, if one is.
 
     Faults may have parked some: those are resumed once, as a person would do. To see whether a run that still
@@ -72,7 +72,7 @@ async def _are_busy(runs: Runs) -> bool:
     return bool(await find_runs(runs, under_way, limit=1, may=lambda head: head.ready or head.due <= now))
 
 
-async def _why_stuck(app: App, runs: Runs, head: Head) -> Failed | None:
+async def _why_stuck(app: App, runs: Runs, head: RunHead) -> ProgramFailure | None:
     told = head.error
     if head.status is not Status.PARKED:
         head, records = await read_run(runs, head.path)
@@ -80,4 +80,4 @@ async def _why_stuck(app: App, runs: Runs, head: Head) -> Failed | None:
     if not told:
         return None
     sentence = f"the run {head.path}, which began on {head.title}, cannot go on: {told}"
-    return Failed(f"workflow {head.workflow}", sentence, Violation(sentence))
+    return ProgramFailure(f"workflow {head.workflow}", sentence, Violation(sentence))

@@ -19,7 +19,7 @@ from typing import Any
 
 from coterie._core.work.workflows import Workflow
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 from ..database.host import HOST
 from ..database.setup import make_template, own_database
 from ..host.deadlocks import blocked_for_good
@@ -30,7 +30,7 @@ from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import CLASSES, Members, World
 from .aim import AIMED
 from .broken import Broken
-from .clients import Client
+from .clients import WorkloadClient
 from .coverage import parts_of
 from .exceptions import raise_failure
 from .jumps import Jumps
@@ -55,7 +55,7 @@ _MORE_STARTS = 6
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = find_app(trial.app)
-    declared, plugins = app.state(Declared), plugins_for(trial, app)
+    declared, plugins = app.state(SimulationDeclarations), plugins_for(trial, app)
     parts = [*parts_of(app), *(part for plugin in plugins for part in plugin.parts(app))]
     import_spares(trial.nodes + sum(each.clients for each in declared.workloads) + _MORE_STARTS)
     template = make_template(trial, app)
@@ -88,7 +88,7 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
     world, trial = stage.world, stage.trial
     members = world.members = Members(world, trial.nodes, _node, stage)
     clients = [
-        Client(stage, index, number)
+        WorkloadClient(stage, index, number)
         for index, declared in enumerate(stage.declared.workloads)
         for number in range(declared.clients)
     ]
@@ -158,11 +158,13 @@ async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGe
         yield
 
 
-def _has_failed(stage: Stage, clients: list[Client], observer: PromiseChecker) -> bool:
+def _has_failed(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> bool:
     return any((stage.exceptions.failed, observer.failed, *(client.failed for client in clients)))
 
 
-async def _pass_time(stage: Stage, jumps: Jumps, clients: list[Client], observer: PromiseChecker) -> None:
+async def _pass_time(
+    stage: Stage, jumps: Jumps, clients: list[WorkloadClient], observer: PromiseChecker
+) -> None:
     if jumps.most():
         if any(plugin.judges_before_jumps for plugin in stage.plugins):
             await _judge_blocks(stage)
@@ -171,7 +173,7 @@ async def _pass_time(stage: Stage, jumps: Jumps, clients: list[Client], observer
         )
 
 
-async def _settle(stage: Stage, clients: list[Client]) -> None:
+async def _settle(stage: Stage, clients: list[WorkloadClient]) -> None:
     """Stop the clients and wait for their last runs; raise `Violation` when one hangs."""
     world = stage.world
     for client in clients:
@@ -237,7 +239,7 @@ async def _judge_blocks(stage: Stage) -> Broken | None:
     return unsure
 
 
-async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) -> None:
+async def _judge(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> None:
     """Raise the first broken promise. Those of the blocks come first: the app's depend on them."""
     broken = await _judge_blocks(stage)
     stage.exceptions.sweep()
@@ -251,7 +253,7 @@ async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) 
         raise Inconclusive(f"{broken.promise}: {broken.sentence}")
 
 
-def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -> dict[str, Any]:
+def _statistics(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> dict[str, Any]:
     book = stage.notebook
     return {
         "operations": dict(Counter(noted.outcome for noted in (*book.operations, *book.merged))),

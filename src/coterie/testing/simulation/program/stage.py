@@ -12,10 +12,10 @@ from coterie._core.node import App
 from coterie._core.ports.store import ChangeBatch
 from coterie.errors import InvalidConfiguration, Unsupported
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 from ...extensions import modules_for
-from ..database.host import Database
-from ..nodes import Watch
+from ..database.host import SimulatedDatabase
+from ..nodes import HostWatcher
 from ..standin import StandIn
 from ..world import World
 from .aim import Aim
@@ -26,7 +26,7 @@ from .evidence import Noted
 from .exceptions import Exceptions
 from .notebook import Notebook
 from .recording import Gate, recorded
-from .swarm import Beat
+from .swarm import ClientRhythm
 from .trial import Trial
 from .watching import Holders, UnderWay, recorders
 from .workers import workers_block
@@ -43,7 +43,7 @@ class Stage:
         self.trial = trial
         self.app = app
         """The app with its declarations. Hosts run copies of their own."""
-        self.declared: Declared = app.state(Declared)
+        self.declared: SimulationDeclarations = app.state(SimulationDeclarations)
         self.engine: StandIn = StandIn(world, weak=trial.weak)
         self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
         self.workload_seed: int = world.tape.stream("workload").seed()
@@ -52,16 +52,16 @@ class Stage:
         """While it is closed, no run of a workload begins, and no look at promises."""
         self.under_way: UnderWay = UnderWay(world.loop)
         self.aim: Aim = Aim(world)
-        self.beat: Beat = Beat(world.tape)
+        self.beat: ClientRhythm = ClientRhythm(world.tape)
         self.writes: Writes = Writes(world, self.notebook)
         self.exceptions: Exceptions = Exceptions(world, app, self.writes, is_upgrade=bool(trial.old))
         self.coverage: Coverage = Coverage()
-        self.parts: Watch = Watch(
+        self.parts: HostWatcher = HostWatcher(
             observers=(self.exceptions, self.coverage, *self.writes.observers),
             forgives=partial(self.exceptions.judge, part="a lifespan"),
         )
         """Notes which parts of the program run on a host, and judges their exceptions."""
-        self.database: Database | None = None
+        self.database: SimulatedDatabase | None = None
         self._holders = Holders(self.engine.memory.store.snapshot)
         self._changes = _Changes(self.engine, self.notebook.prefix)
         self.engine.memory.store.follow(self._changes)
@@ -74,10 +74,10 @@ class Stage:
             self._changes.count + self.world.sqlite.changes + (self.database.changes if self.database else 0)
         )
 
-    def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> Watch:
+    def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> HostWatcher:
         """Return what reports the operations of `host` to the notebook."""
         gate = self.gate if client else None
-        return Watch(
+        return HostWatcher(
             lambda ports: recorded(
                 ports if quiet else aimed(ports, self.aim, host), self.notebook, host, gate=gate, quiet=quiet
             ),

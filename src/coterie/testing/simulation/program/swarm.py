@@ -11,13 +11,13 @@ from dataclasses import replace
 
 from coterie._core.node import App
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 from ..tape import Tape
 from ..world import swarm
 from .aim import AIMED
 from .trial import Trial
 
-__all__ = ["Beat", "faults_of", "with_length"]
+__all__ = ["ClientRhythm", "faults_of", "with_length"]
 
 _RUNS = (32, 32, 32, 32, 32, 40, 40, 48, 48, 64, 80, math.inf)
 """How many runs of workloads a universe has time for. Many short ones try more settings than a few long."""
@@ -29,7 +29,9 @@ def with_length(trial: Trial, app: App, tape: Tape) -> Trial:
     """Return `trial` with the `duration_s` of one universe."""
     if not trial.is_length_drawn:
         return trial
-    runs_per_s = sum(each.clients / max(each.pause_s, 0.01) for each in app.state(Declared).workloads)
+    runs_per_s = sum(
+        each.clients / max(each.pause_s, 0.01) for each in app.state(SimulationDeclarations).workloads
+    )
     length_s = tape.stream("swarm/length").choose(_RUNS) / runs_per_s
     return replace(trial, duration_s=min(max(length_s, _SHORTEST_S), trial.duration_s))
 
@@ -44,7 +46,7 @@ def faults_of(trial: Trial, tape: Tape) -> tuple[tuple[str, ...], int]:
     return faults, max(trial.intensity, stream.choose(_INTENSITIES))
 
 
-class Beat:
+class ClientRhythm:
     """In most universes clients begin on a common beat, give or take a little, so that they collide."""
 
     def __init__(self, tape: Tape) -> None:

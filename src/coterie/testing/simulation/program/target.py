@@ -11,7 +11,7 @@ from coterie._core.node import App, load_app
 from coterie._core.node.target import module_of
 from coterie.errors import InvalidConfiguration
 
-from ...declarations import Declared
+from ...declarations import SimulationDeclarations
 
 __all__ = ["find_app", "importable"]
 
@@ -61,7 +61,7 @@ def find_app(name: str) -> App:
 
 
 def _check(app: App, target: str) -> None:
-    if not app.state(Declared).workloads:
+    if not app.state(SimulationDeclarations).workloads:
         raise InvalidConfiguration(
             f"the app {app.name!r} of {target} has no workload, so nothing would happen in its universes",
             hint=_EXAMPLE,

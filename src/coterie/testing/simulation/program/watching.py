@@ -11,7 +11,7 @@ from coterie._core.ports.store import ChangeBatch
 from coterie._core.state.coordination.lock_machine import Mode
 
 from ..loop.loop import VirtualLoop
-from ..loop.scope import Scope, drop
+from ..loop.scope import ProcessScope, drop
 from .evidence import Acquired, Noted, Passed, Ran, Rated, Scanned
 from .notebook import Notebook
 
@@ -186,7 +186,7 @@ class UnderWay(Observer):
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
-        self._scopes: dict[Operation, Scope] = {}
+        self._scopes: dict[Operation, ProcessScope] = {}
 
     def is_any(self) -> bool:
         return any(scope.gate is not drop for scope in self._scopes.values())

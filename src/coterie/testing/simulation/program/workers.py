@@ -8,12 +8,12 @@ import socket
 from functools import partial
 
 from coterie._core.kernel import Block
-from coterie._core.work.processes import Job, Program, Workers
-from coterie._core.work.processes.jobs import Reply, Request
+from coterie._core.work.processes import Job, WorkerProgram, Workers
+from coterie._core.work.processes.jobs import JobReply, JobRequest
 from coterie._core.work.processes.template import reply_to
 from coterie.errors import Outcome, RemoteError
 
-from ..host.process import State
+from ..host.process import ProcessState
 from ..world import World
 from .aim import Aim
 from .exceptions import Exceptions
@@ -41,13 +41,13 @@ class _SimulatedWorkers(Workers):
     are_real = False
 
     def __init__(self, world: World, aim: Aim, exceptions: Exceptions) -> None:
-        super().__init__(_WORKERS, Program([], {}))
+        super().__init__(_WORKERS, WorkerProgram([], {}))
         self._world, self._aim, self._exceptions = world, aim, exceptions
 
-    async def _call(self, job: Job, request: Request, _answer: object) -> Reply:
+    async def _call(self, job: Job, request: JobRequest, _answer: object) -> JobReply:
         host, name = socket.gethostname(), job.declared.name
         hit = self._aim.draw(host, f"the task {name}", (_DURING, _AFTER), brief=(_DURING, _AFTER))
-        replies: list[Reply] = []
+        replies: list[JobReply] = []
         worker = self._world.spawn(host, _work, job, request, replies, self._exceptions)
         worker.signals[signal.SIGTERM] = signal.SIG_IGN  # It is in a session of its own.
         lives_s = None
@@ -56,12 +56,12 @@ class _SimulatedWorkers(Workers):
         try:
             await asyncio.wait([worker.ended], timeout=lives_s)
         finally:
-            worker.end(State.KILLED)
+            worker.end(ProcessState.KILLED)
         if hit is not None or not replies:
             raise RemoteError(f"the worker process of {name} has died", outcome=Outcome.UNKNOWN)
         return replies[0]
 
 
-async def _work(job: Job, request: Request, replies: list[Reply], exceptions: Exceptions) -> None:
+async def _work(job: Job, request: JobRequest, replies: list[JobReply], exceptions: Exceptions) -> None:
     judge = partial(exceptions.judge, part=f"the task {job.declared.name}", retried=True)
     replies.append(await asyncio.to_thread(reply_to, job, request, judge, is_simulated=True))

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from coterie._core.engines.memory.log import MemoryLog
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.ports.guarantees import Consistency, Durability, Scope
+from coterie._core.ports.guarantees import Consistency, Durability, SharingScope
 from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
 from coterie._core.ports.rows import Row
 from coterie._core.ports.store import (
@@ -78,7 +78,7 @@ class StandInStore:
             engine="simulated",
             consistency=Consistency.LINEARIZABLE,
             durability=Durability.MACHINE_LOSS,
-            scope=Scope.NETWORK,
+            scope=SharingScope.NETWORK,
             min_lease_s=0.3,
             # A weak engine claims to be strong, as its users believe: the point is to see what follows.
             notes=tuple(f"weak: {each}" for each in sorted(weak)),
@@ -209,7 +209,7 @@ class StandInLog:
         self._connection = connection
         self._inner: MemoryLog = connection.server.memory.log
         self.guarantees: LogGuarantees = LogGuarantees(
-            engine="simulated", durability=Durability.MACHINE_LOSS, scope=Scope.NETWORK
+            engine="simulated", durability=Durability.MACHINE_LOSS, scope=SharingScope.NETWORK
         )
 
     async def create(self, topic: str, partitions: int) -> None:

@@ -16,7 +16,7 @@ from ..network.loop import SimulationLoop
 from ..network.stack import Stack
 from .server import StandInServer
 
-__all__ = ["Channel", "EngineConnection"]
+__all__ = ["EngineConnection", "OneWayChannel"]
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ _MAX_DELAY_S = 20.0
 """TCP's back-off can hold up a connection for minutes after a short loss. A real client would reconnect."""
 
 
-class Channel:
+class OneWayChannel:
     """Carries messages one way between two hosts, in order and without loss, as TCP does.
 
     A message that meets a cut link is sent again until it arrives or is no longer `wanted`. Later ones wait.
@@ -70,8 +70,8 @@ class EngineConnection:
         self.server = server
         self._closed = False
         self._loop = server.world.loop
-        self.requests: Channel = Channel(self._loop, source, server.host.stack)
-        self.answers: Channel = Channel(self._loop, server.host.stack, source)
+        self.requests: OneWayChannel = OneWayChannel(self._loop, source, server.host.stack)
+        self.answers: OneWayChannel = OneWayChannel(self._loop, server.host.stack, source)
         self._pending: dict[asyncio.Future[Any], None] = {}
 
     async def call(self, work: Callable[[], Coroutine[Any, Any, T]], *, writes: bool = False) -> T:

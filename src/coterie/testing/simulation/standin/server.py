@@ -13,7 +13,7 @@ from coterie._core.ports.store import ChangeBatch, Commit, Entry, Put
 from coterie.errors import CoterieError
 
 from ..host.process import Host, Process
-from ..loop.scope import Scope
+from ..loop.scope import ProcessScope
 from ..storms import Injected
 from ..tape import Stream
 from ..world import World
@@ -89,7 +89,7 @@ class StandInServer:
     # What clients see of its state.
 
     @property
-    def scope(self) -> Scope | None:
+    def scope(self) -> ProcessScope | None:
         """The scope of the process that runs now."""
         return None if self.process is None else self.process.scope
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from ..trace import Event
+from ..trace import TraceEvent
 from .fork_server import Target, explore_pinned, run_pinned
-from .universe import Request, Result, Settings
+from .universe import Result, UniverseRequest, UniverseSettings
 
 __all__ = ["Divergence", "audit"]
 
@@ -29,7 +29,7 @@ class Divergence:
     seed: int
     first: Result
     second: Result
-    events: tuple[Event | None, Event | None] = (None, None)
+    events: tuple[TraceEvent | None, TraceEvent | None] = (None, None)
     """The first events that differ: None past the end of the shorter run, or if only contents differ."""
 
     def __str__(self) -> str:
@@ -39,17 +39,17 @@ class Divergence:
         return f"{head}\n  first:  {_line(self.events[0])}\n  second: {_line(self.events[1])}"
 
 
-def _line(event: Event | None) -> str:
+def _line(event: TraceEvent | None) -> str:
     if event is None:
         return "is over"
     return f"at {event.time_s:.6f} s, {event.host}: {event.kind} {event.detail}"
 
 
 def audit(
-    target: Target, seeds: Iterable[int], settings: Settings | None = None, *, jobs: int = 1
+    target: Target, seeds: Iterable[int], settings: UniverseSettings | None = None, *, jobs: int = 1
 ) -> Iterator[Divergence]:
     """Run every seed twice, and yield those whose runs differ."""
-    requests = [Request(seed=seed) for seed in seeds]
+    requests = [UniverseRequest(seed=seed) for seed in seeds]
     runs = [
         {result.seed: result for result in explore_pinned(target, requests, settings, jobs=jobs)}
         for _ in "12"
@@ -60,9 +60,9 @@ def audit(
             yield _explain(target, request.seed, settings)
 
 
-def _explain(target: Target, seed: int, settings: Settings | None) -> Divergence:
+def _explain(target: Target, seed: int, settings: UniverseSettings | None) -> Divergence:
     """Run a seed twice more, with a record, and find the first difference."""
-    request = Request(seed=seed, record=_RECORD)
+    request = UniverseRequest(seed=seed, record=_RECORD)
     first, second = (run_pinned(target, request, settings) for _ in "12")
     for pair in zip((*first.record, None), (*second.record, None), strict=False):
         if pair[0] != pair[1]:

@@ -41,12 +41,12 @@ from ..errors import without_simulator
 from ..nodes import connected, run_node
 from ..standin import StandIn
 from ..world import Members, World
-from .finding import Finding, investigate
+from .finding import ShrunkFailure, investigate
 from .fork_server import ForkServer, Target
 from .forks import explore
-from .universe import Request, Result, Scenario, Settings, Verdict
+from .universe import Result, Scenario, UniverseRequest, UniverseSettings, Verdict
 
-__all__ = ["OPTIONS", "Options", "UniverseFailed", "scenario_of", "universe"]
+__all__ = ["OPTIONS", "PytestOptions", "UniverseFailed", "scenario_of", "universe"]
 
 Test = Callable[..., Coroutine[Any, Any, Any]]
 _FOLDER = Path(".coterie") / "sim"
@@ -57,7 +57,7 @@ class UniverseFailed(AssertionError):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Options:
+class PytestOptions:
     """The options of pytest for tests in universes. They override those of the decorator."""
 
     test: str = ""
@@ -71,7 +71,7 @@ class Options:
     """Called with a seed and whether the test has failed with it."""
 
 
-OPTIONS: ContextVar[Options] = ContextVar("coterie_universe_options")
+OPTIONS: ContextVar[PytestOptions] = ContextVar("coterie_universe_options")
 """Set by the plugin while a test runs."""
 
 
@@ -84,7 +84,7 @@ class _Spec:
     universes: int
     shrink: int
     app: App | str | None
-    settings: Settings
+    settings: UniverseSettings
     bound: int
     """How many arguments come before the world: 1 for a method."""
 
@@ -95,7 +95,7 @@ def universe(
     universes: int = 100,
     app: App | str | None = None,
     shrink: int = 100,
-    settings: Settings | None = None,
+    settings: UniverseSettings | None = None,
 ) -> Callable[[Test], Callable[..., None]]:
     """Run an `async def test(world, ...)` in many universes. It fails if it raises in one of them.
 
@@ -113,7 +113,7 @@ def universe(
         bound = 1 if parameters and parameters[0].name == "self" else 0
         if len(parameters) <= bound:
             raise InvalidArgument(f"{test.__name__} must take the world as its first argument")
-        spec = _Spec(test, nodes, universes, shrink, app, settings or Settings(), bound)
+        spec = _Spec(test, nodes, universes, shrink, app, settings or UniverseSettings(), bound)
 
         @functools.wraps(test)
         def run(*args: Any, **kwargs: Any) -> None:
@@ -196,7 +196,7 @@ def _importable(module: str) -> bool:
 
 def _run(spec: _Spec, run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
     """Run a test in its universes; return why it failed, or None."""
-    options = OPTIONS.get(Options())
+    options = OPTIONS.get(PytestOptions())
     target = _target(run, args, kwargs)
     with contextlib.ExitStack() as stack:
         if target is not None:
@@ -207,7 +207,7 @@ def _run(spec: _Spec, run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
         if failing is None:
             return None
 
-        def run_one(request: Request) -> Result:
+        def run_one(request: UniverseRequest) -> Result:
             (result,) = explore_some([request])
             return result
 
@@ -215,13 +215,15 @@ def _run(spec: _Spec, run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
         return _explain(investigate(run_one, failing, budget=budget), spec, options)
 
 
-def _first_failure(spec: _Spec, options: Options, explore_some: Any) -> Result | None:
+def _first_failure(spec: _Spec, options: PytestOptions, explore_some: Any) -> Result | None:
     """Run universes until one fails: first those that failed the last time."""
     first = options.seed or 0
     known = options.failed if options.seed is None else ()
     seeds = dict.fromkeys([*known, *range(first, first + (options.universes or spec.universes))])
     jobs = options.jobs or os.cpu_count() or 1
-    with contextlib.closing(explore_some([Request(seed=seed) for seed in seeds], jobs=jobs)) as results:
+    with contextlib.closing(
+        explore_some([UniverseRequest(seed=seed) for seed in seeds], jobs=jobs)
+    ) as results:
         for result in results:
             failed = result.verdict is not Verdict.OK
             if failed or result.seed in known:
@@ -231,7 +233,7 @@ def _first_failure(spec: _Spec, options: Options, explore_some: Any) -> Result |
     return None
 
 
-def _explain(finding: Finding, spec: _Spec, options: Options) -> str:
+def _explain(finding: ShrunkFailure, spec: _Spec, options: PytestOptions) -> str:
     """Draw the universe of a finding, and return the message of the failure."""
     result = finding.result
     lines = [f"universe {result.seed}: {result.message}", "", f"faults ({len(result.fired)}):"]

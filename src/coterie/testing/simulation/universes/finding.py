@@ -6,16 +6,16 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from .shrink import OnRun, Runner, Shrunk, shrink
-from .universe import Request, Result
+from .universe import Result, UniverseRequest
 
-__all__ = ["Finding", "investigate", "record"]
+__all__ = ["ShrunkFailure", "investigate", "record"]
 
 _EVENTS = 200_000
 """How many events of a universe are kept for its diagram."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class ShrunkFailure:
     """A universe that failed, made small."""
 
     first: Result
@@ -30,25 +30,25 @@ class Finding:
 
 def record(run: Runner, result: Result) -> Result:
     """Run the universe of `result` again, and keep its events."""
-    return run(Request(seed=result.seed, edits=result.edits, record=_EVENTS))
+    return run(UniverseRequest(seed=result.seed, edits=result.edits, record=_EVENTS))
 
 
-def investigate(run: Runner, failing: Result, *, budget: int, on_run: OnRun | None = None) -> Finding:
+def investigate(run: Runner, failing: Result, *, budget: int, on_run: OnRun | None = None) -> ShrunkFailure:
     """Run a universe that failed again, make it small in at most `budget` runs, and record it.
 
     `on_run` is called as by `shrink`. Ctrl-C ends only the search for a smaller universe.
     """
     if failing.promise == "hung":  # It has said where, and each further run would take all of its time.
-        return Finding(first=failing, result=failing, runs=0, repeatable=True)
+        return ShrunkFailure(first=failing, result=failing, runs=0, repeatable=True)
     shrunk, repeatable = Shrunk(failing, 0), True
     # Without a budget, the run for the record is the one that shows whether it repeats.
     with suppress(KeyboardInterrupt):
-        again = run(Request(seed=failing.seed, edits=failing.edits)) if budget else failing
+        again = run(UniverseRequest(seed=failing.seed, edits=failing.edits)) if budget else failing
         repeatable = again.digest == failing.digest and again.promise == failing.promise
         if repeatable:
             shrunk = shrink(run, failing, budget=budget, on_run=on_run)
     recorded = record(run, shrunk.result)
-    return Finding(
+    return ShrunkFailure(
         first=failing,
         result=replace(shrunk.result, record=recorded.record),
         runs=shrunk.runs,

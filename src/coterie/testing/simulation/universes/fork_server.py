@@ -39,7 +39,7 @@ from ..host.patches import Patches
 from ..host.sqlite_files import remove_folders
 from . import stable_hash
 from .forks import explore, how_it_ended
-from .universe import Request, Result, Scenario, Settings
+from .universe import Result, Scenario, UniverseRequest, UniverseSettings
 
 __all__ = ["ForkServer", "Target", "explore_pinned", "main", "run_pinned"]
 
@@ -86,7 +86,11 @@ def _module_of_file(path: Path) -> Any:
 
 
 def explore_pinned(
-    target: Target, requests: Iterable[Request], settings: Settings | None = None, *, jobs: int = 1
+    target: Target,
+    requests: Iterable[UniverseRequest],
+    settings: UniverseSettings | None = None,
+    *,
+    jobs: int = 1,
 ) -> Generator[Result, None, None]:
     """Run universes out of a fork server, `jobs` at a time; yield their results as they come.
 
@@ -96,7 +100,7 @@ def explore_pinned(
         yield from server.explore(requests, jobs=jobs)
 
 
-def run_pinned(target: Target, request: Request, settings: Settings | None = None) -> Result:
+def run_pinned(target: Target, request: UniverseRequest, settings: UniverseSettings | None = None) -> Result:
     """Run one universe out of a fork server."""
     (result,) = explore_pinned(target, [request], settings)
     return result
@@ -109,9 +113,9 @@ class ForkServer:
         result = server.run(Request(seed=7))
     """
 
-    def __init__(self, target: Target, settings: Settings | None = None) -> None:
+    def __init__(self, target: Target, settings: UniverseSettings | None = None) -> None:
         self._target = target
-        self._settings = settings or Settings()
+        self._settings = settings or UniverseSettings()
         self._process: Any = None
 
     def __enter__(self) -> Self:
@@ -122,7 +126,7 @@ class ForkServer:
     ) -> None:
         self._end()
 
-    def explore(self, requests: Iterable[Request], *, jobs: int = 1) -> Generator[Result, None, None]:
+    def explore(self, requests: Iterable[UniverseRequest], *, jobs: int = 1) -> Generator[Result, None, None]:
         """Run universes, `jobs` at a time; yield their results as they come.
 
         Closing the iterator ends what is under way. Raises what `Target.resolve` does, and
@@ -141,7 +145,7 @@ class ForkServer:
             self._end()  # Results that nobody has read must not be taken for those of the next order.
             raise
 
-    def run(self, request: Request) -> Result:
+    def run(self, request: UniverseRequest) -> Result:
         """Run one universe."""
         (result,) = self.explore([request])
         return result

@@ -23,7 +23,16 @@ from ..host.install import importing, installed
 from ..host.patches import outside
 from ..host.seal import seal
 from ..world import World
-from .universe import HUNG, Request, Result, Scenario, Settings, Verdict, result_of_hang, run_universe
+from .universe import (
+    HUNG,
+    Result,
+    Scenario,
+    UniverseRequest,
+    UniverseSettings,
+    Verdict,
+    result_of_hang,
+    run_universe,
+)
 
 __all__ = ["explore", "how_it_ended", "run_forked", "run_sealed"]
 
@@ -33,13 +42,13 @@ _OUTPUT_BYTES = 64 * 1024
 _LAST_WORDS_S = 3.0
 """How long a universe that hangs may take to say where."""
 _PATIENCE = 5
-"""How many times `Settings.timeout_s` a universe may take in real time, since the machine may be busy."""
+"""How many times `UniverseSettings.timeout_s` a universe may take in real time, since the machine may be busy."""
 
 
 @dataclass(slots=True)
 class _Child:
     pid: int
-    request: Request
+    request: UniverseRequest
     pipe: int
     output: Any
     timeout_s: float
@@ -49,7 +58,7 @@ class _Child:
     """Whether it was asked where it hangs. It has a few seconds more to say so."""
 
     def left_s(self) -> float:
-        """Return how long it may still take: see `Settings.timeout_s`."""
+        """Return how long it may still take: see `UniverseSettings.timeout_s`."""
         # Only Linux tells the processor time of another process: clock_getcpuclockid(3).
         used_s = time.clock_gettime(~self.pid << 3 | 2) if sys.platform == "linux" else 0.0
         real_s = time.monotonic() - self.began_s
@@ -57,7 +66,9 @@ class _Child:
         return min(self.timeout_s + more_s - used_s, _PATIENCE * self.timeout_s + more_s - real_s)
 
 
-def run_forked(scenario: Scenario, request: Request, settings: Settings | None = None) -> Result:
+def run_forked(
+    scenario: Scenario, request: UniverseRequest, settings: UniverseSettings | None = None
+) -> Result:
     """Run one universe in a forked process."""
     (result,) = explore(scenario, [request], settings)
     return result
@@ -96,8 +107,8 @@ def how_it_ended(status: int) -> str:
 
 def explore(
     scenario: Scenario,
-    requests: Iterable[Request],
-    settings: Settings | None = None,
+    requests: Iterable[UniverseRequest],
+    settings: UniverseSettings | None = None,
     *,
     jobs: int = 1,
     lifeline: int | None = None,
@@ -107,7 +118,7 @@ def explore(
     Closing the iterator ends what is under way. So does the end of the pipe `lifeline`, to which nobody may
     write meanwhile; that raises `EOFError`.
     """
-    settings = settings or Settings()
+    settings = settings or UniverseSettings()
     waiting = iter(requests)
     children: dict[int, _Child] = {}
     # The universes inherit what is installed here.
@@ -166,7 +177,7 @@ def _split() -> int:
     return pid
 
 
-def _fork(scenario: Scenario, request: Request, settings: Settings) -> _Child:
+def _fork(scenario: Scenario, request: UniverseRequest, settings: UniverseSettings) -> _Child:
     reading, writing = os.pipe()
     output = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
     if (pid := _split()) == 0:
@@ -193,7 +204,7 @@ def _redirect(descriptor: int) -> None:
         setattr(sys, name, os.fdopen(number, "w", errors="backslashreplace", closefd=False))
 
 
-def _child(scenario: Scenario, request: Request, settings: Settings, pipe: int) -> None:
+def _child(scenario: Scenario, request: UniverseRequest, settings: UniverseSettings, pipe: int) -> None:
     def follow(world: World) -> None:
         def hung(_number: int, frame: FrameType | None) -> None:
             with outside():

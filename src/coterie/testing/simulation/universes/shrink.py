@@ -21,11 +21,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from ..tape import Edit, Edits, Tape
-from .universe import Request, Result, Verdict
+from .universe import Result, UniverseRequest, Verdict
 
 __all__ = ["OnRun", "Runner", "Shrunk", "runs_of", "shrink"]
 
-Runner = Callable[[Request], Result]
+Runner = Callable[[UniverseRequest], Result]
 OnRun = Callable[[int, Result], object]
 
 _DRAWS_OF_A_FAULT = 8
@@ -67,7 +67,7 @@ class _Search:
         if self.exhausted or edits == self.best.edits:
             return False
         self.runs += 1
-        result = self._run(Request(seed=self.best.seed, edits=edits))
+        result = self._run(UniverseRequest(seed=self.best.seed, edits=edits))
         same = result.verdict is self.best.verdict and result.promise == self.best.promise
         if same:
             self.best = result

@@ -30,17 +30,17 @@ from ..loop.tasks import describe_waiting
 from ..network.links import Conditions
 from ..storms import Fired
 from ..tape import Edits, Tape
-from ..trace import Event
+from ..trace import TraceEvent
 from ..world import World
 from . import stable_hash
 
 __all__ = [
     "HUNG",
     "Inconclusive",
-    "Request",
     "Result",
     "Scenario",
-    "Settings",
+    "UniverseRequest",
+    "UniverseSettings",
     "Verdict",
     "Violation",
     "result_of_hang",
@@ -80,7 +80,7 @@ class Verdict(enum.StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Settings:
+class UniverseSettings:
     """The settings that all universes of a run share."""
 
     conditions: Conditions = field(default_factory=Conditions)
@@ -94,7 +94,7 @@ class Settings:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Request:
+class UniverseRequest:
     """One universe to run. `record` is how many of the newest events are kept, for a diagram."""
 
     seed: int
@@ -127,7 +127,7 @@ class Result:
     """The streams of the tape that were drawn from."""
     output: str = ""
     """What the program printed, or the end of it."""
-    record: tuple[Event, ...] = ()
+    record: tuple[TraceEvent, ...] = ()
     is_sealed: bool = True
     """Whether the kernel kept C libraries from real servers. Otherwise only the known ones were refused."""
     value: Any = field(default=None, compare=False)
@@ -136,8 +136,8 @@ class Result:
 
 def run_universe(
     scenario: Scenario,
-    request: Request,
-    settings: Settings | None = None,
+    request: UniverseRequest,
+    settings: UniverseSettings | None = None,
     *,
     on_world: Callable[[World], object] = lambda _: None,
 ) -> Result:
@@ -145,7 +145,7 @@ def run_universe(
 
     `on_world` is called with the world before anything happens.
     """
-    settings = settings or Settings()
+    settings = settings or UniverseSettings()
     stable_hash.restart()
     world = World(
         Tape(request.seed, request.edits),
@@ -172,7 +172,7 @@ def run_universe(
         return result_of(world, request, verdict, cpu_s=time.process_time() - began, value=value, **judged)
 
 
-def result_of(world: World, request: Request, verdict: Verdict, **more: Any) -> Result:
+def result_of(world: World, request: UniverseRequest, verdict: Verdict, **more: Any) -> Result:
     """Return the result of a universe with what its world knows."""
     fired = (each for storm in world.storms for each in storm.fired)
     return Result(
@@ -190,7 +190,7 @@ def result_of(world: World, request: Request, verdict: Verdict, **more: Any) -> 
     )
 
 
-def result_of_hang(world: World, request: Request, frame: FrameType | None) -> Result:
+def result_of_hang(world: World, request: UniverseRequest, frame: FrameType | None) -> Result:
     """Return the result of a universe that does not end: where it is, and where its tasks wait."""
     if (thread := world.loop.has_turn) is not None:
         frame = sys._current_frames().get(thread.ident, frame)  # noqa: SLF001 - the way to a thread's line

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from coterie._core.engines.memory.engine import MemoryEngine, open_engine
-from coterie._core.ports import Consistency, Durability, Engine, Scope
+from coterie._core.ports import Consistency, Durability, Engine, SharingScope
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
@@ -76,6 +76,6 @@ async def test_the_guarantees_are_those_of_one_process() -> None:
     engine = await opened()
     given = engine.store.guarantees
     assert given.consistency is Consistency.LINEARIZABLE
-    assert (given.durability, given.scope) == (Durability.NONE, Scope.PROCESS)
+    assert (given.durability, given.scope) == (Durability.NONE, SharingScope.PROCESS)
     assert engine.log.guarantees.durability is Durability.NONE
     await engine.close()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie._core.engines.postgres.config import PostgresConfig
-from coterie._core.engines.postgres.database import Database
+from coterie._core.engines.postgres.database import PostgresDatabase
 from coterie._core.ports.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
 
@@ -31,8 +31,8 @@ class BrokenOff:
         return
 
 
-def over(broken: BrokenOff) -> Database:
-    database = Database(PostgresConfig(dsn="postgresql://nobody@127.0.0.1:1/none"), SystemEntropy())
+def over(broken: BrokenOff) -> PostgresDatabase:
+    database = PostgresDatabase(PostgresConfig(dsn="postgresql://nobody@127.0.0.1:1/none"), SystemEntropy())
     database.pool.give(broken)
     return database
 

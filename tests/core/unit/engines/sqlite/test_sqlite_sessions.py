@@ -12,8 +12,8 @@ import pytest
 from sqlite_sample import ManualClock, opened, put
 
 from coterie._core.engines.sqlite import member as member_module
-from coterie._core.engines.sqlite.connection import Join, Results, Submit
-from coterie._core.engines.sqlite.operations import Append, DoCommit, Failed, Result
+from coterie._core.engines.sqlite.connection import JoinSession, Results, Submit
+from coterie._core.engines.sqlite.operations import Append, DoCommit, FailedOperation, Result
 from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
@@ -32,7 +32,7 @@ class Asker:
     @classmethod
     async def join(cls, path: Path, session: str) -> Asker:
         self = cls(*await asyncio.open_unix_connection(path.with_name(path.name + "-writer.sock")))
-        self.send(Join(session))
+        self.send(JoinSession(session))
         return self
 
     def send(self, message: object) -> None:
@@ -72,7 +72,7 @@ async def test_what_is_asked_twice_is_done_once(tmp_path: Path) -> None:
         again.send(Submit(3, 1, CREATE))
         answers = await again.answers(2, 3)
         assert answers[2] == 0
-        assert isinstance(answers[3], Failed)
+        assert isinstance(answers[3], FailedOperation)
         assert answers[3].code == "conflict"
         other = await Asker.join(path, "other")
         other.send(Submit(1, 0, APPEND))

@@ -13,7 +13,15 @@ import pytest
 from coterie._core.engines.sqlite import batch as batch_module
 from coterie._core.engines.sqlite.batch import Applier
 from coterie._core.engines.sqlite.config import SqliteConfig
-from coterie._core.engines.sqlite.operations import DoCommit, Expire, Failed, Grant, Operation, Result, Revoke
+from coterie._core.engines.sqlite.operations import (
+    DoCommit,
+    Expire,
+    FailedOperation,
+    GrantLease,
+    Operation,
+    Result,
+    Revoke,
+)
 from coterie._core.engines.sqlite.schema import connect, prepare
 from coterie._core.ports.store import Check, Commit, Put
 from coterie._core.ports.system import SystemClock
@@ -56,7 +64,7 @@ def in_file(connection: sqlite3.Connection) -> dict[str, int]:
 def test_a_check_sees_the_put_before_it_in_the_same_batch(applier: Applier) -> None:
     first, second, stale = apply(applier, put("a"), put("a", 1), put("a", 1))
     assert (first, second) == (1, 2)
-    assert isinstance(stale, Failed)
+    assert isinstance(stale, FailedOperation)
 
 
 def test_what_was_rolled_back_has_its_old_version(applier: Applier, connection: sqlite3.Connection) -> None:
@@ -68,7 +76,7 @@ def test_what_was_rolled_back_has_its_old_version(applier: Applier, connection: 
 
 
 def test_the_entries_of_an_ended_lease_are_absent(applier: Applier) -> None:
-    (lease,) = apply(applier, Grant(60.0))
+    (lease,) = apply(applier, GrantLease(60.0))
     assert isinstance(lease, int)
     apply(applier, put("a", 0, lease=lease))
     apply(applier, Revoke(lease), Expire())
@@ -102,7 +110,7 @@ def test_versions_that_were_forgotten_are_read_again(
         version = versions[key]
         assert isinstance(version, int)
         stale, right = apply(applier, put(key, version + 100), put(key, version))
-        assert isinstance(stale, Failed)
+        assert isinstance(stale, FailedOperation)
         assert isinstance(right, int)
 
 
@@ -140,5 +148,5 @@ def test_nobody_writes_between_the_look_at_the_file_and_the_transaction(
 
         connection.set_trace_callback(write_first)
         [late] = apply(applier, put("a", 1))
-    assert isinstance(late, Failed)
+    assert isinstance(late, FailedOperation)
     assert in_file(connection) == {"a": 2}

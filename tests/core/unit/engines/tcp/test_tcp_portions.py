@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie._core.engines.common.calls import Reply, Request
+from coterie._core.engines.common.calls import CallReply, CallRequest
 from coterie._core.engines.common.steps import Steps
 from coterie._core.engines.tcp import TcpWire, WireConfig
 from coterie._core.engines.tcp.listener import AcceptedConnection, TcpListener
@@ -88,7 +88,7 @@ class Answering:
 
     def ask(self, *numbers: int) -> None:
         body = msgspec.msgpack.encode
-        self.connection.data_received(framed(*(Request(n, "x", None, body(n)) for n in numbers)))
+        self.connection.data_received(framed(*(CallRequest(n, "x", None, body(n)) for n in numbers)))
 
 
 @asynccontextmanager
@@ -149,7 +149,7 @@ async def test_what_is_left_of_a_lost_connection_is_not_taken() -> None:
 async def test_many_answers_at_once_need_more_than_one_frame() -> None:
     async with answering() as end:
         for number in range(3 * MAX_MESSAGES):
-            end.connection.send(Reply(number, b"\x01"))
+            end.connection.send(CallReply(number, b"\x01"))
         await turns(1)
         assert [message.id for message in end.line.messages()] == list(range(3 * MAX_MESSAGES))
 
@@ -158,7 +158,7 @@ async def test_answers_that_are_too_much_for_one_frame_leave_in_several() -> Non
     async with answering() as end:
         body = b"x" * 16_000
         for number in range(1500):
-            end.connection.send(Reply(number, body), len(body))
+            end.connection.send(CallReply(number, body), len(body))
         await turns(1)
         assert [message.id for message in end.line.messages()] == list(range(1500))
 

@@ -23,7 +23,7 @@ from coterie.errors import CoterieError
 from coterie.events import Subscription
 from coterie.events.events import ID, header, read_outgoing
 from coterie.events.handling import Delivery
-from coterie.events.keys import Keys
+from coterie.events.keys import TopicKeys
 
 from ..evidence import Noted
 from ..notebook import Notebook
@@ -61,7 +61,7 @@ class EventLedger(MemoryWatch):
     """The evidence about topics in one universe. It follows the engine, and observers report to it."""
 
     def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
-        self.keys: Keys = Keys(app)
+        self.keys: TopicKeys = TopicKeys(app)
         super().__init__(store, self.keys.all)
         self.notebook: Notebook = notebook
         self.published: dict[str, list[Published]] = defaultdict(list)

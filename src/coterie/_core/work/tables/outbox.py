@@ -23,13 +23,13 @@ from ...ports.system import SystemClock, SystemEntropy
 from ...state.strong.draft import Draft
 from ...state.strong.staged import Destinations, Serialized
 from ..workflows import Handle, Runs, Starter, Workflow
-from ..workflows.options import Options
+from ..workflows.options import RunOptions
 from ..workflows.payloads import check_size
-from ..workflows.signals import Message
+from ..workflows.signals import SignalMessage
 from ..workflows.workflow import defer_as_caller
 
 __all__ = [
-    "Row",
+    "OutboxRow",
     "apply_row",
     "arguments_in",
     "is_plain_start",
@@ -44,7 +44,7 @@ D = TypeVar("D")
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Row(NamedTuple):
+class OutboxRow(NamedTuple):
     """The columns that a sender fills in."""
 
     token: str
@@ -55,7 +55,7 @@ class Row(NamedTuple):
 
 class _Start(msgspec.Struct, frozen=True, tag="start"):
     arguments: bytes
-    message: Message | None
+    message: SignalMessage | None
     id: str
     at: datetime | None
     queue: str
@@ -69,7 +69,7 @@ class _Start(msgspec.Struct, frozen=True, tag="start"):
 
 class _Signal(msgspec.Struct, frozen=True, tag="signal"):
     id: str
-    message: Message
+    message: SignalMessage
 
 
 class _Message(msgspec.Struct, frozen=True, tag="message"):
@@ -98,7 +98,7 @@ def lane_of(name: str) -> str:
 
 def of_start(
     authorize: Authorize, starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[Row, Handle[Any]]:
+) -> tuple[OutboxRow, Handle[Any]]:
     """Return the row that starts a run, and the run's handle. Raises as a direct start would."""
     workflow, options = starter.workflow, starter.chosen
     workflow.authorize_start(authorize, options.id, args, kwargs)
@@ -118,7 +118,7 @@ def of_start(
     return _row(workflow.payload_hook, workflow.name, start, handle.path, f"start {handle.path}"), handle
 
 
-def of_signal(run: Handle[Any], message: Message) -> Row:
+def of_signal(run: Handle[Any], message: SignalMessage) -> OutboxRow:
     """Return the row that sends a signal."""
     return _row(
         run.workflow.payload_hook,
@@ -129,17 +129,17 @@ def of_signal(run: Handle[Any], message: Message) -> Row:
     )
 
 
-def of_message(hook: PayloadHook, message: Serialized) -> Row:
+def of_message(hook: PayloadHook, message: Serialized) -> OutboxRow:
     """Return the row that sends a `Staged` message."""
     address = message.destination.address
     lane = message.key and f"{address} {message.key}"
     return _row(hook, address, _Message(message.payload), lane, f"send to {address}")
 
 
-def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> Row:
+def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> OutboxRow:
     token = _entropy().secret(16).hex()
     letter = _Letter(name, hook.encode(_encode(content)), forwarded_metadata().context)
-    return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
+    return OutboxRow(token, lane_of(ordered_by or token), subject, _encode(letter))
 
 
 def _entropy() -> Entropy:
@@ -194,6 +194,6 @@ def _stage_start(draft: Draft, workflow: Workflow[..., Any], start: _Start) -> H
     workflow.check(arguments := chosen.pop("arguments"))
     message = chosen.pop("message")
     given = asdict(workflow.arguments.decode(arguments))
-    run = workflow.to_start((), given, Options(**chosen), message, start.id)
+    run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)
     defer_as_caller(draft, partial(workflow.runs().draft_start, start=run))
     return Handle(workflow, start.id)

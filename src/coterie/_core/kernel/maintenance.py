@@ -1,4 +1,4 @@
-"""`Chore`: which nodes look for something that any node could find, such as timers that are due.
+"""`MaintenanceJob`: which nodes look for something that any node could find, such as timers that are due.
 
 If all nodes looked, each would pay for what all others do. So a chore has a few owners, which follow from the
 view of the cluster and cost no message. Views differ for a moment, so a chore must be safe to do twice.
@@ -10,17 +10,17 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 
-from .membership import Event, Member, MembershipBlock, MemberState
+from .membership import Member, MemberEvent, MembershipBlock, MemberState
 from .runtime import Runtime
 
-__all__ = ["Chore"]
+__all__ = ["MaintenanceJob"]
 
 _OWNERS = 3
 """With three, one is left when one dies or hangs while another is being restarted."""
 _MAX_ROUNDS = 12
 
 
-class Chore:
+class MaintenanceJob:
     """Work that the three nodes with the lowest ids do, for each `kind` of node: kinds may differ in work.
 
     The others look now and then, in case the owners cannot do the work or cannot reach them.
@@ -77,7 +77,7 @@ class Chore:
             self._surveyed = owners, 0 if me is None else nodes[self._kind(me)]
         return self._surveyed
 
-    def _forget(self, event: Event) -> None:
+    def _forget(self, event: MemberEvent) -> None:
         self._surveyed = None
         if event.member.id in self._spared_by:
             self._spared_by.clear()

@@ -1,4 +1,4 @@
-"""`Lines`: the transactions of one process that want a hot key run one after the other, and share a commit.
+"""`HotKeyQueues`: the transactions of one process that want a hot key run one after the other, and share a commit.
 
 A key is hot once a transaction has lost two races for it, and until nobody meets there any more. Its line
 plays rounds. Each reads the key, gives those who wait a turn in a `TransactionGroup`, and commits that.
@@ -34,7 +34,7 @@ from .batches import read_many
 from .groups import MemberDraft, TransactionGroup
 from .tickets import Tickets
 
-__all__ = ["Lines", "Standing", "Turn", "changed"]
+__all__ = ["HotKeyQueues", "QueuedAttempt", "TransactionAttempts", "changed"]
 
 _AGAIN = "the transaction has to run again"
 _MAX_WAITING = 10_000
@@ -53,7 +53,7 @@ _LOSSES = 3
 
 
 @dataclass(eq=False, slots=True)
-class Standing:
+class TransactionAttempts:
     """What lines know of a transaction, over all of its attempts."""
 
     since: float
@@ -75,12 +75,12 @@ class Standing:
 
 
 @dataclass(order=True)
-class Turn:
+class QueuedAttempt:
     """The place of one attempt in a line. The oldest goes first, but a slow loser steps back now and then."""
 
     rank: tuple[float, int, int]
     """Clocks are coarse. If those of the same age took turns, each would undo the ticket of the last."""
-    standing: Standing = field(compare=False)
+    standing: TransactionAttempts = field(compare=False)
     began: asyncio.Event = field(default_factory=asyncio.Event, compare=False)
     ended: asyncio.Event = field(default_factory=asyncio.Event, compare=False)
     """It has joined the commit, has left, or has taken too long."""
@@ -107,7 +107,7 @@ class _Round(Step):
     def __init__(self, store: Store, entries: Mapping[str, Entry | None]) -> None:
         self.group: TransactionGroup = TransactionGroup(store)
         self.group.entries.update(entries)
-        self.members: list[Standing] = []
+        self.members: list[TransactionAttempts] = []
         self.is_full: bool = False
         self.ended: asyncio.Event = asyncio.Event()
         self.result: int | CoterieError = Unavailable("the node is stopping")
@@ -116,13 +116,13 @@ class _Round(Step):
         self._parts: list[Commit] = []
         self._written: set[str] = set()
 
-    def admits(self, standing: Standing) -> bool:
+    def admits(self, standing: TransactionAttempts) -> bool:
         """Return whether a transaction could join those that it has."""
         execution = standing.execution
         is_second = execution is not None and any(each.execution is execution for each in self.members)
         return not (self.is_full or standing.alone or is_second)
 
-    def add(self, turn: Turn, draft: MemberDraft, part: Commit) -> bool:
+    def add(self, turn: QueuedAttempt, draft: MemberDraft, part: Commit) -> bool:
         """Add a transaction, unless there is no room or it has read something that is out of date."""
         written = {*(put.key for put in part.puts), *part.deletes, *(fence.name for fence in part.fences)}
         # The Store checks before it writes. So it would miss that an earlier member has broken a condition.
@@ -142,7 +142,7 @@ class _Round(Step):
         return send(joined(commit, *self._parts))
 
 
-class Lines:
+class HotKeyQueues:
     """The lines of one process. Their transactions commit to `store`."""
 
     def __init__(self, runtime: Runtime, store: Store) -> None:
@@ -176,11 +176,11 @@ class Lines:
         await self.tickets.look()
         self._look_at = self.time() + _LOOK_S
 
-    def join(self, standing: Standing, keys: Collection[str]) -> Turn:
+    def join(self, standing: TransactionAttempts, keys: Collection[str]) -> QueuedAttempt:
         """Return a place in the line for `keys`, which are hot from now on."""
         if standing.is_slow and standing.lost > _LOSSES and standing.lost % _LOSSES == 0:
             standing.since = self.time()  # It may never win, since a plain put waits for nobody.
-        turn = Turn((standing.since, -standing.lost, next(self._numbers)), standing)
+        turn = QueuedAttempt((standing.since, -standing.lost, next(self._numbers)), standing)
         if self._closed:
             turn.began.set()
             return turn
@@ -225,13 +225,13 @@ class Lines:
 class _Line:
     """The transactions that wait for the same keys."""
 
-    def __init__(self, lines: Lines, number: int) -> None:
+    def __init__(self, lines: HotKeyQueues, number: int) -> None:
         self.number = number
         self.keys: dict[str, None] = {}
         self.is_merged: bool = False
         """Whether it has keys that no transaction wants together."""
         self._lines = lines
-        self._waiting: list[Turn] = []
+        self._waiting: list[QueuedAttempt] = []
         self._arrived = asyncio.Event()
         self._fresh: dict[str, Entry | None] = {}
         """What it has read since its last commit."""
@@ -244,7 +244,7 @@ class _Line:
         self._rivals = 0.0
         """About how many other processes want the keys."""
         self._name = lines.entropy.identifier()
-        self._ticket: tuple[Standing, int] | None = None
+        self._ticket: tuple[TransactionAttempts, int] | None = None
         """For whom it holds a ticket, and how many races that had lost by then."""
 
     @property
@@ -252,7 +252,7 @@ class _Line:
         """Whether races with other processes are what limits it."""
         return self._is_quick and self._rivals > 0
 
-    def add(self, turn: Turn) -> None:
+    def add(self, turn: QueuedAttempt) -> None:
         """Let an attempt wait for its turn."""
         if len(self._waiting) >= _MAX_WAITING:
             raise Overloaded(f"{_MAX_WAITING} transactions wait for one key", hint="send less at once")
@@ -301,7 +301,7 @@ class _Line:
         if await tickets.wait({*self.keys, *self._used}, self._name):
             self._fresh, self._calm, self._rivals = {}, 0, max(self._rivals, 1)
 
-    def _patience_s(self, standing: Standing) -> float:
+    def _patience_s(self, standing: TransactionAttempts) -> float:
         return min(self._turn_s + 2 * standing.takes_s, _LONGEST_TURN_S)
 
     async def _play(self) -> None:

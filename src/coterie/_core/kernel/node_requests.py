@@ -15,7 +15,7 @@ from ..ports.wire import Channel, Failure, Wire
 from .members import Member, members_of
 from .runtime import Runtime
 
-__all__ = ["PING", "TIMEOUT_S", "Answers", "Question"]
+__all__ = ["PING", "TIMEOUT_S", "NodeRequest", "RequestHandlers"]
 
 Q = TypeVar("Q")
 A = TypeVar("A")
@@ -27,7 +27,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(frozen=True)
-class Answers(Generic[A]):
+class RequestHandlers(Generic[A]):
     """What the nodes said, in the order in which they were asked."""
 
     answered: dict[Member, A]
@@ -40,7 +40,7 @@ class Answers(Generic[A]):
         return [member.name for member in self.failed]
 
 
-class Question(Generic[Q, A]):
+class NodeRequest(Generic[Q, A]):
     """A request with a body of the type `Q` and an answer of the type `A`.
 
     For example: `PING = Question[None, str]("ping")`.
@@ -54,9 +54,9 @@ class Question(Generic[Q, A]):
         self.target: str = f"_node.{name}"
         """Its name on the wire, and for permissions."""
 
-    def about(self, subject: str) -> Question[Q, A]:
+    def about(self, subject: str) -> NodeRequest[Q, A]:
         """Return a question with the same types that each declaration answers by itself."""
-        question = Question[Q, A](f"{self.name} {subject}")
+        question = NodeRequest[Q, A](f"{self.name} {subject}")
         question.__orig_class__ = self.__orig_class__
         return question
 
@@ -96,7 +96,7 @@ class Question(Generic[Q, A]):
         *,
         members: Iterable[Member] | None = None,
         timeout_s: float | None = None,
-    ) -> Answers[A]:
+    ) -> RequestHandlers[A]:
         """Ask all nodes at once, or only `members`. A node that hangs or fails does not fail the whole."""
         wait_s = TIMEOUT_S.get() if timeout_s is None else timeout_s
 
@@ -107,7 +107,7 @@ class Question(Generic[Q, A]):
                 return error
 
         asked = members_of(runtime) if members is None else list(members)
-        answers = Answers[A]({}, {})
+        answers = RequestHandlers[A]({}, {})
         for member, answer in zip(asked, await asyncio.gather(*map(one, asked)), strict=True):
             if isinstance(answer, DeadlineExceeded):  # Its message names the internal question.
                 answers.failed[member] = f"timed out after {wait_s:g} s"
@@ -118,5 +118,5 @@ class Question(Generic[Q, A]):
         return answers
 
 
-PING = Question[None, str]("ping")
+PING = NodeRequest[None, str]("ping")
 """Every node answers with its id."""

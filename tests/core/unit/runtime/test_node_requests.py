@@ -10,7 +10,7 @@ import pytest
 from virtual import virtual
 
 from coterie import App
-from coterie._core.kernel.questions import Question
+from coterie._core.kernel.node_requests import NodeRequest
 from coterie._core.ports.wire import Failure
 from coterie.errors import Unavailable
 from coterie.testing import Cluster
@@ -32,7 +32,7 @@ class Answering:
 
 @virtual
 async def test_answers_come_back_with_their_types_from_the_nodes_that_know_the_question() -> None:
-    twice = Question[tuple[int, str], set[str]]("twice")
+    twice = NodeRequest[tuple[int, str], set[str]]("twice")
     async with Cluster(App("asking")) as cluster:
         first, second, third = (node.runtime for node in cluster.nodes)
         twice.about("a").answer(first, lambda body: {body[0] * body[1]})
@@ -55,4 +55,4 @@ async def test_answers_come_back_with_their_types_from_the_nodes_that_know_the_q
 )
 async def test_what_cannot_be_read_counts_as_no_answer(answer: bytes | Exception) -> None:
     with pytest.raises(Unavailable, match=r"elsewhere:1 gave no answer to 'suspects'"):
-        await Question[None, list[str]]("suspects").ask(Answering(answer), None, timeout_s=1)  # type: ignore[arg-type]
+        await NodeRequest[None, list[str]]("suspects").ask(Answering(answer), None, timeout_s=1)  # type: ignore[arg-type]
