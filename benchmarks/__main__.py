@@ -1,4 +1,4 @@
-"""Runs the benchmarks of this folder, prints a table for each, and saves all as JSON."""
+"""Runs the benchmarks of these folders, prints a table for each, and saves all as JSON."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import msgspec
 
 from ._harness import Row, cells, show
 
-__all__ = ["names", "run_all"]
+__all__ = ["modules", "run_all"]
 
 FOLDER = Path(__file__).parent
 RESULTS = FOLDER / "results"
@@ -38,10 +38,10 @@ was missed and --strict is given.
 """
 
 
-def names() -> list[str]:
-    """Return the benchmarks that there are: the modules of this folder that have a title."""
-    files = FOLDER.glob("[!_]*.py")
-    return sorted(file.stem for file in files if "\nTITLE = " in file.read_text(encoding="utf-8"))
+def modules() -> dict[str, str]:
+    """Return the module of each benchmark by its name. A benchmark is a module that has a `TITLE`."""
+    files = (file for file in FOLDER.glob("*/[!_]*.py") if "\nTITLE = " in file.read_text(encoding="utf-8"))
+    return {file.stem: f"{__package__}.{file.parent.name}.{file.stem}" for file in sorted(files)}
 
 
 def machine() -> dict[str, Any]:
@@ -71,7 +71,7 @@ def run_all(
     file = file or RESULTS / f"{moment:%Y%m%d-%H%M%S}.json"
     file.parent.mkdir(parents=True, exist_ok=True)
     for name in chosen:
-        module = import_module(f"{__package__}.{name}")
+        module = import_module(modules()[name])
         rows: list[Row] = module.run(quick)
         if tables:
             show(f"{name}: {module.TITLE}", rows)
@@ -120,7 +120,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    known = names()
+    known = list(modules())
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"all, or some of: {', '.join(known)}")
     parser.add_argument("--quick", action="store_true", help="short runs, for a first look")
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")

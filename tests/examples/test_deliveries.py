@@ -12,7 +12,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "deliveries.py"
 
 
 @pytest.mark.slow
-def test_the_check_names_the_record(tmp_path: Path) -> None:
+def test_the_deliveries_example_names_the_rewritten_record(tmp_path: Path) -> None:
     assert subprocess.check_output([sys.executable, EXAMPLE], cwd=tmp_path, text=True).splitlines() == [
         "The bakery checks: all is as it was",
         "The mill has rewritten its books. By its own check, 3 entries are intact.",

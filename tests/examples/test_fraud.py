@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
 import fraud
 
 
-async def test_only_eve_is_flagged(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_fraud_example_flags_only_the_fraudster(capsys: pytest.CaptureFixture[str]) -> None:
     await fraud.demonstrate()
     assert capsys.readouterr().out.splitlines() == [
         "alert: eve placed 3 orders within a minute",

@@ -104,7 +104,7 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
+def test_an_unknown_engine_is_reported(tmp_path: Path) -> None:
     done = main_job("--engine", "mongo", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.startswith("error: no such engine: 'mongo' (there are etcd, postgres")
@@ -119,7 +119,7 @@ def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
         *(pytest.param(name, marks=pytest.mark.exhaustive) for name in ("zookeeper+postgres", "consul")),
     ],
 )
-def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, engine: str) -> None:
+def test_the_books_balance_with_faults_in_the_engine_too(tmp_path: Path, engine: str) -> None:
     done = main_job("--engine", engine, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     for what in ("killed", "restarted"):

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from benchmarks import __main__ as command
-from benchmarks import nexmark
 from benchmarks._harness import Goal, Sample, compare, percentile, take_turns
-from benchmarks._nexmark_events import QUERIES, generate
+from benchmarks.events import nexmark
+from benchmarks.events._nexmark_events import QUERIES, generate
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -70,9 +70,9 @@ def test_percentiles_are_those_of_the_nearest_rank() -> None:
 
 def test_an_unknown_benchmark_is_named_with_the_nearest(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
-        command.main(["stroe"])
+        command.main(["tsaks"])
     assert ended.value.code == 2
-    assert "there is no benchmark 'stroe'; did you mean store? there are: " in capsys.readouterr().err
+    assert "there is no benchmark 'tsaks'; did you mean tasks? there are: " in capsys.readouterr().err
 
 
 def test_saved_results_can_be_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -120,7 +120,7 @@ def test_a_query_of_nexmark_has_the_results_of_a_plain_loop(query: int, tmp_path
 @pytest.mark.exhaustive
 @pytest.mark.servers("postgres")
 def test_the_books_of_the_soak_balance_after_each_fault() -> None:
-    command = [sys.executable, "-m", "benchmarks.soak", "--quick", "--json"]
+    command = [sys.executable, "-m", "benchmarks.cluster.soak", "--quick", "--json"]
     done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
     medians = {row["part"]: row["median"] for row in json.loads(done.stdout)}
     assert medians["answered"] > 0

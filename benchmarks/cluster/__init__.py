@@ -1,0 +1,1 @@
+"""Benchmarks of a cluster: startup, idle cost, growth, contention and failover."""

@@ -1,0 +1,1 @@
+"""Benchmarks of topics and views."""

@@ -1,0 +1,77 @@
+"""Six queries of Nexmark over a backlog on SQLite, next to Bytewax and a plain loop.
+
+    python -m benchmarks.events.nexmark [--quick] [--json]
+
+COTERIE_BENCH_NEXMARK chooses queries, separated by commas: 1, 3, 5, 7, 8, 11.
+
+All candidates read their events from SQLite and write their results there, synced. The results must equal
+those of the plain loop. Bytewax keeps its state in memory, and Coterie commits it with the results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeAlias
+
+from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
+from ._nexmark_events import QUERIES, Event, generate
+from ._nexmark_peers import bytewax, raw
+from ._nexmark_queries import measure
+
+__all__ = ["TITLE", "run"]
+
+TITLE = "Nexmark: events for each CPU-second, with effects once"
+
+Candidate: TypeAlias = Callable[[int, Sequence[Event], Mapping[str, tuple[int, int]], Path], float]
+"""Runs a query in an empty folder, checks its results, and returns its CPU time."""
+
+
+def coterie(
+    query: int, events: Sequence[Event], expected: Mapping[str, tuple[int, int]], folder: Path
+) -> float:
+    """Run a query on one node."""
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        return runner.run(measure(query, events, expected, folder))
+
+
+def speed(query: int, candidates: Mapping[str, Candidate], *, quick: bool) -> list[Row]:
+    """Measure all candidates with the same events."""
+    title, kinds, results = QUERIES[query]
+    events = generate(kinds, 5000 if quick else 50_000)
+    expected = dict(results(events))
+    gc.freeze()  # Otherwise a candidate would pay for collections that visit all these events.
+
+    def sample(candidate: Candidate) -> Sample:
+        with TemporaryDirectory() as folder:
+            return Sample(len(events) / candidate(query, events, expected, Path(folder)))
+
+    turns = {name: partial(sample, candidate) for name, candidate in candidates.items()}
+    samples = take_turns(turns, rounds=1 if quick else 3, warm_up=0)
+    gc.unfreeze()
+    goals = [Goal("coterie", of="Bytewax", at_least=0.5)] if "Bytewax" in candidates else []
+    return compare(f"{query}: {title}", samples, unit="/CPU s", goals=goals)
+
+
+def run(quick: bool = False) -> list[Row]:
+    """Measure the chosen queries."""
+    known = [*map(str, QUERIES)]
+    chosen = os.environ.get("COTERIE_BENCH_NEXMARK", ",".join(known)).split(",")
+    if unknown := [name for name in chosen if name not in known]:
+        raise SystemExit(f"COTERIE_BENCH_NEXMARK: there is no {unknown[0]!r}; choose from {', '.join(known)}")
+    candidates: dict[str, Candidate] = {"Bytewax": bytewax, "coterie": coterie, "raw": raw}
+    if not find_spec("bytewax"):
+        sys.stderr.write("NOT MEASURED: Bytewax. `make bench` installs it, up to Python 3.12.\n")
+        del candidates["Bytewax"]
+    return [row for name in chosen for row in speed(int(name), candidates, quick=quick)]
+
+
+if __name__ == "__main__":
+    main(TITLE, run)

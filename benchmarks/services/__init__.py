@@ -1,0 +1,1 @@
+"""Benchmarks of services: calls between nodes, HTTP, and overload."""

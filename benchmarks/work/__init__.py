@@ -1,0 +1,1 @@
+"""Benchmarks of the core: a whole shop, tasks, workflows and agents."""

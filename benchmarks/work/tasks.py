@@ -1,0 +1,212 @@
+"""Tasks: what an empty job costs, and how soon it starts.
+
+    python -m benchmarks.work.tasks [--quick] [--json]
+
+`empty jobs`: jobs for each CPU-second in the sender, the worker and the server together. Each
+system has processes and a server of its own. `outbox` starts each job in a transaction of SQLAlchemy, one
+after the other, as Celery and DBOS send theirs; `direct` has 64 calls of `start` in flight, as PgQueuer and
+Procrastinate have. Those two store no results. Celery uses Redis, and all others use PostgreSQL.
+`make bench` installs the peers.
+
+`Celery's empty tasks`: one project without a result backend, with four worker processes. It runs on Redis
+with Celery's own worker, and on PostgreSQL with a node.
+
+`an idle worker starts a job`: the time from before the sender's call to the first line of the function.
+`calls of a worker process`: `task.local` with `process=True`, beside the pool of the standard library.
+`a map`: a million inputs, stored on SQLite, until their sum is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import operator
+import statistics
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+from importlib.util import find_spec
+from tempfile import NamedTemporaryFile
+
+import psutil  # type: ignore[import-untyped]
+from lab import servers as lab
+
+from coterie.testing import Cluster
+
+from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
+from . import _task_calls as calls
+from ._task_programs import IN_FLIGHT, repeat
+
+__all__ = ["TITLE", "run"]
+
+TITLE = "Tasks: jobs for each CPU-second, and how soon they start"
+PEERS = ("celery", "dbos", "pgqueuer", "procrastinate")
+UNIT = "per CPU-s"
+
+
+def cpu_time_s(pids: Iterable[int]) -> float:
+    """Return the CPU time that these processes and all their descendants have used."""
+    total = 0.0
+    for root in map(psutil.Process, pids):
+        for process in (root, *root.children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                total += sum(process.cpu_times()[:4])
+    return total
+
+
+class System:
+    """A server, a worker and a sender, which run until `stack` is closed."""
+
+    def __init__(self, name: str, runner: asyncio.Runner, stack: ExitStack) -> None:
+        server = lab.start("redis" if name in ("celery", "celery_on_redis") else "postgres")
+        runner.run(server.__aenter__())
+        stack.callback(lambda: runner.run(server.__aexit__(None, None, None)))
+        self._waits = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
+        working, self._sender = (
+            stack.enter_context(worker("work._task_programs", name, role, server.url, self._waits.name))[0]
+            for role in ("work", "send")
+        )
+        stack.callback(self._end, working.pid)
+        self._pids = (self._sender.pid, working.pid, server.keeper_pid)
+
+    @staticmethod
+    def _end(pid: int) -> None:
+        """Kill a worker with its children. Those of Celery would outlive it."""
+        root = psutil.Process(pid)
+        for process in (root, *root.children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+
+    def jobs(self, how: str, count: int) -> list[float]:
+        """Run so many jobs, and return how long each has waited."""
+        assert self._sender.stdin
+        assert self._sender.stdout
+        self._sender.stdin.write(f"{how} {count}\n")
+        self._sender.stdin.flush()
+        self._sender.stdout.readline()
+        waits_s: list[float] = []
+        end = time.monotonic() + 120
+        while len(waits_s) < count:
+            if time.monotonic() > end:
+                raise TimeoutError(f"only {len(waits_s)} of {count} jobs have run")
+            time.sleep(0.1)
+            waits_s += map(float, self._waits.read().split())
+        return waits_s
+
+    def rate(self, how: str, count: int) -> Sample:
+        """Return the jobs for each CPU-second."""
+        before = cpu_time_s(self._pids)
+        self.jobs(how, count)
+        time.sleep(0.5)  # Until the last results are stored.
+        return Sample(count / (cpu_time_s(self._pids) - before))
+
+    def wait(self, how: str, count: int) -> Sample:
+        """Return the median of the milliseconds until a single job starts."""
+        waits_s = [self.jobs(how, 1)[0] for _ in range(count)]
+        return Sample.of(statistics.median(waits_s) * 1000, waits_s)
+
+
+def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
+    """Measure the cost of jobs, and the time until they start."""
+    peers = [name for name in PEERS if find_spec(name)]
+    if missing := sorted({*PEERS} - {*peers}):
+        sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make bench` installs them.\n")
+    with ExitStack() as stack:
+        ways = {name: (System(name, runner, stack), "") for name in peers}
+        ours = System("coterie", runner, stack)
+        ways |= {f"coterie, {how}": (ours, how) for how in ("outbox", "direct")}
+        for system, how in ways.values():
+            system.jobs(how, 100)
+        rates = take_turns(
+            {name: partial(system.rate, how, 1000) for name, (system, how) in ways.items()},
+            rounds=1 if quick else 3,
+            warm_up=0,
+        )
+        waits = {name: [system.wait(how, 9 if quick else 25)] for name, (system, how) in ways.items()}
+    factors = [("outbox", "celery", 2), ("outbox", "dbos", 1.5), ("direct", "celery", 5)]
+    factors += [("direct", "pgqueuer", 1), ("direct", "procrastinate", 1)]
+    goals = [
+        Goal(f"coterie, {how}", of=peer, at_least=times) for how, peer, times in factors if peer in peers
+    ]
+    soon = [Goal(name, at_most=10) for name in ways if name not in peers]
+    rows = compare("empty jobs", rates, unit=UNIT, goals=goals)
+    return rows + compare("an idle worker starts a job", waits, unit="ms", goals=soon)
+
+
+def under_celery(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
+    """Measure one Celery project on Redis with Celery's worker, and on PostgreSQL with a node."""
+    with ExitStack() as stack:
+        systems = {name: System(f"celery_on_{name}", runner, stack) for name in ("redis", "coterie")}
+        for system in systems.values():
+            system.jobs("", 300)
+        rates = take_turns(
+            {f"on {name}": partial(system.rate, "", 1000) for name, system in systems.items()},
+            rounds=1 if quick else 3,
+            warm_up=0,
+        )
+    goal = Goal("on coterie", of="on redis", at_least=0.7)
+    return compare("Celery's empty tasks", rates, unit=UNIT, goals=[goal])
+
+
+async def process_calls(*, quick: bool) -> list[Row]:
+    """Measure calls of a function in two other processes."""
+
+    async def rate(call: Callable[[], Awaitable[object]], count: int) -> Sample:
+        before = cpu_time_s([psutil.Process().pid])
+        await repeat(call, count)
+        return Sample(count / (cpu_time_s([psutil.Process().pid]) - before))
+
+    samples: dict[str, list[Sample]] = {"ProcessPoolExecutor": [], "coterie": []}
+    async with Cluster(calls.app, nodes=1, lease_s=10, workers=2):
+        with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
+            in_pool = partial(asyncio.get_running_loop().run_in_executor, pool, calls.nothing, 1)
+            for _ in range(2 if quick else 4):
+                samples["ProcessPoolExecutor"].append(await rate(in_pool, 2000))
+                samples["coterie"].append(await rate(partial(calls.echo.local, 1), 10_000))
+    warm = {name: each[1:] for name, each in samples.items()}
+    return compare("calls of a worker process", warm, in_flight=IN_FLIGHT, unit=UNIT)
+
+
+async def mapped(*, quick: bool) -> list[Row]:
+    """Measure a durable map, and how its memory and its time on CPU-bound work change with its size."""
+    count, me = 100_000 if quick else 1_000_000, psutil.Process()
+
+    async def cpu_s(inputs: int) -> Sample:
+        before = cpu_time_s([me.pid])
+        total = await (await calls.echo.map(range(inputs))).reduce(operator.add, 0)
+        assert total == inputs * (inputs - 1) // 2
+        return Sample(cpu_time_s([me.pid]) - before)
+
+    async def wall_s(workers: int) -> Sample:
+        async with Cluster(calls.app, nodes=1, lease_s=10, workers=workers, engine="sqlite"):
+            await asyncio.gather(*(calls.spin(100_000) for _ in range(workers)))
+            began = time.perf_counter()
+            await (await calls.spin.map([count // 2] * 100)).reduce(operator.add, 0)
+            return Sample(time.perf_counter() - began)
+
+    async with Cluster(calls.app, nodes=1, lease_s=10, workers=2, engine="sqlite"):
+        await cpu_s(count // 10)
+        costs = {"coterie": [await cpu_s(count) for _ in range(3)]}
+        memory = {f"{count:,}": [Sample(me.memory_info().rss / 1e6)]}
+        await cpu_s(5 * count)
+        memory[f"{5 * count:,}"] = [Sample(me.memory_info().rss / 1e6)]
+    times = {"two workers": [await wall_s(2)], "one": [await wall_s(1)]}
+    return [
+        *compare(f"a map of {count:,}", costs, unit="CPU-s", goals=[Goal("coterie", at_most=1.5)]),
+        *compare("memory after a map of", memory, unit="MB"),
+        *compare("a map that computes", times, unit="s", goals=[Goal("one", of="two workers", at_least=1.8)]),
+    ]
+
+
+def run(quick: bool = False) -> list[Row]:
+    """Measure all parts."""
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        rows = stored_jobs(runner, quick=quick) + under_celery(runner, quick=quick)
+        return rows + runner.run(process_calls(quick=quick)) + runner.run(mapped(quick=quick))
+
+
+if __name__ == "__main__":
+    main(TITLE, run)
