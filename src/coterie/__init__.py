@@ -1,4 +1,7 @@
-"""Coterie: one typed Python program, embedded, distributed or simulated, held to its promises.
+"""Coterie: durable tasks, workflows and schedules for Python.
+
+An application declares its work on an `App`. The same code runs embedded in one process, distributed over
+several nodes, or in a simulator.
 
     from coterie import App
 
@@ -9,8 +12,8 @@
 
     run = await send_receipt.start("o-17")
 
-Run it with `coterie run shop:app`. The errors are in `coterie.errors`, and what tests need in
-`coterie.testing`. Extensions such as `coterie.services` and `coterie.events` are imported when you need them.
+Start a node with `coterie run shop:app`. The errors are in `coterie.errors`, and the helpers for tests are in
+`coterie.testing`. Import extensions such as `coterie.services` and `coterie.events` when you need them.
 """
 
 from ._core.kernel.authorization import Authorizer, acting_as, principal

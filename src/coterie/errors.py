@@ -1,4 +1,4 @@
-"""Every error that Coterie raises. Each says whether the operation may have had an effect."""
+"""Every error that Coterie raises. An error's `outcome` says whether the operation may have had an effect."""
 
 from ._core.errors import (
     AlreadyExists,

@@ -1,7 +1,7 @@
-"""The building blocks of the core, for extensions. docs/extending.md shows how to use them.
+"""The core's building blocks, exported for authors of extensions.
 
-A program does not need these names, and any release before 1.0 may change them. Each is here because one of
-Coterie's own extensions uses it, and goes when none does any more.
+Applications do not need these names, and any release before 1.0 may change them. A name is exported here
+because one of Coterie's own extensions uses it, and is removed when no extension uses it any more.
 """
 
 from importlib import import_module
@@ -23,7 +23,6 @@ from ._core.work.workflows.steps import worker_step
 from ._core.work.workflows.workload import WORKERS
 from ._core.work.workflows.runs import Start
 from ._core.work.workflows.queues import ImplicitQueues
-from ._core.work.tables.steps import Once
 from ._core.work.tables.outbox import apply_row, of_start
 from ._core.work.processes.link import ask_node, is_worker_process
 from ._core.work.processes import Workers
@@ -530,7 +529,6 @@ __all__ = [
     "NodeLease",
     "NodeLeases",
     "NodeRequest",
-    "Once",
     "OpenEngines",
     "Opened",
     "Operation",

@@ -1,5 +1,11 @@
-"""The core: tasks, workflows, queues, schedules, locks, strong maps, own tables, and how they are operated.
+"""The core: tasks, workflows, queues, schedules, locks, strong maps, SQL tables and operator tools.
 
-This package is private. Programs import its names from `coterie` and `coterie.errors`, and extensions also
-from `coterie.lowlevel`. It neither imports nor names an extension: see ARCHITECTURE.md.
+This package is private. Applications import its names from `coterie` and `coterie.errors`, and extensions
+also import from `coterie.lowlevel`. The core neither imports nor names any extension, so it works without
+them.
+
+The subpackages are layers, and each imports only from the layers below it. From the bottom up, they are
+`ports`, `engines`, `kernel`, `state`, `work`, `security`, `gateway`, `node` and `cli`. ARCHITECTURE.md
+describes each layer. To read from the top, start at `node/app.py`. To read from the bottom, start at
+`ports/store.py`.
 """

@@ -1,9 +1,9 @@
 """Every error that Coterie raises, each with the outcome of the operation that raised it.
 
-The one question a caller in a distributed system must be able to answer after a failure is
-"did it happen?". So each error carries an `outcome`: `NOT_APPLIED` says that the operation
-certainly had no effect and may be repeated, `UNKNOWN` says that it may or may not have had one.
-A timeout is unknown.
+After a failure, a caller in a distributed system must be able to answer the question "did it happen?". So
+each error carries an `outcome`. `NOT_APPLIED` means that the operation certainly had no effect and may be
+retried. `UNKNOWN` means that the operation may or may not have had an effect. The outcome of a timeout is
+`UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ class Outcome(enum.StrEnum):
     """Whether a failed operation may have had an effect."""
 
     NOT_APPLIED = "not_applied"
-    """It certainly did not happen; repeating it is safe."""
+    """The operation certainly had no effect, so it is safe to retry."""
 
     UNKNOWN = "unknown"
-    """It may have happened; repeat it only if it is idempotent."""
+    """The operation may have had an effect, so retry it only if it is idempotent."""
 
 
 class CoterieError(Exception):
-    """The root of all errors that Coterie raises.
+    """The base class of all errors that Coterie raises.
 
-    `message` says what was wrong, `hint` what to do about it. `outcome` defaults to that of the
-    class and can be made more precise for one instance.
+    `message` says what went wrong, and `hint` says what to do about it. `outcome` defaults to the class's
+    `default_outcome`, and an instance can set a more precise value.
     """
 
     code: ClassVar[str] = "error"
@@ -72,7 +72,7 @@ class CoterieError(Exception):
     default_outcome: ClassVar[Outcome] = Outcome.UNKNOWN
 
     retry_after_s: float | None = None
-    """How many seconds to wait at least before trying again, if that is known."""
+    """The minimum number of seconds to wait before a retry, if known."""
 
     def __init__(
         self,
@@ -101,18 +101,18 @@ def _rebuild(cls: type[CoterieError], message: str, hint: str | None, outcome: O
 
 
 def error_of_code(code: str) -> type[CoterieError]:
-    """Return the error in this module that has this `code`, or `CoterieError`."""
+    """Return the error class in this module that has this `code`, or `CoterieError` if none has."""
     known = (each for each in globals().values() if isinstance(each, type) and issubclass(each, CoterieError))
     return next((each for each in known if each.code == code), CoterieError)
 
 
 def outcome_of(error: BaseException) -> Outcome:
-    """Return the outcome of the operation that raised `error`: unknown if Coterie did not raise it."""
+    """Return the outcome of the operation that raised `error`: `UNKNOWN` unless it is a `CoterieError`."""
     return error.outcome if isinstance(error, CoterieError) else Outcome.UNKNOWN
 
 
 class Unavailable(CoterieError):
-    """The system cannot answer and be sure that the answer is right, so it refuses to answer."""
+    """The system cannot give an answer that it knows to be correct right now, so it gives none."""
 
     code = "unavailable"
 
@@ -125,107 +125,107 @@ class NotHereYet(Unavailable):
 
 
 class DeadlineExceeded(CoterieError):
-    """The time that the caller allowed is over. The work may still have been done."""
+    """The caller's deadline has passed. The work may still have been done."""
 
     code = "deadline_exceeded"
 
 
 class TimedOut(DeadlineExceeded):
-    """A run of a workflow has ended because it ran out of time. That is final: waiting will not change it."""
+    """A workflow run has ended because it ran out of time. This is final: waiting will not change it."""
 
     code = "timed_out"
 
 
 class Conflict(CoterieError):
-    """What the operation expected was no longer so: somebody else was first."""
+    """The state that the operation expected has changed, because another operation came first."""
 
     code = "conflict"
     default_outcome = Outcome.NOT_APPLIED
 
 
 class Fenced(Conflict):
-    """A later fencing token has been seen: the caller is no longer the holder of its lock or lease."""
+    """A newer fencing token has been seen, so the caller no longer holds its lock or lease."""
 
     code = "fenced"
 
 
 class AlreadyExists(Conflict):
-    """What was to be created exists already."""
+    """The object to be created already exists."""
 
     code = "already_exists"
 
 
 class KeyReused(Conflict):
-    """The idempotency key belongs to a call of the same method with other arguments."""
+    """The idempotency key was already used for a call of the same method with different arguments."""
 
     code = "key_reused"
 
 
 class CallCycle(Conflict):
-    """Calls would wait for each other forever, so this one was refused."""
+    """The call was rejected because it would deadlock: calls would wait for each other forever."""
 
     code = "call_cycle"
 
 
 class Diverged(CoterieError):
-    """Code that runs again does not do what it did before, so it was stopped before its next effect."""
+    """Replayed or retried code behaved differently than before, so it was stopped before its next effect."""
 
     code = "diverged"
 
 
 class Cancelled(CoterieError):
-    """The workflow was cancelled, and what it had done was undone."""
+    """The work was cancelled. A cancelled workflow has undone its steps, unless it was terminated."""
 
     code = "cancelled"
 
 
 class NodeLost(CoterieError):
-    """The node that ran a task has died or stopped, and the task is declared not to run again then."""
+    """The node that ran a task has died or stopped, and the task is declared not to be rerun in that case."""
 
     code = "node_lost"
 
 
 class Parked(CoterieError):
-    """The work cannot continue by itself: somebody has to look at it, and resume or cancel it."""
+    """The work cannot continue by itself. An operator has to inspect it, and then resume or cancel it."""
 
     code = "parked"
 
 
 class HeuristicOutcome(CoterieError):
-    """A database has ended its part of a transaction against the decision: somebody has to fix it."""
+    """A database finished its part of a transaction contrary to the decision. An operator has to fix this."""
 
     code = "heuristic_outcome"
 
 
 class LeaseLost(CoterieError):
-    """The lease has expired or was revoked; whatever it protected may have another holder."""
+    """The lease has expired or was revoked, so the resource that it protected may have another holder."""
 
     code = "lease_lost"
     default_outcome = Outcome.NOT_APPLIED
 
 
 class Overloaded(CoterieError):
-    """Refused at once because a bound was reached; try again later."""
+    """The request was rejected immediately because a limit was reached. Try again later."""
 
     code = "overloaded"
     default_outcome = Outcome.NOT_APPLIED
 
 
 class RateLimited(Overloaded):
-    """The caller has used up what it may use for now; `retry_after_s` says when there is more."""
+    """The caller has exceeded its rate limit. `retry_after_s` says when to try again."""
 
     code = "rate_limited"
 
 
 class NotFound(CoterieError):
-    """There is no such thing."""
+    """The requested object does not exist."""
 
     code = "not_found"
     default_outcome = Outcome.NOT_APPLIED
 
 
 class InvalidArgument(CoterieError, ValueError):
-    """The caller passed something that cannot be right. The message says what was expected."""
+    """The caller passed an invalid argument. The message says what was expected."""
 
     code = "invalid_argument"
     default_outcome = Outcome.NOT_APPLIED
@@ -238,20 +238,20 @@ class TooLarge(InvalidArgument):
 
 
 class InvalidConfiguration(CoterieError, ValueError):
-    """The program or its configuration cannot be run as it stands."""
+    """The application or its configuration is invalid and cannot run as it is."""
 
     code = "invalid_configuration"
     default_outcome = Outcome.NOT_APPLIED
 
 
 class Unsupported(InvalidConfiguration):
-    """A declaration needs a guarantee that the chosen engine does not give."""
+    """A declaration needs a guarantee that the chosen engine does not provide."""
 
     code = "unsupported"
 
 
 class PermissionDenied(CoterieError):
-    """The caller is not who it must be to do this."""
+    """The caller does not have permission for this operation."""
 
     code = "permission_denied"
     default_outcome = Outcome.NOT_APPLIED
@@ -271,17 +271,17 @@ class ProtocolError(CoterieError):
 
 
 class CorruptData(CoterieError):
-    """Stored data is not what was written, or was written by a newer version."""
+    """Stored data is corrupt, or was written by a newer version."""
 
     code = "corrupt_data"
     default_outcome = Outcome.NOT_APPLIED
 
 
 class RemoteError(CoterieError):
-    """A call raised an error, at the other end, of a type that is not declared on this one.
+    """A remote call raised an error whose type is not declared on the caller's side.
 
-    `type_name` is the qualified name of the remote type. `remote_traceback` is the remote trace as text:
-    Python prints it below the error's own traceback, and `str(error)` does not have it.
+    `type_name` is the qualified name of the remote type. `remote_traceback` is the remote traceback as a
+    string. Python prints it below the error's own traceback, but `str(error)` does not include it.
     """
 
     code = "remote_error"
@@ -306,5 +306,5 @@ class RemoteError(CoterieError):
 
 
 def most_similar(name: str, known: Iterable[str]) -> str | None:
-    """Return the one of `known` that a person may have meant by `name`, or None: for "did you mean ...?"."""
+    """Return the closest match for `name` in `known`, or None. Used for "did you mean ...?" hints."""
     return next(iter(get_close_matches(name, list(known), n=1)), None)

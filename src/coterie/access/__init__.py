@@ -1,7 +1,11 @@
-"""Roles and rules: who may call a method, start a task, use a map, and so on. See docs/permissions.md.
+"""Role-based access control: who may call a method, start a task, use a map, and so on.
 
-The core authenticates callers, and asks `app.authorizer` what they may do. The first rule or grant of an app
-replaces that authorizer with `Permissions`.
+The core authenticates callers, and then asks `app.authorizer` what each caller may do. An app's first rule or
+grant replaces the default authorizer with `Permissions`. An app that declares no rules therefore needs
+nothing from this package.
+
+Start reading at `rules`, which defines `Role` and `allow`. `declarations` has `grant` and `restrict`, and
+`permissions` evaluates the rules.
 """
 
 from .declarations import grant, restrict

@@ -1,4 +1,4 @@
-"""How an app grants roles, and restricts its maps, tasks and workflows."""
+"""The functions with which an app grants roles and restricts its maps, tasks and workflows."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class _Rules(TypedDict, total=False):
 def grant(app: App, role: Role, *, to: Iterable[str] = ()) -> Role:
     """Give `role` to the principals that match a pattern, such as `user:*@example.org` or `group:staff`.
 
-    Without `to`, only an API key or a login link that names the role has it. Returns `role`.
+    Without `to`, a caller has the role only through an API key or a login link that names it. Returns `role`.
     """
     permissions_of(app).grant(Grant(role, to))
     return role
@@ -39,7 +39,7 @@ def restrict(app: App, declaration: D, /, **rules: Unpack[_Rules]) -> D: ...
 @overload
 def restrict(app: App, /, **rules: Unpack[_Rules]) -> Callable[[D], D]: ...
 def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -> object:
-    """Say for which principals the app's code may use a map, a task or a workflow, and return that.
+    """Restrict the principals on whose behalf the app's code may use a map, a task or a workflow.
 
         stock = restrict(app, app.map("stock", int), read=ANYONE, write=clerk)
 
@@ -49,14 +49,18 @@ def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -
 
     A map takes `read` and `write`. A task or a workflow takes `start` and `manage`. A run belongs to the
     principal who started it, and its steps act for that principal. `manage` says who else may see, signal or
-    cancel it. Raises `InvalidConfiguration` for anything that `app` does not declare, and for a second rule.
+    cancel the run.
+
+    Returns the declaration. Raises `InvalidConfiguration` if `app` did not make the declaration, or if the
+    action already has a rule.
     """
     if not isinstance(cast("object", app), App):
         raise InvalidConfiguration(
             f"restrict takes the app first, not {app!r}", hint="write restrict(app, ...)"
         )
     if declaration is None:
-        if rules.keys() & {"read", "write"}:  # A map is no function, so this cannot be a decorator.
+        # These rules are for maps, which cannot be decorated, so the map argument is missing.
+        if rules.keys() & {"read", "write"}:
             raise InvalidConfiguration(
                 "restrict has got no map", hint="write restrict(app, the_map, read=...)"
             )

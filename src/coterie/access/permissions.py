@@ -40,7 +40,7 @@ def _expanded(roles: frozenset[Role]) -> Held:
 
 
 class AccessBlock(Extension):
-    """Keeps a node from starting with rules that nobody can meet, or that nothing would enforce."""
+    """Stops a node from starting if a rule cannot be satisfied, or would never be enforced."""
 
     name = "rules"
     order = 0
@@ -60,7 +60,7 @@ class AccessBlock(Extension):
 
 
 def permissions_of(app: App) -> Permissions:
-    """Return the rules and grants of `app`. They take effect with the first that is added."""
+    """Return the rules and grants of `app`. They become its authorizer once the first one is added."""
     permissions = app.state(Permissions)
     permissions.app = app
     return permissions
@@ -77,40 +77,44 @@ class Permissions(Authorizer):
         self.rules: dict[tuple[str, str], Rule] = {
             key: Rule((permission,), None, "built in") for key, permission in _BUILT_IN.items()
         }
-        """By action and target."""
+        """The rules, keyed by action and target."""
         self.operations: dict[tuple[str, str], None] = {}
-        """All actions and targets that `restrict` was given, with or without a rule."""
+        """Every action and target that was passed to `restrict`, with or without a rule."""
         self._roots = [_OPERATOR]
         self._roles: dict[str, Role] | None = None
-        """All roles by name, once `validate` has found them."""
+        """All roles by name, cached by `validate`."""
         self._exact: dict[str, list[tuple[Role, str]]] = {}
         self._patterns: list[tuple[re.Pattern[str], tuple[Role, str]]] = []
         self._cache: dict[str, tuple[Principal, Held]] = {}
-        """By name, since hashing a whole principal would cost more than the rest of a check."""
-        self._broken: set[str] = set()
+        """Each principal's roles and permissions.
+
+        The key is the principal's name, because hashing a whole principal would cost more than the rest of a
+        check.
+        """
+        self._logged_failures: set[str] = set()
 
     def restrict(self, action: str, target: str, who: Who | None) -> None:
-        """Add the rule of a declaration, if it has one. Raises `InvalidConfiguration` for a second one."""
+        """Register an operation and its rule, if any. A second rule raises `InvalidConfiguration`."""
         self.operations[action, target] = None
         if who is not None:
             if (action, target) in self.rules:
                 raise InvalidConfiguration(
                     f"there are two rules for `{action} {target}`", hint="use allow(a, b)"
                 )
-            self._changing()
+            self._install_and_invalidate()
             self.rules[action, target] = who if isinstance(who, Rule) else allow(who)
             self.is_restrictive = True
 
     def built_in(self, action: str, target: str, role: Role) -> None:
-        """Add a role that every app with some extension has. Its permissions admit a request to `target`."""
+        """Add an extension's built-in role, whose permissions allow `action` on `target`."""
         if (action, target) not in self.rules:
-            self._changing()
+            self._install_and_invalidate()
             self.rules[action, target] = Rule(role.holds or (role,), None, "built in")
             self._roots.append(role)
 
     def grant(self, grant: Grant) -> None:
         """Add a grant."""
-        self._changing()
+        self._install_and_invalidate()
         self._roots.append(grant.role)
         for pattern in grant.patterns:
             granted = grant.role, f"granted to {pattern} ({grant.where})"
@@ -120,7 +124,7 @@ class Permissions(Authorizer):
             else:
                 self._exact.setdefault(pattern, []).append(granted)
 
-    def _changing(self) -> None:
+    def _install_and_invalidate(self) -> None:
         if self.app.authorizer is not self and type(self.app.authorizer) is not Authorizer:
             raise InvalidConfiguration(_TWO_AUTHORIZERS.format(self.app.name), hint="keep one of them")
         self.app.use(AccessBlock)
@@ -128,7 +132,7 @@ class Permissions(Authorizer):
         self._cache.clear()
 
     def validate(self) -> Mapping[str, Role]:
-        """Return all roles by name. Raises `InvalidConfiguration` for a rule that nobody can meet."""
+        """Return all roles by name. Raises `InvalidConfiguration` for a rule that cannot be satisfied."""
         if self._roles is not None:
             return self._roles
         roles: dict[str, Role] = {}
@@ -187,7 +191,7 @@ class Permissions(Authorizer):
         return permission in self._held_by(who)
 
     def explain(self, who: Principal, action: str, target: str) -> tuple[str, list[str]]:
-        """Return whether `who` may do this (`yes`, `no` or `conditionally`), and the reasons."""
+        """Return whether `who` may perform the action (`yes`, `no` or `conditionally`), and the reasons."""
         rule = self.rules.get((action, target))
         if rule is None or MEMBERS in rule.who:
             if action == "manage":
@@ -207,7 +211,7 @@ class Permissions(Authorizer):
         return "no", [*reasons, f"roles of {who}: {held or 'none'}", f"roles that would allow it: {enough}"]
 
     def _roles_of(self, who: Principal) -> Iterator[tuple[Role, str]]:
-        """Yield each role of a principal, and where it comes from."""
+        """Yield each role of a principal, with a description of how the principal got the role."""
         yield ANYONE, "as everybody does"
         for name in who.roles:
             if name in self.roles:
@@ -230,7 +234,7 @@ class Permissions(Authorizer):
         try:
             return when(question) is True
         except Exception:  # noqa: BLE001 - a broken condition denies
-            if question.target not in self._broken:
-                self._broken.add(question.target)
+            if question.target not in self._logged_failures:
+                self._logged_failures.add(question.target)
                 _log.exception("the condition of the rule for %s failed, so it denies", question.target)
             return False

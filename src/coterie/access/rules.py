@@ -1,4 +1,4 @@
-"""How a program says who may do what. `Permissions` enforces it."""
+"""The roles, rules and grants with which an app says who may do what. `Permissions` enforces them."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Role:
         return self.name
 
     def expanded(self) -> Iterator[str | Role]:
-        """Yield this role and everything that it holds, directly or through other roles."""
+        """Yield this role and every permission and role that it holds, directly or through other roles."""
         yield self
         for each in self.holds:
             yield from each.expanded() if isinstance(each, Role) else (each,)
@@ -59,29 +59,30 @@ def _checked(given: tuple[Any, ...]) -> tuple[str | Role, ...]:
 
 
 ANYONE: Role = Role("anyone")
-"""Every caller has this role, even without credentials."""
+"""The role that every caller has, even without credentials."""
 MEMBERS: Role = Role("members")
-"""Only the app's own code, whoever it runs for. This is the default."""
+"""Allows only the app's own code, whichever principal that code acts for. This is the default."""
 
 
 class Question(msgspec.Struct, frozen=True):
-    """What the `when` of a rule decides on."""
+    """The access request that a rule's `when` condition receives and decides on."""
 
     who: Principal
     action: str
     target: str
-    """`Shop.buy`, or the name of a map, a topic or a workflow."""
+    """The object being accessed: a method such as `Shop.buy`, or the name of a map, topic or workflow."""
     key: str | None
-    """The key of an entry or an event, or the id of a run. None if the operation has none, or covers many.
+    """The key of a map entry or an event, or the id of a run.
 
-    It is never empty, so it cannot equal the name of an anonymous caller.
+    It is None if the operation has no key or covers many keys. It is never an empty string, so it cannot
+    accidentally equal the name of an anonymous caller.
     """
     arguments: Mapping[str, Any]
-    """Those of a method or a workflow, by name. For a scan or a watch of a map: its `prefix`."""
+    """The method's or workflow's arguments, by name. For a scan or a watch of a map, the `prefix`."""
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """What `allow` returns."""
+    """An access rule, as returned by `allow`. A rule can also be used as a method decorator."""
 
     who: tuple[str | Role, ...]
     when: Callable[[Question], bool] | None
@@ -92,7 +93,8 @@ class Rule(msgspec.Struct, frozen=True):
 
     def __call__(self, function: F) -> F:
         marked: Any = function
-        # Only a class looks for the mark. On any other function, the rule would silently have no effect.
+        # The marker attribute is only looked up on methods. On any other function, the rule would silently
+        # have no effect.
         is_method = inspect.isfunction(marked) and "." in marked.__qualname__.rpartition("<locals>.")[2]
         if not is_method or hasattr(marked, "__coterie_allow__"):
             raise InvalidConfiguration(
@@ -108,10 +110,11 @@ Who: TypeAlias = str | Role | Rule
 
 
 def allow(*who: str | Role, when: Callable[[Question], bool] | None = None) -> Rule:
-    """Allow the principals that have any of these permissions or roles.
+    """Return a rule that allows the principals that have any of these permissions or roles.
 
-    Use it to decorate a method, or pass it as `allow=`, `read=`, `write=` and so on.
-    `when` narrows the rule: it must be quick, and anything but `True` denies, as does an exception.
+    Use the rule to decorate a method, or pass it as `allow=`, `read=`, `write=` and so on. `when` adds a
+    condition, which must be quick to evaluate. Access is denied if the condition raises an exception or
+    returns anything other than `True`.
     """
     if not who:
         raise InvalidConfiguration("allow() needs a permission or a role", hint="or ANYONE")
@@ -140,7 +143,7 @@ class Grant:
 
 
 def _caller() -> str:
-    """Return the file and line of the program that is declaring something."""
+    """Return the file and line of the user code that is making a declaration."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("coterie."):
         frame = frame.f_back
@@ -148,7 +151,7 @@ def _caller() -> str:
 
 
 def rule_of(cls: type[Any], name: str) -> Rule | None:
-    """Return the `@allow` of a method, or else of the method that it overrides."""
+    """Return the `@allow` rule of a method, or else the rule of the method that it overrides."""
     for base in cls.__mro__:
         marked = inspect.unwrap(vars(base).get(name, object), stop=lambda f: hasattr(f, "__coterie_allow__"))
         if hasattr(marked, "__coterie_allow__"):

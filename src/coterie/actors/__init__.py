@@ -1,7 +1,12 @@
 """Actors: objects with a key and durable state, which handle one message at a time.
 
-An actor type is a service, so it has the same wire format, rules and HTTP routes. Its state is a strong map.
-Nodes share its partitions the way they share those of a consumer group.
+Actors are built from existing parts. An actor type is a service, so it has the same wire format, access rules
+and HTTP routes as any other service. Its state is a strong map. Its keys are divided into partitions, which
+nodes share in the same way as the partitions of a consumer group.
+
+Start reading at `base`, which defines `Actor`. `spec` builds the service and the map for an actor type,
+`block` and `host` run actors on a node, and `activation` handles the messages of one actor in memory. The
+handling of one message is called a turn.
 """
 
 from .base import Actor, reentrant

@@ -1,4 +1,4 @@
-"""`Actor`: the base class of a program's actors."""
+"""The base class of an application's actors."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ Ts = TypeVarTuple("Ts")
 class Actor(Generic[S]):
     """An object with a key and durable state, which handles one message at a time.
 
-    A message is a call of a public method. When the method returns, one commit saves the state, the reply,
-    the reminders and the emitted events. If it raises, none of its changes to these take effect. A message
-    that is interrupted after it has changed something outside the actor is finished before any other.
+    A message is a call of a public method. When the method returns, a single commit saves the state, the
+    reply, the reminders and the emitted events. If the method raises, none of these changes take effect. If a
+    message is interrupted after it has changed something outside the actor, the actor finishes that message
+    before it handles any other.
 
     Source: Bernstein et al., "Orleans: Distributed Virtual Actors for Programmability and Scalability", 2014.
     """
@@ -31,21 +32,27 @@ class Actor(Generic[S]):
     __coterie_actor__: ClassVar[bool] = True
 
     key: str
-    """Identifies the actor among those of its type."""
+    """The key that identifies this actor among the actors of its type."""
     state: S
-    """Change it in place or assign to it. A new actor starts with `S()`. No other attribute is saved."""
+    """The actor's durable state, which you may mutate in place or assign to.
+
+    A new actor starts with `S()`. No other attribute is saved.
+    """
 
     def for_key(self, key: str) -> Self:
-        """On a client: return a reference to the actor with this key, 1 to 200 bytes of printable text."""
+        """On a client, return a reference to the actor with this key (1 to 200 printable bytes)."""
         raise InvalidArgument(
             "for_key is a method of clients", hint=f"use client(app, {type(self).__name__}).for_key(key)"
         )
 
     async def on_activate(self) -> None:
-        """Override this to run code after the state is loaded. If it raises, so does the waiting call."""
+        """Override this to run code after the state is loaded. An exception fails the waiting call."""
 
     async def on_passivate(self) -> None:
-        """Override this to release resources, within 5 seconds. It saves nothing, and a crash skips it."""
+        """Override this to release resources when the actor leaves memory.
+
+        The hook has 5 seconds to finish. Its changes are not saved, and it does not run after a crash.
+        """
 
     def remind(
         self,
@@ -57,8 +64,8 @@ class Actor(Generic[S]):
     ) -> None:
         """Call a method of this actor after `after_s` seconds, and then every `every_s` if that is given.
 
-        A reminder survives passivation and crashes, and is retried until it succeeds. Setting it again
-        replaces it. To keep several reminders for one method, give each a `name`.
+        A reminder survives passivation and crashes, and is retried if it fails. Setting the same reminder
+        again replaces it. To have several reminders for one method, give each a `name`.
         """
         effects_of(self).remind(_name_of(self, method), name, args, after_s, every_s)
 
@@ -73,7 +80,7 @@ class Actor(Generic[S]):
         after_s: float,
         every_s: float | None = None,
     ) -> None:
-        """Like `remind`, but in memory: a timer costs no write, is not retried, and ends at passivation."""
+        """Like `remind`, but in memory: a timer needs no write, is not retried, and stops at passivation."""
         effects_of(self).start_timer(_name_of(self, method), args, after_s, every_s)
 
     def cancel_timer(self, method: Callable[..., Awaitable[object]]) -> None:
@@ -81,16 +88,16 @@ class Actor(Generic[S]):
         effects_of(self).cancel_timer(_name_of(self, method))
 
     def emit(self, topic: Topic[E], event: E) -> None:
-        """Publish `event` in the commit that saves this message: exactly if the message takes effect."""
+        """Publish `event` in this message's commit, so if and only if the message takes effect."""
         effects_of(self).emit(topic, event)
 
     def delete_state(self) -> None:
-        """Reset `state` to that of a new actor, and delete its entry. Reminders stay until cancelled."""
+        """Reset `state` to its initial value and delete the stored entry. Reminders stay until cancelled."""
         self.state = effects_of(self).delete_state()
 
 
 def _name_of(actor: Actor[Any], method: Callable[..., object]) -> str:
-    """Return the name of the method of a reminder or a timer."""
+    """Return the name of a reminder's or timer's method, which must be bound to `actor`."""
     if getattr(method, "__self__", None) is not actor:
         raise InvalidArgument(
             f"a reminder or a timer needs a method of its own actor, not {method!r}",

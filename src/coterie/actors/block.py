@@ -1,4 +1,4 @@
-"""How a node runs actors."""
+"""The block that hosts actors on a node and routes calls to them."""
 
 from __future__ import annotations
 
@@ -54,11 +54,11 @@ from .spec import KEY, ActorSpec
 __all__ = ["ActorBlock"]
 
 _HANDOVER_S = 2.0
-"""How long a closed partition waits for its last turns. Slower ones run again on the new owner."""
+"""How long a closed partition waits for its last turns. Slower turns run again on the new owner."""
 
 
 class ActorBlock(Extension):
-    """Makes the clients of actors work and, on a node, hosts a share of the actors."""
+    """Connects actor clients in any process and, on a node, also hosts a share of the actors."""
 
     name = "actors"
     order = 70
@@ -71,7 +71,11 @@ class ActorBlock(Extension):
         self.services: ServiceBlock = runtime.block(ServiceBlock)
         self.hosts: dict[str, ActorHost] = {}
         self.channels: Channels = Channels(runtime.ports.wire)
-        """Not shared with services, because a channel is closed when the node behind it loses its lease."""
+        """Connections to other nodes.
+
+        They are not shared with services, because this block closes a channel when the remote node loses its
+        lease.
+        """
         self.detector: DeadlockDetector = DeadlockDetector(runtime)
         self._numbers = itertools.count()
         self.events: Counter = Counter(
@@ -91,7 +95,7 @@ class ActorBlock(Extension):
         for spec, remote in self._remotes.items():
             self.services.send_with(spec.service, remote.send)
         ACTORS.answer(runtime, lambda _: self.summary())
-        EDITED.answer(runtime, self._edited)
+        EDITED.answer(runtime, self._on_edited)
         CAN_READ.answer(runtime, self._can_read)
         ACTIVATIONS.answer(runtime, self._activations)
 
@@ -107,7 +111,7 @@ class ActorBlock(Extension):
 
     async def open(self) -> None:
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
-        membership.followers.append(self._cut_off)
+        membership.followers.append(self._disconnect_departed)
         for spec, placement in self._placements.items():
             watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
             self._background.run(f"the placement of {spec}", watch)
@@ -120,7 +124,7 @@ class ActorBlock(Extension):
                 self.services.receive_with(method, Receiver(receive, forward))
 
     def _host(self, spec: ActorSpec, placement: Placement) -> ActorHost:
-        """Return a host of an actor type."""
+        """Create the host for one actor type."""
         runtime = self.runtime
         resources = Resources(
             runtime,
@@ -130,15 +134,16 @@ class ActorBlock(Extension):
             events=self.events,
             new_id=self.new_id,
         )
-        self.events.add((spec.name, "parked"), 0)  # From 0, so that an alert sees the first one.
+        # Export the counter at 0, so that an alert on its increase notices the first parked message.
+        self.events.add((spec.name, "parked"), 0)
         return ActorHost(resources, self.detector)
 
     def new_id(self) -> str:
-        """Return an id for a message, which no other message in the cluster has."""
+        """Return a message id that is unique across the cluster."""
         return f"{self.runtime.id}{next(self._numbers)}"
 
-    def _cut_off(self, event: MemberEvent) -> None:
-        """Fail the calls that wait for a frozen node, so that they are resent to the next owner."""
+    def _disconnect_departed(self, event: MemberEvent) -> None:
+        """Fail the calls that are waiting for a frozen node, so that they are resent to the next owner."""
         if event.kind is EventKind.LEFT and event.member.address in self.channels:
             self.channels.drop(event.member.address)
 
@@ -158,7 +163,10 @@ class ActorBlock(Extension):
             self._background.run(f"passivating {host.spec}", host.keep_sweeping)
 
     async def retire(self) -> None:
-        """Hand the partitions over. The last node keeps them until it has answered what it accepted."""
+        """Hand the partitions over to other nodes.
+
+        The last node retains its partitions until it has answered the calls that it accepted.
+        """
         nodes = {each.node for name in self.hosts for each in self.services.directory.endpoints(name)}
         if self._groups is not None and nodes - {self.runtime.id}:
             await self._groups.retire(_HANDOVER_S)
@@ -171,7 +179,7 @@ class ActorBlock(Extension):
             await asyncio.wait(tasks, timeout=timeout_s)
 
     async def leave(self) -> None:
-        """Stop answering before the node revokes its lease."""
+        """Stop handling messages before the node revokes its lease."""
         if self._groups is not None:
             await self._groups.close()
         for host in self.hosts.values():
@@ -188,7 +196,7 @@ class ActorBlock(Extension):
         return [task for host in self.hosts.values() for task in host.resources.tasks]
 
     def summary(self) -> dict[str, NodeActors]:
-        """Return what this node hosts, by actor type."""
+        """Return statistics of the actors on this node, by actor type."""
         return {
             name: NodeActors(
                 self.runtime.name,
@@ -221,7 +229,7 @@ class ActorBlock(Extension):
         return found
 
     def _can_read(self, call: tuple[str, str, bytes]) -> bool:
-        """Return whether this version can read a message or a reminder, given its type, target and body."""
+        """Return whether this version can decode a message or reminder, given its type, target and body."""
         name, target, body = call
         try:
             host = self.hosts[name]
@@ -232,8 +240,8 @@ class ActorBlock(Extension):
             return False
         return True
 
-    def _edited(self, stored: str) -> None:
-        """Forget what is known of a state or a reminder that an operator has changed in the Store."""
+    def _on_edited(self, stored: str) -> None:
+        """Discard cached data about a state or a reminder that an operator has edited in the Store."""
         for host in self.hosts.values():
             activation = host.active.get(stored.removeprefix(host.spec.keys.states))
             if activation is not None and activation.actor.state_key == stored:

@@ -1,4 +1,4 @@
-"""How an app declares actors."""
+"""The decorator with which an app declares actor types."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The description of an actor type, and the service and the map that it consists of."""
+"""Describes an actor type, and builds the service and the map that implement it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from .records import ActorKeys, Moved
 __all__ = ["ActorClass", "ActorMethod", "ActorOptions", "ActorSpec"]
 
 KEY = "actor_key"
-"""The first parameter of each method of the service."""
+"""The name of the first parameter of every method of an actor's service, which carries the actor's key."""
 _MAX_KEY_BYTES = 200
 
 
@@ -48,57 +48,63 @@ class ActorOptions(TypedDict, total=False):
     """The options of `@actor`."""
 
     name: str
-    """The name of its service and its map; by default, that of the class."""
+    """The name of the actor's service and map. Default: the name of the class."""
     idle_s: Annotated[float, Range(above=0)]
-    """An actor leaves memory after this long without a call or a reminder. Default: 60."""
+    """An actor leaves memory after this many seconds without a call or a reminder. Default: 60."""
     mailbox: Count
-    """How many unanswered messages one actor accepts. Further ones get `Overloaded`. Default: 1,000."""
+    """How many pending messages one actor accepts. Further messages get `Overloaded`. Default: 1,000."""
     max_active: Count
     """How many actors of this type a node keeps in memory. Default: 100,000."""
     reminder_timeout_s: Annotated[float, Range(above=0)]
-    """How long a reminder or a timer may take. Default: 60."""
+    """How many seconds a reminder or a timer may run. Default: 60."""
     recovery_attempts: Count
-    """How often a reminder, or a message that was interrupted after an effect, is tried before it is parked.
-    Outages do not count. Default: 10."""
-    repeatable: bool
-    """Whether its methods are safe to run again from the top.
+    """How many attempts a reminder gets before it is parked. Default: 10.
 
-    Then they need no journal, and never diverge.
+    The same limit applies to a message that was interrupted after a side effect. Attempts that fail because
+    of an outage do not count.
+    """
+    repeatable: bool
+    """Whether the actor's methods are safe to run again from the top.
+
+    If so, they need no journal, and a retry can never diverge from an earlier attempt.
     """
     policy: Policy
-    """As for a service."""
+    """The policy for calls to the actor, as in `@service`."""
     allow: Who
-    """As for a service."""
+    """Who may call the methods that have no `@allow`, as in `@service`."""
     durability: Durability
-    """As for a map."""
+    """The durability that the actor's state requires, as in `app.map`."""
 
 
 class ActorClass(NamedTuple):
-    """A subclass of `Actor[State]`, and what it adds to its base."""
+    """A subclass of `Actor[State]`, with the state type, methods and hooks that it defines."""
 
     cls: type[Any]
     state_type: Any
     methods: tuple[str, ...]
-    """The names of those that clients can call."""
+    """The names of the methods that clients can call."""
     hooks: frozenset[str]
-    """Which of `on_activate` and `on_passivate` it overrides."""
+    """The hooks that the class overrides, out of `on_activate` and `on_passivate`."""
 
 
 class ActorMethod(msgspec.Struct, frozen=True, eq=False):
-    """A method of an actor. `spec` describes it without the key."""
+    """A method of an actor. `spec` describes the method without the key parameter."""
 
     name: str
     spec: MethodSpec
     call: Callable[..., Coroutine[Any, Any, Any]]
-    """Takes the actor, and then all arguments by position."""
+    """Calls the method. It takes the actor, followed by all arguments positionally."""
     reentrant: bool
     deduplicated: bool
     awaits: bool
-    """False if the method has no `await`. Then it calls nobody, so it may see state that is not saved yet."""
+    """False if the method contains no `await`.
+
+    Such a method cannot call other services, so it may safely see state that has not been saved yet.
+    """
 
 
 class ActorSpec:
-    """An actor type. Creating one declares its service and its map in `app`."""
+    """Describes an actor type. Creating an `ActorSpec` declares the type's service and map in `app`."""
 
     def __init__(self, app: App, actor: ActorClass, options: ActorOptions) -> None:
         _check_options(options)
@@ -121,7 +127,8 @@ class ActorSpec:
         self.states: StrongMap[Any] = app.map(
             self.name, actor.state_type, durability=options.get("durability", Durability.NONE)
         )
-        self.states.after_edit = EDITED.ask_all  # An active actor has to read its state again.
+        # An actor in memory must reload its state after an operator edits the map.
+        self.states.after_edit = EDITED.ask_all
         self._presence = app.presence
         self._client = self._reference(client(app, facade))
         services_of(app).proxies[cls] = self.client
@@ -135,7 +142,8 @@ class ActorSpec:
             function = method_of(self.cls, name) if hasattr(self.cls, name) else None
             if function is None:
                 raise NotFound(f"{self} has no method {name!r}")
-            if is_plain(function):  # A thread could go on changing the state after its turn.
+            # A plain function runs on a thread, which could continue to change the state after its turn.
+            if is_plain(function):
                 raise InvalidConfiguration(
                     f"{self.name}.{name} is not `async def`",
                     hint="make it async, or rename it with a leading underscore to keep it private",
@@ -161,7 +169,7 @@ class ActorSpec:
         return self.method(target.partition("(")[0].partition(".")[2])
 
     def _stub(self, method: ActorMethod) -> Any:
-        """Return a method of the service: it has the signature of the actor's method, after the key."""
+        """Return a stub for the service, with the key parameter followed by the method's parameters."""
 
         async def refuse(*_: object) -> None:
             raise Moved("the node is still starting")
@@ -181,7 +189,7 @@ class ActorSpec:
         return stub
 
     def client(self, app: App, *, policy: Policy | None, routed: bool) -> Any:
-        """Return a client. `routed` says that the caller has asked for a balancer or for another app."""
+        """Return a client. `routed` means that the caller asked for a balancer or another app: an error."""
         if routed:
             raise InvalidConfiguration(
                 f"a client of {self} takes only a policy", hint="for_key(key) decides where a call goes"
@@ -191,7 +199,7 @@ class ActorSpec:
         )
 
     def _reference(self, plain: Any) -> Any:
-        """Return an object that passes its key to each method of `plain`, a client of the service."""
+        """Return an actor reference that passes its key to each method of the service client `plain`."""
         methods = {name: with_key(plain, name) for name in self.service.methods}
         return type(self.name, (_Reference,), {"__slots__": (), "presence": self._presence, **methods})(None)
 

@@ -1,7 +1,10 @@
-"""Adapters that run unchanged AI agents in workflows, so that a crash repeats no finished call.
+"""Adapters that run unmodified AI agents in workflows, so that a crash repeats no finished call.
 
-The agent's loop runs in the body of a workflow, and each call of a model or a tool is a step. Import the
-adapter of your framework: `coterie.agents.pydantic_ai` or `coterie.agents.openai`. Each needs its extra.
+The agent's loop runs in the body of a workflow, and each call to a model or a tool is a step. After a crash,
+the body is replayed, and finished calls return their recorded results.
+
+Import the adapter for your framework: `coterie.agents.pydantic_ai` or `coterie.agents.openai`. Each adapter
+needs its own extra. Start reading at `steps`, which both adapters share.
 """
 
 from .steps import ToolOptions

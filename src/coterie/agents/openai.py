@@ -1,4 +1,4 @@
-"""The adapter for openai-agents. It copies an agent, so that its model, tools and MCP servers use steps."""
+"""The adapter for openai-agents. It copies an agent and makes its model, tool and MCP calls steps."""
 
 # ruff: noqa: A002 - the framework passes `input` by name
 
@@ -63,14 +63,14 @@ def durable(
     retry: Retry = RETRY,
     provider: ModelProvider | None = None,
 ) -> Agent[C]:
-    """Return a copy of `agent` whose calls of models and tools are steps, in the body of a workflow.
+    """Return a copy of `agent` whose model and tool calls are steps when it runs in a workflow body.
 
         result = await Runner.run(durable(agent), question)
 
-    That includes the agents that it hands off to. Elsewhere the copy runs as usual. The model's text is
-    written to `output` as it arrives. `tools` has the options of tools by their names, and `retry` says how a
-    failed call of the model is retried. `provider` finds the models that agents name by a string, in place of
-    `RunConfig.model_provider`.
+    The agents that `agent` hands off to become durable too. Outside of a workflow body, the copy runs as
+    usual. The model's text is written to `output` as it arrives. `tools` maps tool names to their options,
+    and `retry` says how a failed model call is retried. `provider` resolves models that agents name with a
+    string, in place of `RunConfig.model_provider`.
     """
     adapter = _Adapter(output, tools, ToolOptions(retry=retry), provider or MultiProvider())
     made = adapter.agent(agent)
@@ -87,7 +87,10 @@ class _Adapter:
     default: ToolOptions
     provider: ModelProvider
     copies: dict[int, tuple[Agent[Any], Agent[Any]]] = field(default_factory=dict)
-    """Each agent with its copy, by `id`. Handoffs may form a cycle."""
+    """Each agent and its copy, keyed by the agent's `id`.
+
+    This is needed because handoffs may form a cycle.
+    """
 
     def agent(self, agent: Agent[C]) -> Agent[C]:
         if isinstance(agent.model, _Model):
@@ -116,7 +119,8 @@ class _Adapter:
 
     def _tool(self, tool: FunctionTool) -> FunctionTool:
         if (inner := tool._agent_instance) is not None:  # noqa: SLF001 - nothing public says so
-            # It runs in the body. As one step, it would lose its approvals and its usage in a replay.
+            # An agent that is used as a tool runs in the workflow body. If it ran as a single step, a replay
+            # would lose its approvals and its usage counts.
             if not isinstance(inner.model, _Model):
                 hint = "write durable(agent).as_tool(...)"
                 raise InvalidConfiguration(f"the agent of the tool {tool.name!r} is not durable", hint=hint)
@@ -127,7 +131,10 @@ class _Adapter:
 
 
 class _Tool:
-    """A function tool. Its step stores a pair: whether the result has the declared class, and the result."""
+    """Runs a function tool as a step.
+
+    The step stores a pair: whether the result is an instance of the declared return class, and the result.
+    """
 
     def __init__(self, tool: FunctionTool, options: ToolOptions) -> None:
         self._tool, self._options = tool, options
@@ -172,7 +179,7 @@ class _Tool:
 
 
 class _Model(Model):
-    """The model of an agent. A call is keyed by the length of its input, which grows with each turn."""
+    """Runs an agent's model calls as steps, keyed by the input's length, which grows with each turn."""
 
     def __init__(self, agent: Agent[Any], adapter: _Adapter) -> None:
         self._agent, self._adapter = agent, adapter
@@ -227,12 +234,13 @@ class _Model(Model):
         )
         items, rest = from_json(stored)
         response = _RESPONSE.validate_python(rest | {"output": []})
-        # Like the client itself, this accepts items that are newer than the client, or that lack a field.
+        # Skip validation, as the OpenAI client does, to accept items that are newer than the client or that
+        # lack a field.
         response.output = Response.model_construct(output=items).output
         return response
 
     async def _stream(self, *args: Any, **kwargs: Any) -> ModelResponse:
-        """Stream a response, write its text to the output, and return the whole of it."""
+        """Stream a response, write its text to the output, and return the complete response."""
         response, items = None, []
         async for event in self._model.stream_response(*args, **kwargs):
             if event.type == "response.output_text.delta" and self._adapter.output is not None:
@@ -266,7 +274,7 @@ class _Server:
     async def call_tool(
         self, tool_name: str, arguments: dict[str, Any] | None, **kwargs: Any
     ) -> CallToolResult:
-        # The framework does not pass on the id of the call. The arguments identify it as well.
+        # The framework does not pass the tool call's id, so the arguments identify the step instead.
         return await _recorded(
             partial(self._server.call_tool, tool_name, arguments, **kwargs),
             _MCP_RESULT,
@@ -278,7 +286,7 @@ class _Server:
 
 
 async def _recorded(ask: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **how: Any) -> T:
-    """Return what `ask` returns; in the body of a workflow, through a step. `how` is for `record`."""
+    """Return the result of `ask`, through a step if in a workflow body. `how` is passed to `record`."""
 
     async def work() -> str:
         return kind.dump_json(await ask(), by_alias=True, exclude_unset=True).decode()
@@ -287,7 +295,7 @@ async def _recorded(ask: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **how
 
 
 def _as_the_model_sees_it(result: object) -> object:
-    """Return the result of a tool as a JSON value. The model gets the `str` of any other object."""
+    """Return a tool's result as a JSON value. Any other object becomes its `str`, as the model sees it."""
     parts = result if isinstance(result, list) else [result]
     if parts and all(
         isinstance(each, ToolOutputText | ToolOutputImage | ToolOutputFileContent) for each in parts

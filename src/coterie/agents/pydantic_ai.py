@@ -1,4 +1,4 @@
-"""The adapter for pydantic-ai, built on its public base for durable engines."""
+"""The adapter for pydantic-ai, built on that library's public base classes for durable engines."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, TypeVar, cast
 
 from pydantic_ai import AgentRunResult, RunContext
-from pydantic_ai._utils import disable_threads  # The one private name. Its adapter for Temporal needs it too.
+from pydantic_ai._utils import disable_threads  # The only private import; its Temporal adapter uses it too.
 from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.capabilities import WrapRunHandler
 from pydantic_ai.durable_exec import (
@@ -45,13 +45,14 @@ Result = TypeVar("Result")
 
 
 class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
-    """Makes each call of a model or a tool a step, while the agent runs in the body of a workflow.
+    """Makes each call to a model or a tool a step, while the agent runs in the body of a workflow.
 
         agent = Agent("openai:gpt-5", name="support", tools=[refund], capabilities=[CoterieDurability()])
 
-    Elsewhere the agent runs as usual. The model's text is written to `output` as it arrives. `tools` has the
-    options of tools by their names, and `retry` says how a failed call of the model is retried. `models`,
-    `event_stream_handler` and `name` are those of every durability capability of pydantic-ai.
+    Outside of a workflow body, the agent runs as usual. The model's text is written to `output` as it
+    arrives. `tools` maps tool names to their options, and `retry` says how a failed model call is retried.
+    `models`, `event_stream_handler` and `name` have the same meaning as in every pydantic-ai durability
+    capability.
     """
 
     engine_spec: ClassVar[DurabilityEngineSpec] = DurabilityEngineSpec(
@@ -59,7 +60,7 @@ class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
         durable_unit_noun="step",
         durable_container_noun="workflow",
         codec=JSON_CODEC,
-        # A body must not open connections, so each step opens its own.
+        # A workflow body must not open connections, so each step opens its own.
         toolset_lifecycles={
             "function": "enter-outside-durable",
             "mcp": "enter-outside-durable",
@@ -89,12 +90,12 @@ class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
         return is_in_body()
 
     async def wrap_run(self, ctx: RunContext[AgentDepsT], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
-        """Call plain functions, such as dynamic instructions, in the body, which has no threads."""
+        """Run plain functions, such as dynamic instructions, inline: a workflow body cannot use threads."""
         with disable_threads() if is_in_body() else nullcontext():
             return await super().wrap_run(ctx, handler=handler)
 
     def get_durable_operation_backend(self) -> DurableOperationBackend[Any]:
-        """Return what runs the agent's operations as steps."""
+        """Return the backend that runs the agent's operations as steps."""
         namer = JournalOperationNamer(self.name, default_model_id=self.default_model_id or "default")
         return _Backend(namer, self._tools, ToolOptions(retry=self._retry), self._wants_events)
 
@@ -118,7 +119,7 @@ class _Backend(DurableOperationBackend[Mapping[str, object]]):
 
 @dataclass
 class _Step(Generic[Params, Wire, Result]):
-    """One kind of operation of an agent, such as a request to its model."""
+    """Runs one kind of agent operation, such as a model request, as a step."""
 
     operation: DurableOperation[Params, Wire, Result]
     backend: _Backend
@@ -126,7 +127,7 @@ class _Step(Generic[Params, Wire, Result]):
     async def __call__(self, params: Params, *, config: object = None) -> Result:
         operation, backend = self.operation, self.backend
         if isinstance(operation.operation_id, EventStreamHandlerId) and not backend.wants_events:
-            return cast("Result", None)  # Only the model's text is wanted, so spare a step for each event.
+            return cast("Result", None)  # Only the model's text is needed, so avoid a step per event.
         label = operation.invocation_label and operation.invocation_label(params)
         name = backend.namer.invocation_name(operation.operation_id, label=label).operation_name
 
@@ -148,7 +149,8 @@ class _Step(Generic[Params, Wire, Result]):
             warn_of_unknown_tools(backend.tools, params.model_request_parameters.tool_defs)
         elif isinstance(params, ToolsetCallToolParams | DynamicToolsetCallToolParams):
             key, options = params.ctx.tool_call_id or "", ToolOptions()
-            if isinstance(operation.operation_id, ToolsetCallToolId):  # It is no mere validation.
+            # This is a real tool call, not just argument validation.
+            if isinstance(operation.operation_id, ToolsetCallToolId):
                 options, arguments = backend.tools.get(params.name, options), params.tool_args
         stored = await record(
             work,

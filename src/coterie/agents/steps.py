@@ -1,4 +1,4 @@
-"""What both adapters share: how a call of a model or a tool becomes a step."""
+"""Turns a call to a model or a tool into a workflow step. Both adapters use this module."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coterie.lowlevel import FinalError, as_async, running_step_key
 __all__ = ["RETRY", "ToolOptions", "is_transient", "record", "warn_of_unknown_tools", "write_token"]
 
 RETRY = Retry(attempts=10)
-"""The default of steps. The adapters have to know it, to recognize the last attempt."""
+"""The default retry policy of steps. The adapters need to know it in order to recognize the last attempt."""
 _TRANSIENT_STATUSES = frozenset({408, 409, 429})
 _SERVER_ERROR = 500
 
@@ -24,15 +24,18 @@ class ToolOptions:
     """The options of the step in which a tool runs. See `coterie.step`."""
 
     undo: Callable[..., object] | None = None
-    """Called with the tool's arguments as keywords, if the run later fails or is cancelled. It is also called
-    if the tool has failed, so it must be correct if the tool had no effect."""
+    """A function that undoes the tool's effect if the run later fails or is cancelled.
+
+    It receives the tool's arguments as keywords. It is also called if the tool itself failed, so it must be
+    correct even if the tool had no effect.
+    """
     retry: Retry = RETRY
     timeout_s: float | None = None
     """How long each attempt may take."""
 
 
 def is_transient(status: int) -> bool:
-    """Return whether a request that a provider has refused with this HTTP status may succeed later."""
+    """Return whether a request that a provider rejected with this HTTP status may succeed later."""
     return status in _TRANSIENT_STATUSES or status >= _SERVER_ERROR
 
 
@@ -46,10 +49,11 @@ async def record(
     arguments: Mapping[str, Any] = {},
     interruptible: bool = False,
 ) -> str:
-    """Call `work` as a step, and return the JSON that it returns. `arguments` are for the undo.
+    """Call `work` as a step, and return the JSON that it produces. `arguments` are passed to the undo.
 
-    An error that `is_final` is not retried. The body gets the last error with its own type, because
-    frameworks choose by the type what to do next, such as to ask another model.
+    An error for which `is_final` returns true is not retried. The workflow body receives the last error with
+    its original type, because frameworks use the type to decide what to do next, such as trying another
+    model.
     """
 
     async def attempt() -> str:
@@ -76,7 +80,7 @@ async def record(
 def _with_arguments(
     function: Callable[..., object], arguments: Mapping[str, Any]
 ) -> Callable[[], Awaitable[None]]:
-    """Return a call of a function. Unlike with a `partial`, the arguments need not be plain values."""
+    """Bind `arguments` to a function. Unlike with `partial`, the arguments need not be plain values."""
 
     async def call() -> None:
         await as_async(function)(**arguments)
@@ -85,12 +89,12 @@ def _with_arguments(
 
 
 def warn_of_unknown_tools(options: Mapping[str, ToolOptions], names: Iterable[str]) -> None:
-    """Warn of options that apply to no tool. After a typing error, an undo would never run."""
+    """Warn about options that match no tool. With a misspelled tool name, an undo would never run."""
     if unknown := sorted(options.keys() - set(names)):
         warnings.warn(f"there are options for {unknown[0]!r}, but the agent has no such tool", stacklevel=3)
 
 
 async def write_token(output: Output[str], text: str) -> None:
-    """Write a part of a model's answer, unless the agent runs outside of any run."""
+    """Write a chunk of a model's response to `output`, unless the agent is running outside of any run."""
     if text and running_step_key():
         await output.write(text)

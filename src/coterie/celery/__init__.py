@@ -1,9 +1,11 @@
-"""Coterie underneath Celery: its broker, its worker and its beat. docs/celery.md is the guide.
+"""Runs an existing Celery project on Coterie, which replaces Celery's broker, worker and beat.
 
-Celery stays installed, and the project goes on using it as a client library. A transport for kombu turns each
-message into a run of a task with the same name (`transport`, `messages`). A node hands that message to
-Celery's own tracer, which calls hooks and signals, follows the canvas, and stores the result (`consumer`,
-`execution`). So Celery's behaviour is kept by running Celery's code, and not by imitating it.
+Celery stays installed, and the project continues to use it as a client library. A kombu transport turns each
+message into a run of a Coterie task with the same name (`transport`, `messages`). A node passes the message
+to Celery's own tracer, which calls hooks and signals, follows the canvas, and stores the result (`consumer`,
+`execution`). Celery's behaviour is therefore preserved by running Celery's code rather than by imitating it.
+
+Start reading at `worker`, which defines `CeleryWorker`.
 """
 
 try:

@@ -1,8 +1,8 @@
-"""Celery's beat, on the node that leads. The project's own scheduler says which entries are due.
+"""Runs Celery's beat on the leader node. The project's own scheduler decides which entries are due.
 
-The engine keeps when each entry has last run. A tick first sends its message, under a key that follows from
-that time, and then stores the new time. So after a failover between the two, the next leader sends the same
-message again, and that starts no second run.
+The engine stores when each entry last ran. A tick first sends its message, with a key derived from that time,
+and then stores the new time. After a failover between these two steps, the next leader sends the message
+again with the same key, which does not start a second run.
 """
 
 from __future__ import annotations
@@ -23,13 +23,16 @@ from .messages import ORIGIN, Origin, digest
 
 __all__ = ["Beat", "LastRun", "scheduler_class"]
 
-_KEEP_S = 400 * DAY_S
-"""How long the last run of an entry is kept. It has to outlast a yearly crontab."""
+_LAST_RUN_TTL_S = 400 * DAY_S
+"""How long the record of an entry's last run is retained. It must outlast a yearly crontab."""
 _ALIASES = {"django": "django_celery_beat.schedulers:DatabaseScheduler"}
 
 
 class LastRun(msgspec.Struct, frozen=True):
-    """When an entry has last run, or was first seen, in seconds since 1970. The rest is for people."""
+    """When a schedule entry last ran, or was first seen, as a Unix timestamp.
+
+    The fields other than `at` are only for display.
+    """
 
     at: float
     task: str
@@ -38,13 +41,13 @@ class LastRun(msgspec.Struct, frozen=True):
 
 
 def scheduler_class(celery: Any) -> Any:
-    """Return the project's scheduler. Celery's default keeps a file, which the engine replaces."""
+    """Return the project's scheduler class. The engine replaces the file of Celery's default scheduler."""
     chosen = symbol_by_name(celery.conf.beat_scheduler, _ALIASES)
     return beat.Scheduler if chosen is beat.PersistentScheduler else chosen
 
 
 class Beat:
-    """Sends the tasks that are due, for as long as it holds `lease`."""
+    """Sends the scheduled tasks that are due, for as long as this node holds `lease`."""
 
     def __init__(self, celery: Any, last_runs: StrongMap[LastRun], lease: Lease) -> None:
         self.app: Any = celery
@@ -66,7 +69,7 @@ class Beat:
         signals.beat_init.send(sender=self)
 
     def _tick(self) -> float:
-        """Send what is due, and return the seconds until the next look."""
+        """Send the entries that are due, and return the number of seconds until the next check."""
         self.app.set_current()
         waits_s = [self.scheduler.max_interval]
         for entry in tuple(self.scheduler.schedule.values()):
@@ -78,7 +81,7 @@ class Beat:
         return max(0.001, float(min(each for each in waits_s if each is not None)))
 
     def _restore(self, entry: Any) -> None:
-        """Give an entry the time of its last run. A new scheduler would begin to count from its own start."""
+        """Restore an entry's last run time. A new scheduler would otherwise count from its own start."""
         own = maybe_make_aware(entry.last_run_at).timestamp()
         if (last := self._last_runs.get(entry.name)) is None:
             self._store(entry, own, has_run=False)
@@ -92,7 +95,8 @@ class Beat:
             self.scheduler.apply_entry(entry, producer=self.scheduler.producer)
         finally:
             ORIGIN.reset(token)
-        if origin.failure is not None:  # The next leader tries again.
+        # Fail without advancing the entry, so that the next leader tries again.
+        if origin.failure is not None:
             raise origin.failure
         following = self.scheduler.reserve(entry)
         self.scheduler.sync()
@@ -100,4 +104,4 @@ class Beat:
 
     def _store(self, entry: Any, at: float, *, has_run: bool) -> None:
         last = self._last_runs[entry.name] = LastRun(at, entry.task, repr(entry.schedule), has_run)
-        self._stored.sync.put(entry.name, last, ttl_s=_KEEP_S, fence=self._lease)
+        self._stored.sync.put(entry.name, last, ttl_s=_LAST_RUN_TTL_S, fence=self._lease)

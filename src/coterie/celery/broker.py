@@ -1,4 +1,4 @@
-"""`Broker`: how the messages and the commands of Celery reach the nodes, from any process."""
+"""Delivers Celery's task messages and control commands from any process to the nodes."""
 
 from __future__ import annotations
 
@@ -43,23 +43,23 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 COMMAND = NodeRequest[str, str]("celery.control")
-"""A command of Celery, and the node's reply, both in JSON. A node that is not addressed replies nothing."""
-_REQUEUED = Retry(attempts=100)
-"""For a message that Celery puts back into its queue. A task's own retries are new messages."""
-_AT_ONCE = 100
-_REVOKED_S = 400 * DAY_S
-"""How long a revocation is kept. It has to outlast the `eta` of its task."""
+"""Carries a Celery control command and a node's reply, as JSON. Unaddressed nodes reply with ""."""
+_REQUEUE_RETRY = Retry(attempts=100)
+"""The retry policy for messages that Celery requeues. A task's own retries are new messages instead."""
+_BATCH = 100
+_REVOKE_TTL_S = 400 * DAY_S
+"""How long a revocation is retained. It must outlast the `eta` of the revoked task."""
 
 
 class Loop:
-    """The event loop of a node or a connection."""
+    """Holds the event loop on which a node or a client connection runs."""
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
 
 
 class Broker:
-    """The half of `CeleryWorker` that sends."""
+    """The sending half of `CeleryWorker`."""
 
     def __init__(self, app: App, celery: Any) -> None:
         self.app: App = app
@@ -69,7 +69,7 @@ class Broker:
         app.state(ImplicitQueues).are_allowed = True
 
     def start(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Start a task or a workflow of Coterie from a Celery task, also in a worker process. This blocks."""
+        """Start a Coterie task or workflow from a Celery task, even in a worker process. This blocks."""
         starter: Any = run.options() if isinstance(run, Workflow) else run
         if is_worker_process():
             row, handle = of_start(self.app.authorizer.enforce, starter, args, kwargs)
@@ -77,7 +77,7 @@ class Broker:
             return handle
         return starter.workflow.handle(starter.sync.start(*args, **kwargs).id)  # type: ignore[no-any-return]
 
-    # What a framework may replace.
+    # Hooks that a framework integration, such as Django's, may override.
 
     is_transactional: bool = False
     """Whether `send` joins the open transaction."""
@@ -88,16 +88,16 @@ class Broker:
         return False
 
     def send(self, message: CeleryMessage) -> None:
-        """Start the run of a message. This blocks, and is never called on an event loop."""
+        """Start the run for a message. This blocks, and is never called on an event loop."""
         if is_worker_process():
             requests.ask(requests.SendMessage(message))
         else:
             self.starter(message).sync.start(message)
 
-    # For the transport.
+    # Methods that the transport calls.
 
     def publish(self, message: CeleryMessage, headers: dict[str, Any]) -> None:
-        """Send a message with these headers, or keep it until the end of the task that it succeeds."""
+        """Send a message. If it retries or replaces the running task, hold it until that task finishes."""
         origin = ORIGIN.get()
         if origin is not None and origin.is_succeeded_by(headers):
             origin.successors.append(message)
@@ -115,24 +115,25 @@ class Broker:
             raise
 
     def control(self, command: dict[str, Any]) -> list[object]:
-        """Send the nodes a command of Celery's remote control, and return their replies."""
+        """Send a Celery remote control command to the nodes, and return their replies."""
         text = json.dumps(command)
         if is_worker_process():
             replies = requests.ask(requests.Broadcast(text))
         else:
             replies = self._blocking(lambda: self.app.sync(self.broadcast)(text))
-        # Within a task, Celery may be about to store another state, as for the body of a failed chord.
+        # Don't mark tasks as revoked from inside a task, where Celery may be about to store a different
+        # state, as it does for the body of a failed chord.
         if command["method"] == "revoke" and ORIGIN.get() is None:
             for task_id in maybe_list(command["arguments"]["task_id"]) or ():
                 self._blocking(partial(self.celery.backend.mark_as_revoked, task_id, "revoked"))
         return [json.loads(reply) for reply in replies]
 
     async def broadcast(self, command: str) -> list[str]:
-        """Do as `control`, with JSON."""
+        """Store a JSON command's revocations, send the command to all nodes, and return their replies."""
         runs, keys = current().bindings[Runs], revoked_by(json.loads(command))
-        for first in range(0, len(keys), _AT_ONCE):
+        for first in range(0, len(keys), _BATCH):
             await asyncio.gather(
-                *(self.revoked.put(key, True, ttl_s=_REVOKED_S) for key in keys[first : first + _AT_ONCE])
+                *(self.revoked.put(key, True, ttl_s=_REVOKE_TTL_S) for key in keys[first : first + _BATCH])
             )
         answers = await COMMAND.ask_all(runs.runtime, command)
         if not answers.answered:
@@ -142,7 +143,7 @@ class Broker:
         return [reply for reply in answers.answered.values() if reply]
 
     def _blocking(self, work: Callable[[], R]) -> R:
-        """Return the result of `work`. Celery's client blocks even an event loop, so this has to as well."""
+        """Call `work` and return its result, blocking even on an event loop, as Celery's client does."""
         if not has_loop():
             return work()
         running = [call.bindings.get(Loop) for call in self.app.presence.running]
@@ -155,7 +156,7 @@ class Broker:
             return thread.submit(work).result()
 
     def starter(self, message: CeleryMessage) -> Any:
-        """Return what starts the run of a message."""
+        """Return the Coterie task for a message, with the options that start the message's run."""
         if (queue := self.queues.get(message.queue)) is None:
             raise InvalidArgument(f"there are too many queues for another one, {message.queue!r}")
         options = {"id": message.run_id, "at": message.eta, "queue": queue, "priority": message.priority}
@@ -163,17 +164,17 @@ class Broker:
 
     @cached_property
     def queues(self) -> Mapping[str, Queue]:
-        """The app's queues. Any name stands for one."""
+        """The app's queues. Undeclared queue names are accepted too."""
         return run_queues_of(self.app)
 
     def task(self, name: str) -> CeleryTask:
-        """Return the task for a name. A sender need not have imported it."""
+        """Return the Coterie task for a Celery task name. The sender need not have imported the task."""
         if name not in self._tasks:
             self._tasks.setdefault(name, self.app.presence.adopt(CeleryTask(self, name)))
         return self._tasks[name]
 
     async def answer(self, start_limits: Callable[[requests.Limits], None], question: bytes) -> bytes:
-        """On a node, do what one of its worker processes has asked for."""
+        """On a node, handle a request from one of the node's worker processes."""
         answer = requests.NodeReply()
         try:
             match requests.read_request(question):
@@ -190,21 +191,21 @@ class Broker:
         return msgspec.msgpack.encode(answer)
 
     async def consume(self, message: CeleryMessage) -> str:
-        """Run a message on the node of the calling code."""
+        """Execute a message on the current node."""
         raise NotImplementedError
 
 
 async def _signature(message: CeleryMessage) -> str:
-    """What the run of a Celery task takes, and what it returns: Celery's state, such as `SUCCESS`."""
+    """The signature of every Celery task's run. The result is Celery's state, such as `SUCCESS`."""
     raise NotImplementedError
 
 
 class CeleryTask(Task[[CeleryMessage], str]):
-    """The runs of one Celery task, under its own name."""
+    """The Coterie task that runs the messages of one Celery task, under the Celery task's name."""
 
     def __init__(self, broker: Broker, name: str) -> None:
         super().__init__(
-            "celery", _signature, retry=_REQUEUED, repeatable=True, payload_hook=broker.app.payload_hook
+            "celery", _signature, retry=_REQUEUE_RETRY, repeatable=True, payload_hook=broker.app.payload_hook
         )
         self.name: str = run_name(name)
         self.base: str = self.name
@@ -215,8 +216,8 @@ class CeleryTask(Task[[CeleryMessage], str]):
         return await self._broker.consume(**arguments)
 
     def runs(self) -> Runs:
-        return current().bindings[Runs]  # Only the nodes that run it have to declare it.
+        return current().bindings[Runs]  # Only the nodes that run this task need to declare it.
 
     def to_start(self, *args: Any, **options: Any) -> Start:
-        # A message that is sent again may have other headers, such as a time. Its id alone identifies it.
+        # A resent message may have different headers, such as a timestamp, so only its id identifies it.
         return msgspec.structs.replace(super().to_start(*args, **options), digest=b"")

@@ -1,4 +1,4 @@
-"""`CeleryConsumer`: what a node does with the run of a Celery task, in place of Celery's worker."""
+"""Executes the runs of Celery tasks on a node, in place of Celery's worker."""
 
 from __future__ import annotations
 
@@ -27,32 +27,32 @@ from .requests import Limits
 __all__ = ["Active", "CeleryConsumer", "CeleryTaskError"]
 
 _LONGEST_WAIT_S = 1.0
-"""A task that its rate limit holds up for longer gives its slot back meanwhile."""
+"""A task that must wait longer than this for its rate limit releases its slot and is rescheduled."""
 
 
 class CeleryTaskError(Exception):
-    """A Celery task has failed. The message names its error, which Celery has logged and stored."""
+    """A Celery task has failed. The message names the task's error, which Celery has logged and stored."""
 
 
 @dataclass(eq=False)
 class Active:
-    """A task that the node is working on, since `began` in seconds since 1970."""
+    """A task that is in progress on this node. `began` is its start time, as a Unix timestamp."""
 
     delivery: CeleryDelivery
     began: float
     scope: asyncio.Timeout | None = None
-    """If it runs in a worker process, the end of this scope kills that."""
+    """Set while the task runs in a worker process. Expiring this timeout kills the process."""
     reason: Exception | None = None
     timers: list[asyncio.TimerHandle] = field(default_factory=list)
 
     def kill(self, reason: Exception) -> None:
-        """Kill its worker process, and let it fail for this reason. Nothing can stop a thread."""
+        """Kill the task's worker process, failing the task with `reason`. A thread cannot be killed."""
         if self.scope is not None and self.reason is None:
             self.reason = reason
             self.scope.reschedule(0)
 
     def start_limits(self, limits: Limits) -> None:
-        """Start the clocks of its time limits."""
+        """Start the timers for the task's soft and hard time limits."""
 
         def interrupt() -> None:
             with suppress(ProcessLookupError):
@@ -65,9 +65,9 @@ class Active:
 
 
 class CeleryConsumer:
-    """Runs the messages of a broker on one node. `job` runs one in a worker process.
+    """Executes a broker's messages on one node. `job` executes a message in a worker process.
 
-    Celery's signals get it as their sender, where they expect `app` and `hostname`.
+    The consumer is also the sender of Celery's signals, whose receivers expect `app` and `hostname`.
     """
 
     def __init__(self, broker: Broker, job: Job, runtime: Runtime) -> None:
@@ -79,14 +79,14 @@ class CeleryConsumer:
         self.began: float = runtime.ports.clock.time()
         self.active: list[Active] = []
         self.total: Counter[str] = Counter()
-        """How many tasks of each name it has begun."""
+        """How many tasks this node has started, by task name."""
         self._free_at: dict[str, float] = {}
-        """By task: when its rate limit lets the next one begin."""
-        self._promised_until: dict[str, float] = {}
-        """By task: until when its rate is used up by those that were told to come back later."""
+        """For each task name, the time at which the rate limit allows the next start."""
+        self._reserved_until: dict[str, float] = {}
+        """For each task name, the time until which rescheduled tasks have reserved the rate limit."""
 
     async def consume(self, message: CeleryMessage) -> str:
-        """Run a message, and return the state in which Celery has left it. Raises `CeleryTaskError`."""
+        """Execute a message and return its final Celery state. Raises `CeleryTaskError` if it fails."""
         task, step = self.app.tasks[message.task], step_here("a Celery task")
         is_orphaned = step.run.head.is_orphaned
         delivery = CeleryDelivery(message, self.hostname, is_redelivered=is_orphaned or step.attempt > 1)
@@ -101,7 +101,7 @@ class CeleryConsumer:
             outcome = await self._execute(task, delivery)
         for successor in outcome.successors:
             await patiently(partial(self.broker.starter(successor).start, successor), self._random)
-        if outcome.requeue:  # Unlike a declared error, this one is retried.
+        if outcome.requeue:  # `RemoteError` is retried, whereas a declared error is not.
             raise RemoteError(outcome.error or "the task has rejected its message")
         if outcome.state == states.FAILURE:
             error = CeleryTaskError(outcome.error)
@@ -116,14 +116,14 @@ class CeleryConsumer:
         return any([await self.broker.revoked.get(key, False) for key in revocations_of(message)])
 
     async def _wait_for_rate(self, task: Any) -> None:
-        """Keep to a task's `rate_limit`. As in Celery, that holds for each node."""
+        """Enforce a task's `rate_limit`. As in Celery, the limit applies to each node separately."""
         if self.app.conf.worker_disable_rate_limits or not (per_s := rate(task.rate_limit)):
             return
         now = asyncio.get_running_loop().time()
         free_at = max(now, self._free_at.get(task.name, now))
         if free_at - now > _LONGEST_WAIT_S:
-            back_at = max(free_at, self._promised_until.get(task.name, now))
-            self._promised_until[task.name] = back_at + 1 / per_s
+            back_at = max(free_at, self._reserved_until.get(task.name, now))
+            self._reserved_until[task.name] = back_at + 1 / per_s
             raise RateLimited(f"its rate_limit is {task.rate_limit}", retry_after_s=back_at - now)
         self._free_at[task.name] = free_at + 1 / per_s
         await asyncio.sleep(free_at - now)

@@ -1,7 +1,7 @@
 """Celery's remote control: `ping`, `inspect` and `revoke`.
 
-A revocation is stored in the engine, so it also holds for nodes that start later. All else is a question to
-the nodes that are running.
+A revocation is stored in the engine, so it also applies to nodes that start later. Every other command is a
+request to the nodes that are currently running.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from .messages import revocations_of, revoked_by
 __all__ = ["check_supported", "reply_to"]
 
 _REVOKING = {"revoke", "revoke_by_stamped_headers"}
-_OF_CELERY = {"ping", "registered", "conf", "report", "clock", "revoked"}
-"""The commands for which Celery's own code needs no worker of Celery."""
+_HANDLED_BY_CELERY = {"ping", "registered", "conf", "report", "clock", "revoked"}
+"""The commands that Celery's own handlers can answer without a Celery worker."""
 
 
 def _requests(consumer: CeleryConsumer, *, safe: bool = False) -> list[dict[str, Any]]:
@@ -59,20 +59,20 @@ _INSPECTING: dict[str, Callable[..., object]] = {
     "query_task": _query_task,
     "stats": _stats,
     "active_queues": _active_queues,
-    "reserved": lambda *_, **__: [],  # A node takes a task only when it can begin it.
+    "reserved": lambda *_, **__: [],  # A node claims a task only when it can start it.
     "scheduled": lambda *_, **__: [],
 }
 
 
 def check_supported(method: str) -> None:
-    """Raise `Unsupported` for a command that only a worker of Celery understands."""
+    """Raise `Unsupported` for a command that only a Celery worker understands."""
     is_built_in = getattr(Panel.data.get(method), "__module__", "").startswith("celery.")
-    if is_built_in and method not in {*_REVOKING, *_OF_CELERY, *_INSPECTING}:
+    if is_built_in and method not in {*_REVOKING, *_HANDLED_BY_CELERY, *_INSPECTING}:
         raise Unsupported(f"nodes do not take Celery's command {method!r}", hint="see `coterie --help`")
 
 
 async def reply_to(consumer: CeleryConsumer, text: str) -> str:
-    """Answer `COMMAND` on a node."""
+    """Handle a `COMMAND` request on a node, and return the reply as JSON."""
     command, hostname = json.loads(text), consumer.hostname
     method, arguments = command["method"], command["arguments"]
     if hostname not in (command.get("destination") or [hostname]):

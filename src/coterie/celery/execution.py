@@ -1,4 +1,4 @@
-"""Hands a message to Celery's own code. All of this blocks: it runs on a thread, or in a worker process."""
+"""Passes a message to Celery's own code. These functions block, so they run on a thread or in a process."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ __all__ = [
 _log = logging.getLogger("celery.worker.strategy")
 
 SOFT_LIMIT = signal.SIGUSR1
-"""The signal by which a node tells a worker process that its task has reached the soft time limit."""
+"""The signal that a node sends to a worker process when its task reaches the soft time limit."""
 
 
 class CeleryDelivery(msgspec.Struct, frozen=True):
-    """A message on the node that Celery knows as `hostname`."""
+    """A message as delivered to the node that Celery knows as `hostname`."""
 
     message: CeleryMessage
     hostname: str
@@ -73,7 +73,7 @@ class CeleryDelivery(msgspec.Struct, frozen=True):
 
 
 class TaskOutcome(msgspec.Struct):
-    """How Celery has ended a task."""
+    """The outcome of a task as Celery reports it."""
 
     state: str = states.FAILURE
     error: str = ""
@@ -82,17 +82,17 @@ class TaskOutcome(msgspec.Struct):
     successors: list[CeleryMessage] = []
 
     def note_rejection(self, _logger: object, _errors: object, requeue: bool) -> None:
-        """Serve as the `on_reject` of a request."""
+        """Record whether a rejected message is to be requeued. This is a request's `on_reject` callback."""
         self.requeue = requeue
 
     def note_error(self, error: BaseException, text: str = "") -> None:
-        """Note the error that the task has failed with, and its traceback if that is at hand as `text`."""
+        """Record the error that failed the task. `text` is the formatted traceback, if already available."""
         self.state, self.error = states.FAILURE, f"{type(error).__name__}: {error}"
         self.traceback = text or "".join(traceback.format_exception(error))
 
 
 def run_name(task: str) -> str:
-    """Return the name of the runs of a Celery task. It has no slash, and no @ as for a version."""
+    """Return the Coterie name for a Celery task's runs, escaping `/` and the version separator `@`."""
     return quoted(task).replace("@", "%40")
 
 
@@ -102,7 +102,7 @@ def needs_process(task: Any) -> bool:
 
 
 def transaction_of(task: Any) -> SqlStep[..., Any] | None:
-    """Return the `@db.transaction` that a task consists of, also below decorators that use `wraps`."""
+    """Return the `@db.transaction` that implements a task, if any, even under `wraps` decorators."""
     found = task.run
     while not isinstance(found, SqlStep | None):
         found = found.__func__ if inspect.ismethod(found) else getattr(found, "__wrapped__", None)
@@ -112,7 +112,7 @@ def transaction_of(task: Any) -> SqlStep[..., Any] | None:
 def execute(
     celery: Any, delivery: CeleryDelivery, start_limits: Callable[[float, float], None] | None
 ) -> TaskOutcome:
-    """Run a task. `start_limits` gets its soft and its hard time limit in seconds, where 0 means none."""
+    """Run a task. `start_limits` is called with the soft and hard time limits in seconds (0 for none)."""
     celery.set_current()
     outcome = TaskOutcome()
     try:
@@ -126,10 +126,10 @@ def execute(
         _log.info(LOG_RECEIVED, data, extra={"data": data})
         if delivery.is_revoked:
             state.revoked.add(request.id)
-        if request.revoked():  # Also if it has expired.
+        if request.revoked():  # This is also true if the task has expired.
             return TaskOutcome(states.REVOKED)
         signals.task_received.send(sender=None, request=request)
-        with _as_origin(delivery.message, request) as origin, _limited(request, start_limits):
+        with _as_origin(delivery.message, request) as origin, _with_time_limits(request, start_limits):
             outcome.successors = origin.successors
             _trace(celery, request, outcome)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - raising it would run the task again
@@ -138,7 +138,7 @@ def execute(
 
 
 def _trace(celery: Any, request: Any, outcome: TaskOutcome) -> None:
-    """Do what a pool of Celery does with a request."""
+    """Run a request through Celery's tracer, as a Celery worker pool does."""
     request.on_accepted(os.getpid(), SystemClock().monotonic())
     context = request.request_dict
     context.update(request.message.payload[2] or {}, is_eager=False)
@@ -151,15 +151,15 @@ def _trace(celery: Any, request: Any, outcome: TaskOutcome) -> None:
     request.on_success((info is not None, text if info is None else value, runtime_s))
 
 
-class _Results(NamedTuple):
-    """Stores the result of a transaction as the task's result backend would."""
+class _ResultCodec(NamedTuple):
+    """Encodes and decodes a transaction's result in the same way as the task's result backend."""
 
     backend: Any
 
     def encode(self, result: object) -> bytes:
         try:
             return cast("bytes", ensure_bytes(self.backend.encode(result)))
-        except EncodeError:  # Celery says so itself, unless the task's result is ignored.
+        except EncodeError:  # Celery reports this error itself, unless the task's result is ignored.
             return b""
 
     def decode(self, encoded: bytes) -> object:
@@ -173,7 +173,7 @@ def _as_origin(message: CeleryMessage, request: Any) -> Generator[Origin, None, 
         if (transaction := transaction_of(request.task)) is not None:
             run = f"{run_name(message.task)}/{quoted(message.run_id)}"
             once = stack.enter_context(
-                transaction.once(f"{message.task} {message.key}", run, _Results(request.task.backend))
+                transaction.once(f"{message.task} {message.key}", run, _ResultCodec(request.task.backend))
             )
             origin.is_transaction, origin.is_repeatable = True, lambda: once.has_committed
         stack.callback(ORIGIN.reset, ORIGIN.set(origin))
@@ -181,7 +181,7 @@ def _as_origin(message: CeleryMessage, request: Any) -> Generator[Origin, None, 
 
 
 @contextmanager
-def _limited(
+def _with_time_limits(
     request: Any, start_limits: Callable[[float, float], None] | None
 ) -> Generator[None, None, None]:
     hard_s = float(request.time_limits[0] or request.task.time_limit or 0)
@@ -203,7 +203,7 @@ def _limited(
 
 
 def report(celery: Any, delivery: CeleryDelivery, error: Exception) -> TaskOutcome:
-    """Tell Celery that a task was killed, so that it stores that, sends signals and calls errbacks."""
+    """Report a killed task to Celery, which stores the failure, sends signals and calls errbacks."""
     celery.set_current()
     outcome = TaskOutcome()
     outcome.note_error(error)
@@ -216,5 +216,5 @@ def report(celery: Any, delivery: CeleryDelivery, error: Exception) -> TaskOutco
         except type(error):
             request.on_failure(ExceptionInfo())
     except Exception as trouble:  # noqa: BLE001 - raising it would run the task again
-        outcome.traceback += f"\nCelery could not be told:\n{''.join(traceback.format_exception(trouble))}"
+        outcome.traceback += f"\nCelery was not notified:\n{''.join(traceback.format_exception(trouble))}"
     return outcome

@@ -1,7 +1,7 @@
-"""`CeleryMessage`: a message of Celery as the argument of a run, and how it gets the id of that run.
+"""Converts a Celery message into the argument of a run, and derives the id of that run.
 
-Work that sends messages may be repeated after a crash: a tick of beat, or the callbacks that follow a
-transaction. Its messages then get the same ids as before, so that each of them starts only one run.
+Some work that sends messages may be repeated after a crash: a tick of beat, or the callbacks that follow a
+transaction. The repeated messages get the same run ids as before, so each message starts only one run.
 """
 
 from __future__ import annotations
@@ -36,15 +36,18 @@ _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_-]")
 
 
 class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One message for a Celery task. The fields beside `content` are those that a node needs to route it."""
+    """One message for a Celery task. The fields other than `content` let a node route the message."""
 
     task: str
     task_id: str
     key: str
-    """What the message shares with its retries, and with nothing else. Celery lets programs reuse an id."""
+    """An identifier that only this message and its retries share.
+
+    `task_id` cannot serve this purpose, because Celery lets applications reuse an id.
+    """
     queue: str
     content: str
-    """The message of kombu, in JSON. Only the code that runs the task decodes its body."""
+    """The kombu message, as JSON. Only the code that runs the task decodes the message's body."""
     retries: int = 0
     priority: int = 0
     eta: datetime | None = None
@@ -52,34 +55,37 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def run_id(self) -> str:
-        """The id of its run."""
+        """The id of the run that executes this message."""
         return f"{self.key}.{self.retries}" if self.retries else self.key
 
 
 @dataclass
 class Origin:
-    """The work that is sending messages: a tick, or the task of the `Request` in `request`."""
+    """The work that is currently sending messages: a tick of beat, or the Celery task in `request`."""
 
     key: str
     is_repeatable: Callable[[], bool]
-    """Whether another attempt at this work would send the same messages from here on."""
+    """Returns whether another attempt at this work would send the same messages from this point on."""
     request: Any = None
     is_transaction: bool = False
     successors: list[CeleryMessage] = field(default_factory=list)
-    """The task's retry, or what replaces it. They wait for its end, so that no rollback takes them back."""
+    """The task's retry or replacement messages.
+
+    They are held until the task finishes, so that a rollback of the task's transaction cannot discard them.
+    """
     failure: Exception | None = None
-    """Why a message could not be sent. Celery's scheduler only logs that."""
+    """The error that prevented a message from being sent. Celery's scheduler would only log it."""
     _sent: Counter[str] = field(default_factory=Counter)
 
     def is_succeeded_by(self, headers: dict[str, Any]) -> bool:
-        """Return whether the message with these headers takes the place of the running task."""
+        """Return whether the message with these headers is a retry or replacement of the running task."""
         return self.request is not None and (
             headers["id"] == self.request.id
             or headers.get("replaced_task_nesting", 0) > self.request.replaced_task_nesting
         )
 
     def key_for(self, headers: dict[str, Any]) -> str | None:
-        """Return the key for a message, or None if it gets a random one."""
+        """Return a deterministic key for a message, or None if the message should get a random key."""
         if self.request is not None:
             retry = self.request.id, self.request.type, self.request.request_dict.get("retries", 0) + 1
             if (headers["id"], headers["task"], headers.get("retries")) == retry:
@@ -94,7 +100,7 @@ ORIGIN: ContextVar[Origin | None] = ContextVar("coterie.celery.origin", default=
 
 
 def message_of(published: dict[str, Any], queue: str, priority: int) -> CeleryMessage:
-    """Return the message for what kombu has published to a queue."""
+    """Build a `CeleryMessage` from a message that kombu has published to a queue."""
     headers, origin = published["headers"], ORIGIN.get()
     task_id = str(headers["id"])
     return CeleryMessage(
@@ -111,16 +117,16 @@ def message_of(published: dict[str, Any], queue: str, priority: int) -> CeleryMe
 
 
 def revocations_of(message: CeleryMessage) -> list[str]:
-    """Return the keys in the map of revocations that apply to a message: for its id, and for its stamps."""
+    """Return the keys in the revocation map that would revoke a message, by its id or by its stamps."""
     keys = [digest(message.task_id)]
-    if '"stamps": {}' not in message.content:  # Most have none, and need no decoding.
+    if '"stamps": {}' not in message.content:  # Most messages have no stamps, so skip decoding them.
         stamps = json.loads(message.content)["headers"].get("stamps") or {}
         keys += [digest(name, value) for name, values in stamps.items() for value in maybe_list(values) or ()]
     return keys
 
 
 def revoked_by(command: dict[str, Any]) -> list[str]:
-    """Return the keys that a command adds to the map of revocations. See `revocations_of`."""
+    """Return the keys that a control command adds to the revocation map. See `revocations_of`."""
     arguments = command["arguments"]
     if command["method"] == "revoke":
         return [digest(str(each)) for each in maybe_list(arguments["task_id"]) or ()]
@@ -132,11 +138,11 @@ def revoked_by(command: dict[str, Any]) -> list[str]:
 
 
 def queue_name(name: str) -> str:
-    """Return Coterie's name for a queue of Celery: `mail.bulk` becomes `mail-bulk`."""
+    """Return Coterie's name for a Celery queue: `mail.bulk` becomes `mail-bulk`."""
     name = _NOT_IN_NAMES.sub("-", name)
     return (name if name[:1].isalpha() else f"q{name}")[:64]
 
 
 def digest(*parts: object) -> str:
-    """Return a key that is the same for the same parts."""
+    """Return a stable hash of `parts`, for use as a key."""
     return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()

@@ -1,4 +1,4 @@
-"""Which of Celery's options a node refuses, and which it ignores. Celery's own code honours all others."""
+"""Checks for Celery options that a node rejects or ignores. Celery's own code honours all other options."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _HONOURED = {"broker_url", "worker_pool", "worker_disable_rate_limits", "worker_
 
 
 def check_options(celery: Any) -> None:
-    """Raise `InvalidConfiguration` for the options that would change what tasks do, by name."""
+    """Raise `InvalidConfiguration`, naming each unsupported option that would change what tasks do."""
     if refused := [*_refused(celery)]:
         raise InvalidConfiguration(
             f"these options of the Celery app {celery.main!r} do not work on Coterie: {'; '.join(refused)}"
@@ -52,7 +52,7 @@ def _refused(celery: Any) -> Iterator[str]:
 
 
 def log_ignored_options(celery: Any) -> None:
-    """Name the options that the project has set, and that only tune Celery's broker or pool."""
+    """Warn about options that the project has set, but that only tune Celery's own broker or pool."""
     tuning = (name for name in DEFAULTS if name.startswith(_TUNING) and name not in _HONOURED)
     ignored = [name for name in tuning if celery.conf[name] not in (DEFAULTS[name], None)]
     ignored = [name for name in ignored if celery.conf[name] != celery.conf.broker_url]

@@ -1,4 +1,4 @@
-"""What a worker process asks of its node, because it cannot reach the engine itself."""
+"""The requests that a worker process sends to its node, because it cannot reach the engine itself."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["Broadcast", "Limits", "NodeReply", "SendMessage", "StartRun", "ask",
 
 
 class Limits(msgspec.Struct, tag=True):
-    """The process `pid` has begun a task with these time limits, where 0 means none."""
+    """Reports that the process `pid` has started a task with these time limits. 0 means no limit."""
 
     pid: int
     soft_s: float
@@ -24,29 +24,29 @@ class Limits(msgspec.Struct, tag=True):
 
 
 class SendMessage(msgspec.Struct, tag=True):
-    """Start the run of a message."""
+    """Asks the node to start the run for a Celery message."""
 
     message: CeleryMessage
 
 
 class StartRun(msgspec.Struct, tag=True):
-    """Start a task or a workflow of Coterie. `row` is encoded as for the outbox."""
+    """Asks the node to start a Coterie task or workflow. `row` is encoded like an outbox row."""
 
     row: bytes
 
 
 class Broadcast(msgspec.Struct, tag=True):
-    """Send all nodes a command of Celery, in JSON."""
+    """Asks the node to send a Celery control command, as JSON, to all nodes."""
 
     command: str
 
 
 class NodeReply(msgspec.Struct):
-    """How the node has done what was asked."""
+    """The node's response to a worker process's request."""
 
     replies: list[str] = []
     error: tuple[str, str, Outcome] | None = None
-    """Its code, its message and its outcome."""
+    """The error's code, message and outcome, if the request failed."""
 
 
 _Request: TypeAlias = Limits | SendMessage | StartRun | Broadcast
@@ -54,7 +54,7 @@ read_request: Callable[[bytes], _Request] = msgspec.msgpack.Decoder(_Request).de
 
 
 def ask(request: _Request) -> list[str]:
-    """Block until the node has done what is asked. Return the replies to a `Broadcast`."""
+    """Send a request to the node and block until it is done. Return the replies to a `Broadcast`."""
     answered = msgspec.msgpack.decode(ask_node(msgspec.msgpack.encode(request)), type=NodeReply)
     if answered.error is not None:
         code, message, outcome = answered.error

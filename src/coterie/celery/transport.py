@@ -1,4 +1,4 @@
-"""The transport behind `coterie://`. It only sends: nodes take messages as runs, and not through kombu."""
+"""The kombu transport for `coterie://`. It only sends tasks: nodes receive them as runs, not via kombu."""
 
 from __future__ import annotations
 
@@ -19,19 +19,23 @@ from .messages import message_of
 __all__ = ["BROKERS", "Transport"]
 
 BROKERS: dict[str, Broker] = {}
-"""The declarations in this process, by the name of their app, the latest last."""
+"""The `CeleryWorker` declarations in this process, by app name, with the most recent last."""
 
-_REPLIES = ".pidbox"
-"""What the names of Celery's exchanges and queues for remote control end with."""
+_CONTROL_SUFFIX = ".pidbox"
+"""The suffix of the names of Celery's remote control exchanges and queues."""
 
 
 class _Channel(virtual.Channel):  # type: ignore[misc]
     _replies: ClassVar[dict[str, deque[dict[str, Any]]]] = {}
-    """By queue. Celery sends a command over one connection, and collects its replies over another."""
+    """Replies to control commands, by queue.
+
+    All channels share them, because Celery sends a command on one connection and collects the replies on
+    another.
+    """
 
     @property
     def _broker(self) -> Broker:
-        """That of the app in the URL, as in `coterie://shop`, or else the one that was declared last."""
+        """The broker of the app that the URL names (`coterie://shop`), or else the last one declared."""
         if not BROKERS:
             raise InvalidConfiguration(
                 "the broker is coterie://, but this process has declared no CeleryWorker",
@@ -43,29 +47,33 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
         self._inplace_augment_message(message, exchange, routing_key)
         try:
-            if exchange.endswith(_REPLIES):
+            if exchange.endswith(_CONTROL_SUFFIX):
                 self._broadcast(self.Message(message, channel=self))
             elif "task" in message["headers"]:
                 options = self.connection.client.transport_options
                 priority = self._get_message_priority(message, options.get("lowest_priority_first", False))
                 for queue in self._queues_for(exchange, routing_key):
                     self._broker.publish(message_of(message, queue, priority), message["headers"])
-            elif exchange != self._broker.celery.conf.event_exchange:  # Nobody can listen to events.
+            # Celery events are dropped, since nothing can consume them.
+            elif exchange != self._broker.celery.conf.event_exchange:
                 raise Unsupported(f"coterie:// carries only tasks, and nothing else for {exchange!r}")
         except Unavailable as error:
-            raise OperationalError(str(error)) from error  # That is what programs expect of a broker.
+            # Applications expect this error from an unreachable broker.
+            raise OperationalError(str(error)) from error
 
     def _queues_for(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
             return [routing_key]
-        for queue in self._broker.celery.amqp.queues.values():  # A worker of Celery would have bound them.
+        # Bind the queues to their exchanges, as a Celery worker would have done.
+        for queue in self._broker.celery.amqp.queues.values():
             queue(self).declare()
         if not (queues := sorted(self._lookup(exchange, routing_key))):
             raise InvalidArgument(f"no queue is bound to {routing_key!r} in the exchange {exchange!r}")
         return queues
 
     def _broadcast(self, message: kombu.Message) -> None:
-        message.accept = {message.content_type}  # This very process has encoded it.
+        # This is safe, because this same process encoded the message.
+        message.accept = {message.content_type}
         command = message.decode()
         check_supported(command["method"])
         replies = self._broker.control(command)
@@ -88,13 +96,13 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
         return self._replies[queue].popleft()
 
     def _purge(self, queue: str) -> int:
-        if not queue.endswith(_REPLIES):
+        if not queue.endswith(_CONTROL_SUFFIX):
             raise Unsupported("Celery cannot purge coterie://", hint="use `coterie workflows cancel`")
         return len(self._replies.pop(queue, ()))
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]
-    """What kombu makes of the URL `coterie://`."""
+    """The transport that kombu uses for the URL `coterie://`."""
 
     Channel = _Channel
     driver_type = driver_name = "coterie"
@@ -102,7 +110,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     @property
     def default_connection_params(self) -> dict[str, object]:
-        """Nothing. With a default host, kombu would warn that the URL has none."""
+        """No defaults. If there were a default host, kombu would warn that the URL has no host."""
         return {}
 
 

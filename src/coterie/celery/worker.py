@@ -1,4 +1,4 @@
-"""`CeleryWorker`: the declaration that makes an app the broker, the worker and the beat of a Celery app."""
+"""The declaration that makes a Coterie app the broker, worker and beat of a Celery app."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ class CeleryWorker(Broker):
         app = App("shop")
         worker = CeleryWorker(app, celery_app)
 
-    Every process that sends tasks has to import this declaration. In Django, the settings make it.
+    Every process that sends tasks must import this declaration. In a Django project, `coterie.django` creates
+    the declaration from the settings.
     """
 
     name = "celery"
@@ -62,11 +63,12 @@ class CeleryWorker(Broker):
         self.last_runs: StrongMap[LastRun] = app.map("celery-beat", LastRun)
         signature = app.presence.adopt(Task[..., TaskOutcome]("celery", _execute_in_process))
         self.job: Job = Job(signature, _execute_in_process, memory_mb=0)
-        """What a worker process calls, for any task."""
+        """The entry point that a worker process calls for every Celery task."""
         self.job.keeps_workers = True
         self.job.register(app.name)
         self._is_loaded = self._has_initialized = False
-        self._declare("celery.backend_cleanup")  # Every Celery app has it, so a node knows that it has tasks.
+        # Every Celery app has this task. Declaring it now tells a node that the app has tasks at all.
+        self._declare("celery.backend_cleanup")
         BROKERS.pop(app.name, None)
         BROKERS[app.name] = self
 
@@ -74,11 +76,12 @@ class CeleryWorker(Broker):
         return await current().bindings[CeleryConsumer].consume(message)
 
     def load(self) -> None:
-        """Import and declare Celery's tasks, as its worker would. This also checks its options."""
+        """Import and declare the Celery app's tasks, as Celery's worker would, and check its options."""
         if self._is_loaded:
             return
         self.celery.loader.init_worker()
-        setup_worker_optimizations(self.celery)  # It keeps the request of a base class with a `__call__`.
+        # This preserves the task's request when a base class overrides `__call__`.
+        setup_worker_optimizations(self.celery)
         check_options(self.celery)
         for name, task in self.celery.tasks.items():
             self._declare(name).pool = WORKERS if needs_process(task) else THREADS
@@ -89,7 +92,7 @@ class CeleryWorker(Broker):
         self._is_loaded = True
 
     def initialize(self, hostname: str) -> None:
-        """Send the signals with which Celery begins a worker and its processes, once in each process."""
+        """Send Celery's startup signals for a worker and its child processes, once per process."""
         if not (self._has_initialized or self.is_under_test):
             self._has_initialized = True
             sender = _Sender(self.celery, hostname)
@@ -107,7 +110,7 @@ class CeleryWorker(Broker):
         return task
 
     def _named_queues(self) -> Iterator[str]:
-        """Yield the queues that the configuration names. The console lists only those."""
+        """Yield the queues that Celery's configuration names. The console lists only these queues."""
         yield from self.celery.amqp.queues
         routes = [
             each for each in maybe_list(self.celery.conf.task_routes) or () if isinstance(each, Mapping)
@@ -119,7 +122,10 @@ class CeleryWorker(Broker):
         yield from (each for each in named if isinstance(each, str))
 
     def _modules(self) -> dict[str, str]:
-        """Return the files of the modules that hold this declaration or its apps, for worker processes."""
+        """Return the modules that worker processes must import to find this declaration and its apps.
+
+        The result maps module names to files.
+        """
         wanted = {id(self), id(self.app), id(self.celery)}
         return {
             name: file
@@ -136,7 +142,7 @@ class CeleryWorker(Broker):
 
 @dataclass(eq=False)
 class _Sender:
-    """What the receivers of `worker_init` get in place of Celery's worker."""
+    """Stands in for Celery's worker object as the sender of `worker_init` and related signals."""
 
     app: Any
     hostname: str
@@ -154,7 +160,7 @@ def _execute_in_process(app: str, delivery: CeleryDelivery) -> TaskOutcome:
 
 
 class CeleryBlock(Extension):
-    """Loads Celery's tasks before the node's runs begin, and sends the signals of a worker."""
+    """Loads the Celery tasks before the node starts any run, and sends Celery's worker signals."""
 
     name = "celery"
     order = 38

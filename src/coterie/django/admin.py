@@ -1,7 +1,7 @@
-"""Runs and schedules in Django's admin, under Django's permissions.
+"""Shows runs and schedules in Django's admin, under Django's permissions.
 
-The data is in the engine, and not in tables. `Run` and `Schedule` are proxy models only so that they have a
-place in the admin's menu, and permissions.
+The data is in the engine, not in SQL tables. The proxy models `Run` and `Schedule` exist only to provide
+permissions and entries in the admin's menu.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _TIMES = ("started", "due", "ended", "next", "at")
 
 
 class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """A page whose rows come from the engine. The usual views would use the table, so they are gone."""
+    """An admin page whose rows come from the engine. It omits the standard views, which query the table."""
 
     def get_urls(self) -> list[URLPattern]:
         name = f"{self.opts.app_label}_{self.opts.model_name}_changelist"
@@ -70,7 +70,7 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(Run)
 class RunAdmin(_EngineAdmin):
-    """Lists runs and shows one. The permission to change them allows a retry or a cancellation."""
+    """Lists runs and shows their details. The change permission allows retrying, resuming and cancelling."""
 
     def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
         if not (run := request.GET.get("run")):
@@ -83,13 +83,13 @@ class RunAdmin(_EngineAdmin):
         if detail.status in {Status.DUE, Status.RUNNING}:
             actions.append("cancel")
         actions = actions if self.has_change_permission(request) else []
-        return "run", {"title": run, "run": _shown(detail), "actions": actions}
+        return "run", {"title": run, "run": _for_template(detail), "actions": actions}
 
     def _list(self, request: HttpRequest) -> dict[str, Any]:
         chosen, search = request.GET.get("status", ""), request.GET.get("q", "")
         statuses = tuple(each for each in Status if each == chosen) or tuple(Status)
         found = _ask(list_runs, statuses=statuses, search=search, limit=_ROWS)
-        runs = [_shown(each) for each in found.runs]
+        runs = [_for_template(each) for each in found.runs]
         return {
             "runs": runs,
             "more": found.more,
@@ -109,7 +109,7 @@ class RunAdmin(_EngineAdmin):
         if not has_changed:
             messages.warning(request, f"The run has changed meanwhile, so there was nothing to {action}.")
             return
-        messages.success(request, "The run is being cancelled." if action == "cancel" else "The run goes on.")
+        messages.success(request, "The run is being cancelled." if action == "cancel" else "The run resumes.")
         LogEntry.objects.create(
             user_id=request.user.pk,
             content_type=get_content_type_for_model(self.model),
@@ -124,18 +124,18 @@ class ScheduleAdmin(_EngineAdmin):
     """Lists the app's schedules, and the entries of Celery's beat."""
 
     def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]]:
-        own = [_shown(each) | {"last": each.history[-1:]} for each in _ask(schedules).schedules]
+        own = [_for_template(each) | {"last": each.history[-1:]} for each in _ask(schedules).schedules]
         last_runs = app.declared(StrongMap).get("celery-beat")
         entries = (
             []
             if last_runs is None
-            else [_shown(each.value) | {"name": each.key} for each in last_runs.sync.scan()]
+            else [_for_template(each.value) | {"name": each.key} for each in last_runs.sync.scan()]
         )
         return "schedules", {"schedules": own, "entries": entries}
 
 
 def _ask(query: Callable[..., Any], *args: Any, **options: Any) -> Any:
-    """Return the answer of a query for operators, which takes a `Runtime` first."""
+    """Run an admin query, whose first parameter is a `Runtime`, and block until its result is ready."""
 
     async def ask() -> Any:
         if (runs := current().bindings.get(Runs)) is None:
@@ -147,7 +147,7 @@ def _ask(query: Callable[..., Any], *args: Any, **options: Any) -> Any:
     return blocking()
 
 
-def _shown(row: msgspec.Struct) -> dict[str, Any]:
-    """Return the fields of a row for a template, which shows times in the user's time zone."""
+def _for_template(row: msgspec.Struct) -> dict[str, Any]:
+    """Return a row's fields for a template, with times as datetimes for display in the user's time zone."""
     fields = msgspec.structs.asdict(row)
     return fields | {name: datetime.fromtimestamp(fields[name], UTC) for name in _TIMES if fields.get(name)}

@@ -1,4 +1,4 @@
-"""What Django does for the installed app `coterie.django`."""
+"""The Django application configuration for `coterie.django`."""
 
 from __future__ import annotations
 
@@ -38,25 +38,28 @@ class CoterieConfig(AppConfig):
         autodiscover_modules("tasks")
         if _uses_celery():
             import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
-        elif "celery" in sys.modules:  # If it uses coterie:// after all, the transport says what is missing.
+        # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
+        elif "celery" in sys.modules:
             import_module("coterie.celery")
-        backend = f"{self.name}.backend"  # It needs Django 6.
+        backend = f"{self.name}.backend"  # Import it only if used, since it needs Django 6.
         if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
             import_module(backend).declare_queues()
 
 
 def _uses_celery() -> bool:
-    """Return whether Celery's broker is Coterie, by the variable or the settings that Celery reads."""
+    """Return whether Celery's broker is Coterie, according to the environment or Django's settings."""
     urls = (getattr(settings, name, "") for name in ("CELERY_BROKER_URL", "BROKER_URL"))
     if url := os.environ.get("CELERY_BROKER_URL") or next(filter(None, urls), ""):
         return str(url).startswith("coterie://")
-    return hasattr(settings, "COTERIE_CELERY")  # Then Celery has its settings elsewhere.
+    # With this setting, Celery is configured outside Django's settings.
+    return hasattr(settings, "COTERIE_CELERY")
 
 
 def _hand_over_to_simulator(words: list[str]) -> None:
-    """Replace `manage.py coterie sim` by `coterie sim`, which loads the project only where it is sealed.
+    """Replace a `manage.py coterie sim` process with `coterie sim`, which loads the project in isolation.
 
-    Django would first run each `models.py` and `AppConfig.ready`, and these could reach the real database.
+    Django would otherwise first run each `models.py` and `AppConfig.ready`, which could reach the real
+    database.
     """
     if words[:1] == ["coterie"] and "sim" in words and (words[1] == "sim" or words[1].startswith("-")):
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)

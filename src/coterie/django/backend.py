@@ -2,7 +2,7 @@
 
     TASKS = {"default": {"BACKEND": "coterie.django.backend.Backend"}}
 
-One task of Coterie runs all of Django's, and `enqueue` starts it through the outbox.
+A single Coterie task runs all Django tasks, and `enqueue` starts that task through the outbox.
 """
 
 from __future__ import annotations
@@ -48,21 +48,21 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _PRIORITIES = (1, 2, 3, 5, 10, 20, 50, 75, 100)
-"""The lowest priority of Django for each of Coterie's, from 1 to 9. The negative ones mirror them."""
-_KEPT_TEXT = 3500
-"""How many characters are kept of each end of a long traceback."""
+"""The lowest Django priority that maps to each Coterie priority from 1 to 9. Negative ones are mirrored."""
+_TRACEBACK_END_CHARS = 3500
+"""How many characters are retained at each end of a long traceback."""
 _KEPT_ATTEMPTS = 100
 
 _registered: dict[str, Task[..., Any]] = {}
-"""By path. Only these run: nothing that a row names is ever imported."""
+"""Django tasks by dotted path. Only these tasks can run: a path from a stored row is never imported."""
 
 
 class _Call(msgspec.Struct, frozen=True):
-    """What was enqueued."""
+    """An enqueued call of a Django task."""
 
     path: str
     arguments: str
-    """The positional and the keyword arguments, in JSON."""
+    """The positional and keyword arguments, as JSON."""
     id: str
     backend: str
     queue_name: str
@@ -78,7 +78,10 @@ class _Attempt(NamedTuple):
 
 @app.error
 class TaskFailed(Exception):
-    """A task has raised an exception. The arguments are the path of its class, and its traceback."""
+    """A Django task raised an exception.
+
+    The arguments are the dotted path of the exception's class, and its traceback.
+    """
 
     def __str__(self) -> str:
         return str(self.args[1]).rstrip().rpartition("\n")[2]
@@ -89,18 +92,20 @@ _attempts = app.query("django-attempts", list[_Attempt])
 
 @app.task
 async def django_task(call: _Call) -> str:
-    """Run a task of Django, and return its result in JSON. A crash is retried, and an error is not."""
-    if call.path not in _registered:  # This is retried for a while: another version may know it.
+    """Run a Django task and return its result as JSON. A crash is retried, but an exception is not."""
+    # This error is retried for a while, because a node with another version may know the task.
+    if call.path not in _registered:
         raise LookupError(f"this node has not imported a task {call.path}; define it in a tasks.py")
     step = step_here("a task of Django")
-    earlier = await step.run.reported(step.key, _attempts.name)  # `Query.reported` may replay an old answer.
+    # Read the attempts directly, because `Query.reported` may replay a stale value.
+    earlier = await step.run.reported(step.key, _attempts.name)
     attempts = [] if earlier is None else _attempts.codec.decode(earlier)
     attempts[_KEPT_ATTEMPTS - 1 :] = [_Attempt(current().node, _now())]
     await _attempts.report(attempts)
     return await in_thread(_perform, call, attempts)
 
 
-django_task.pool = THREADS  # A node takes a run only if it has a thread for it.
+django_task.pool = THREADS  # A node claims a run only when it has a free thread.
 
 
 def _perform(call: _Call, attempts: list[_Attempt]) -> str:
@@ -122,7 +127,7 @@ def _perform(call: _Call, attempts: list[_Attempt]) -> str:
 
 
 class Backend(BaseTaskBackend):
-    """Enqueues in the open transaction of the database `default`, and lets the nodes run the tasks."""
+    """Enqueues tasks in the `default` database's open transaction, for Coterie's nodes to run."""
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
@@ -158,12 +163,13 @@ class Backend(BaseTaskBackend):
             run = django_task.handle(result_id)
         except InvalidArgument:
             raise TaskResultDoesNotExist(result_id) from None
-        # The outbox comes first: the relay starts the run before it deletes the row.
+        # Check the outbox first. The relay starts the run before it deletes the row, so this order cannot
+        # miss both.
         rows = Outbox.objects.using(db.name).filter(source=db.source, lane=lane_of(run.path))
         try:
             if (body := rows.values_list("body", flat=True).first()) is not None:
                 return _result(
-                    _call_in(arguments_in(app.payload_hook, bytes(body))), TaskResultStatus.READY, []
+                    _decode_call(arguments_in(app.payload_hook, bytes(body))), TaskResultStatus.READY, []
                 )
             return _result(*app.sync(_look_up)(run))
         except NotFound as error:
@@ -171,7 +177,7 @@ class Backend(BaseTaskBackend):
 
 
 def declare_queues() -> None:
-    """Declare the queues of the setting `TASKS` for which the project has not chosen limits itself."""
+    """Declare each queue in the `TASKS` setting that the project has not declared with its own limits."""
     for backend in task_backends.all():
         if isinstance(backend, Backend):
             for name in sorted({*(backend.queues or ["default"])} - app.declared(Queue).keys()):
@@ -179,10 +185,10 @@ def declare_queues() -> None:
 
 
 async def _look_up(run: Handle[str]) -> tuple[Any, ...]:
-    """Return the arguments of `_result` for a run in the engine."""
+    """Read a run from the engine, and return the arguments for `_result`."""
     runs = django_task.runs()
     head = await runs.read(run.path)
-    call = _call_in(await runs.payloads(run.path).read(head.arguments))
+    call = _decode_call(await runs.payloads(run.path).read(head.arguments))
     attempts = await run.query(_attempts) or []
     if not head.is_settled:
         is_running = head.status is Status.RUNNING
@@ -191,11 +197,11 @@ async def _look_up(run: Handle[str]) -> tuple[Any, ...]:
     head = msgspec.structs.replace(head, result=await runs.payloads(run.path).read(head.result))
     try:
         return call, TaskResultStatus.SUCCESSFUL, attempts, ended, django_task.result_of(head)
-    except (TaskFailed, CoterieError) as error:  # It may also be parked, or cancelled.
+    except (TaskFailed, CoterieError) as error:  # The run may also be parked or cancelled.
         return call, TaskResultStatus.FAILED, attempts, ended, _failure(error)
 
 
-def _call_in(arguments: bytes) -> _Call:
+def _decode_call(arguments: bytes) -> _Call:
     call: _Call = django_task.arguments.decode(arguments).call
     return call
 
@@ -204,8 +210,8 @@ def _failure(error: BaseException) -> TaskFailed:
     if isinstance(error, TaskFailed):
         return error
     text = "".join(traceback.format_exception(error)).encode(errors="replace").decode()
-    if len(text) > 2 * _KEPT_TEXT:
-        text = f"{text[:_KEPT_TEXT]}\n...\n{text[-_KEPT_TEXT:]}"
+    if len(text) > 2 * _TRACEBACK_END_CHARS:
+        text = f"{text[:_TRACEBACK_END_CHARS]}\n...\n{text[-_TRACEBACK_END_CHARS:]}"
     return TaskFailed(f"{type(error).__module__}.{type(error).__qualname__}", text)
 
 
@@ -221,13 +227,13 @@ def _result(
     args, kwargs = json.loads(call.arguments)
     task = task.using(priority=call.priority, queue_name=call.queue_name, backend=call.backend)
     result: TaskResult[Any, Any] = TaskResult(
-        task=dataclasses.replace(task, run_after=_shown(call.run_after)),
+        task=dataclasses.replace(task, run_after=_project_time(call.run_after)),
         id=call.id,
         status=status,
-        enqueued_at=_shown(call.enqueued_at),
-        started_at=_shown(attempts[0].at) if attempts else None,
-        last_attempted_at=_shown(attempts[-1].at) if attempts else None,
-        finished_at=_shown(ended),
+        enqueued_at=_project_time(call.enqueued_at),
+        started_at=_project_time(attempts[0].at) if attempts else None,
+        last_attempted_at=_project_time(attempts[-1].at) if attempts else None,
+        finished_at=_project_time(ended),
         args=args,
         kwargs=kwargs,
         backend=call.backend,
@@ -237,7 +243,8 @@ def _result(
     if isinstance(outcome, TaskFailed):
         result.errors.append(TaskError(exception_class_path=outcome.args[0], traceback=outcome.args[1]))
     else:
-        object.__setattr__(result, "_return_value", json.loads(outcome))  # So do Django's own backends.
+        # Django's own backends also set it this way.
+        object.__setattr__(result, "_return_value", json.loads(outcome))
     return result
 
 
@@ -245,8 +252,8 @@ def _now() -> datetime:
     return datetime.fromtimestamp(SystemClock().time(), UTC)
 
 
-def _shown(time: datetime | None) -> datetime | None:
-    """Return a time as the project has its times: naive, if `USE_TZ` is off."""
+def _project_time(time: datetime | None) -> datetime | None:
+    """Convert a time to the project's convention: naive if `USE_TZ` is off."""
     if time is None or settings.USE_TZ:
         return time
     return timezone.make_naive(time, timezone.get_default_timezone())

@@ -28,7 +28,7 @@ _log = logging.getLogger("coterie.celery")
 
 
 class _Uncommitted(threading.local):
-    """The ids of the latest tasks that a thread has sent within its open transaction."""
+    """The ids of the most recent tasks that this thread has sent within its open transaction."""
 
     def __init__(self) -> None:
         self.ids: deque[str] = deque(maxlen=10_000)
@@ -61,7 +61,10 @@ class _DjangoWorker(CeleryWorker):
 
 
 def declare_worker(target: str) -> None:
-    """Declare the Celery app at `target`, as for `celery -A`; without one, that which Django has imported."""
+    """Declare a worker for the Celery app at `target`, which has the same form as for `celery -A`.
+
+    If `target` is empty, use the Celery app that Django has already imported.
+    """
     celery = find_app(target) if target else current_app._get_current_object()  # noqa: SLF001
     if celery.main == "default" and not target:
         raise InvalidConfiguration(
@@ -75,7 +78,8 @@ def declare_worker(target: str) -> None:
             hint='name the one that you give to `celery -A`, in the setting COTERIE_CELERY = "mysite"',
         )
     _DjangoWorker(app, celery)
-    # Celery has no hook before a wait, and each result backend waits in its own way.
+    # Patch the methods that wait for a result, because Celery has no hook before a wait, and each result
+    # backend waits in its own way.
     AsyncResult.get = AsyncResult.wait = _refusing_uncommitted(AsyncResult.get)
     ResultSet.join_native = _refusing_uncommitted(ResultSet.join_native)
 
@@ -84,7 +88,7 @@ def _refusing_uncommitted(wait: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(wait)
     def checked(result: Any, *args: Any, **options: Any) -> Any:
         is_open = _uncommitted.ids and in_transaction(connections[db.name])
-        if is_open and not set(_ids_behind(result)).isdisjoint(_uncommitted.ids):
+        if is_open and not set(_awaited_task_ids(result)).isdisjoint(_uncommitted.ids):
             raise InvalidArgument(
                 "this task begins only when the open transaction commits, so waiting for it would never end",
                 hint="wait after the end of atomic(); ATOMIC_REQUESTS and the admin open one for you",
@@ -94,10 +98,10 @@ def _refusing_uncommitted(wait: Callable[..., Any]) -> Callable[..., Any]:
     return checked
 
 
-def _ids_behind(result: Any) -> Iterator[str]:
-    """Yield the ids of the tasks that have to end before a result is there."""
+def _awaited_task_ids(result: Any) -> Iterator[str]:
+    """Yield the ids of the tasks that must finish before a result is ready."""
     while result is not None:
         yield getattr(result, "id", "")
         for member in getattr(result, "results", ()):
-            yield from _ids_behind(member)
+            yield from _awaited_task_ids(member)
         result = result.parent

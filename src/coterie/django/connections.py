@@ -1,4 +1,8 @@
-"""Django gives each thread its own connections, and closes them after a request. A node has no requests."""
+"""Manages Django's database connections on the threads of a node.
+
+Django gives each thread its own connections and closes them after each request. A node has no requests, so it
+must close and replace connections itself.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +37,10 @@ _CHECK_S = 0.5
 
 
 class Shared:
-    """While a test has a cluster, all threads use the connections of that test."""
+    """While a test runs a cluster, all threads share that test's connections."""
 
     turn: ClassVar[Callable[[], AbstractContextManager[None]] | None] = None
-    """Within what it returns, the running thread has them to itself."""
+    """Returns a context manager that gives the current thread exclusive use of the test's connections."""
 
 
 def is_testing() -> bool:
@@ -45,12 +49,12 @@ def is_testing() -> bool:
 
 
 def in_test_case(connection: BaseDatabaseWrapper) -> int:
-    """Return how many of the open `atomic` blocks are those of a `TestCase`, which never commit."""
+    """Return how many of the open `atomic` blocks belong to a `TestCase`, and so never commit."""
     return sum(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
 
 
 def in_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the program has a transaction open."""
+    """Return whether user code has a transaction open. The transactions of a `TestCase` do not count."""
     if connection.in_atomic_block:
         return len(connection.atomic_blocks) > in_test_case(connection)
     return connection.connection is not None and not connection.autocommit
@@ -58,7 +62,7 @@ def in_transaction(connection: BaseDatabaseWrapper) -> bool:
 
 @contextmanager
 def managed() -> Generator[None, None, None]:
-    """Treat the connections of the running thread as Django does around a request."""
+    """Manage the current thread's connections as Django does around a request."""
     if Shared.turn is not None:
         with Shared.turn():
             yield
@@ -77,29 +81,33 @@ def managed() -> Generator[None, None, None]:
             close_with_thread(connection)
 
 
-class _Kept:
-    """What only one thread refers to, so that it goes when that thread ends."""
+class _ConnectionCloser:
+    """Closes a connection when garbage collected.
+
+    It is thread-local, so that happens when the thread exits.
+    """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         weakref.finalize(self, _close, connection).atexit = False
 
 
-_kept = threading.local()
+_closers = threading.local()
 
 
 def close_with_thread(connection: BaseDatabaseWrapper) -> None:
-    """Close a connection of the running thread when that ends. Django would leave it open."""
-    if connection.alias not in vars(_kept):
-        vars(_kept)[connection.alias] = _Kept(connection)
+    """Close one of the current thread's connections when the thread exits. Django would leave it open."""
+    if connection.alias not in vars(_closers):
+        vars(_closers)[connection.alias] = _ConnectionCloser(connection)
 
 
 def _close(connection: BaseDatabaseWrapper) -> None:
-    with suppress(DatabaseError):  # Also in the child of a fork, which must leave it to the parent.
+    # Django also raises this in a forked child, which must leave the connection to the parent.
+    with suppress(DatabaseError):
         connection.close()
 
 
 def discard(connection: BaseDatabaseWrapper) -> None:
-    """Close a connection for good, unless it is in an `atomic` block."""
+    """Close a connection permanently, unless it is in an `atomic` block."""
     if connection.connection is not None and not connection.in_atomic_block:
         if connection.settings_dict["OPTIONS"].get("pool"):  # Django would only return it to the pool.
             connection.connection.close()
@@ -107,9 +115,9 @@ def discard(connection: BaseDatabaseWrapper) -> None:
 
 
 def close_if_lost(connection: BaseDatabaseWrapper) -> None:
-    """Let the next statement connect again, if an error may have left the connection unusable.
+    """Make the next statement reconnect, if an error may have left the connection unusable.
 
-    A health check cannot tell: a connection that a failover has made read-only passes it.
+    A health check is not enough, because a connection that a failover has made read-only passes the check.
     """
     if connection.errors_occurred and connection.connection is not None and not connection.in_atomic_block:
         connection.errors_occurred = False
@@ -117,7 +125,7 @@ def close_if_lost(connection: BaseDatabaseWrapper) -> None:
 
 
 async def keep_async_connections() -> AsyncIterator[None]:
-    """While a node runs, replace the lost connections of the one thread that serves the async ORM."""
+    """While a node runs, replace broken connections on the single thread that serves the async ORM."""
     if is_testing() and Shared.turn is None:
         raise InvalidConfiguration(
             "this node would not see the test's database, and its worker processes would use the real one",

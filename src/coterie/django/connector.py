@@ -1,4 +1,4 @@
-"""The team's own tables through Django's connections."""
+"""Accesses the application's SQL tables through Django's connections."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _IN_ERROR = 3
 
 
 class _Connection:
-    """A connection of Django, as `OwnSql`. `after_commit` follows the commit of each statement."""
+    """Adapts a Django connection to `OwnSql`. `after_commit` is called once each statement has committed."""
 
     def __init__(
         self, connection: BaseDatabaseWrapper, after_commit: Callable[[], None] | None = None
@@ -57,7 +57,8 @@ class _Connection:
             if isolation and not is_nested and self._dialect is Dialect.POSTGRESQL:
                 self.execute(choose)
             yield
-            if is_nested and self._dialect is Dialect.POSTGRESQL:  # The step's limit would end the test.
+            # A nested block runs inside a test's transaction, which the step's idle timeout would terminate.
+            if is_nested and self._dialect is Dialect.POSTGRESQL:
                 self.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -65,7 +66,7 @@ class _Connection:
         with ExitStack() as stack:
             for other in connections.all():
                 if other is not connection:
-                    stack.enter_context(other.execute_wrapper(partial(self._only_read, other.alias)))
+                    stack.enter_context(other.execute_wrapper(partial(self._reject_writes, other.alias)))
             result = function(*args, **kwargs)
         if connection.needs_rollback or (
             self._dialect is Dialect.POSTGRESQL and connection.connection.info.transaction_status == _IN_ERROR
@@ -79,7 +80,7 @@ class _Connection:
     def discard(self) -> None:
         discard(self._connection)
 
-    def _only_read(self, alias: str, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
+    def _reject_writes(self, alias: str, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
         if _WRITE.match(str(statement)):
             raise InvalidArgument(
                 f"a transaction of the database {self._connection.alias!r} cannot change {alias!r}",
@@ -89,7 +90,7 @@ class _Connection:
 
 
 class DjangoConnector(Connector):
-    """The database that Django's settings call `using`."""
+    """Connects to the database that has the alias `using` in Django's settings."""
 
     takes_session = False
 
@@ -101,7 +102,7 @@ class DjangoConnector(Connector):
 
     @cached_property
     def dialect(self) -> Dialect:  # type: ignore[override] # the settings may not be there yet
-        return Dialect.called(self._of_thread().vendor)
+        return Dialect.called(self._thread_connection().vendor)
 
     @property
     def remedy(self) -> str:
@@ -110,7 +111,7 @@ class DjangoConnector(Connector):
     def create_tables(self) -> None:
         call_command("migrate", "coterie", database=self._using, verbosity=0)
 
-    def _of_thread(self) -> BaseDatabaseWrapper:
+    def _thread_connection(self) -> BaseDatabaseWrapper:
         if self._using not in connections:
             raise InvalidConfiguration(f"the setting DATABASES has no {self._using!r}")
         return connections[self._using]
@@ -119,14 +120,15 @@ class DjangoConnector(Connector):
     def connect(self) -> Generator[OwnSql, None, None]:
         if Shared.turn is not None:
             with Shared.turn():
-                yield _Connection(self._of_thread())
+                yield _Connection(self._thread_connection())
             return
-        connection = self._of_thread()
+        connection = self._thread_connection()
         if not connection.settings_dict["AUTOCOMMIT"]:
             raise InvalidConfiguration(f"Coterie cannot commit in {self!r}", hint="leave AUTOCOMMIT on")
         is_borrowed = connection.connection is None and connection.settings_dict["OPTIONS"].get("pool")
         close_with_thread(connection)
-        connection.health_check_done = connection.in_atomic_block  # As for a new request, if it is asked for.
+        # Repeat Django's health check, if it is enabled, as at the start of a request.
+        connection.health_check_done = connection.in_atomic_block
         connection.ensure_connection()
         try:
             yield _Connection(connection)
@@ -136,7 +138,7 @@ class DjangoConnector(Connector):
                 connection.close()
 
     def joined(self, session: None, after_commit: Callable[[], None]) -> Sql:
-        connection = self._of_thread()
+        connection = self._thread_connection()
         others = [each.alias for each in connections.all(initialized_only=True) if in_transaction(each)]
         if others and not in_transaction(connection):
             raise InvalidArgument(
@@ -147,7 +149,7 @@ class DjangoConnector(Connector):
         return _Connection(connection, after_commit if tells else None)
 
     def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
-        connection = self._of_thread().copy()
+        connection = self._thread_connection().copy()
         connection.settings_dict["OPTIONS"].pop("pool", None)
         connection.inc_thread_sharing()
         try:
@@ -158,4 +160,4 @@ class DjangoConnector(Connector):
         return connection.connection, connection.close
 
     def is_in_transaction(self) -> bool:
-        return in_transaction(self._of_thread())
+        return in_transaction(self._thread_connection())

@@ -1,4 +1,7 @@
-"""Coterie's tables, which `work/tables/schema.py` describes. They are models so that tests empty them."""
+"""Django models for Coterie's SQL tables, whose schema is described in `_core/work/tables/schema.py`.
+
+The tables are declared as models so that Django's tests empty them.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ __all__ = ["Outbox", "Run", "Schedule", "Step"]
 
 
 class Step(models.Model):
-    """The record of a transaction that has committed, or was given up."""
+    """The record of a transaction that has committed or was abandoned."""
 
     step_key = models.CharField(max_length=150, primary_key=True)
     source = models.CharField(max_length=150)
@@ -22,7 +25,7 @@ class Step(models.Model):
 
 
 class Outbox(models.Model):
-    """A start, an event or a signal on its way to the engine."""
+    """A run start, an event or a signal that is waiting to be relayed to the engine."""
 
     id = models.BigAutoField(primary_key=True)
     source = models.CharField(max_length=150)
@@ -38,7 +41,7 @@ class Outbox(models.Model):
 
 
 class Run(Outbox):
-    """Stands for the runs in the engine, in Django's admin and its permissions. It has no rows of its own."""
+    """Represents the engine's runs in Django's admin and permissions. It has no rows of its own."""
 
     class Meta:
         proxy = True
@@ -46,7 +49,7 @@ class Run(Outbox):
 
 
 class Schedule(Outbox):
-    """Stands for the schedules in the engine, as `Run` does for runs."""
+    """Represents the engine's schedules in Django's admin and permissions. It has no rows of its own."""
 
     class Meta:
         proxy = True

@@ -1,4 +1,4 @@
-"""The app of the Django project in this process."""
+"""Creates the Coterie app for the Django project in this process."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from .tables import DjangoTables
 __all__ = ["SIMULATED", "TARGET", "app", "app_name", "db"]
 
 TARGET = f"{__package__}.setup"
-"""The module that nodes and worker processes load the project by."""
+"""The module that nodes and worker processes import to load the project."""
 SIMULATED = f"{__package__}.simulation"
-"""The one that `coterie sim` loads it by."""
+"""The module that `coterie sim` imports to load the project."""
 
 
 def _setting(name: str, default: str) -> str:
@@ -28,7 +28,7 @@ def _setting(name: str, default: str) -> str:
 
 
 def app_name() -> str:
-    """Return the setting `COTERIE_APP`. Projects that share an engine need different ones."""
+    """Return the `COTERIE_APP` setting. Projects that share an engine need different app names."""
     return _setting("COTERIE_APP", "django")
 
 

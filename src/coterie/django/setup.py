@@ -1,4 +1,4 @@
-"""Importing this sets Django up. It is the target of commands: `coterie run coterie.django.setup`."""
+"""Sets up Django when imported. This module is the target of commands: `coterie run coterie.django.setup`."""
 
 import os
 
@@ -19,5 +19,6 @@ if not settings.configured and not os.environ.get(ENVIRONMENT_VARIABLE):
     )
 django.setup()
 for _each in connections.all(initialized_only=True):
-    if _each.connection is not None:  # What an app has opened while it was loaded must not cross a fork.
+    # A connection that an app opened while it was loading must not be inherited by a forked process.
+    if _each.connection is not None:
         _each.close()

@@ -1,4 +1,4 @@
-"""`DjangoTables`: the handle of one of the project's databases."""
+"""The handle through which Coterie uses one of the project's databases."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class _Declaring(Protocol):
 
 
 class DjangoTables(BaseTables):
-    """The database that the settings call `using`. `coterie.django.db` is the one for `default`."""
+    """The database with the alias `using`. `coterie.django.db` is the instance for `default`."""
 
     def __init__(self, app: App, using: str = "default") -> None:
         super().__init__(app, using, DjangoConnector(using))
@@ -38,39 +38,45 @@ class DjangoTables(BaseTables):
     ) -> Any:
         """Declare a plain function that runs within `atomic()`, and whose changes commit exactly once.
 
-        Use it as a step, an undo, a task or a handler. It may read other databases, but not change them. All
-        else is as for `Tables.transaction`.
+        Use the function as a step, an undo, a task or a handler. It may read other databases, but not change
+        them. In all other respects this works like `Tables.transaction`.
         """
         return self._transaction(function, isolation, idle_s)
 
     def start(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Start a task or a workflow if the open transaction commits, and only then; without one, now.
+        """Start a task or a workflow if and only if the open transaction commits.
 
-        This inserts a row, and does not contact the engine. Options come from `run.options(...)`. Raises
-        `InvalidArgument` for a wrong argument, or if only another database has an open transaction, and
-        `PermissionDenied` or `TooLarge` as a direct start would.
+        If no transaction is open, the start is committed immediately. This method inserts an outbox row, and
+        does not contact the engine. Pass options with `run.options(...)`.
+
+        Raises `InvalidArgument` for an invalid argument, or if the only open transaction belongs to another
+        database. Raises `PermissionDenied` or `TooLarge` as a direct start would.
         """
         return self._start(None, run, args, kwargs)
 
     def add(self, message: Staged) -> None:
-        """Send `message` once if the open transaction commits, and only then; without one, now.
+        """Send `message` once, if and only if the open transaction commits.
 
-        Extensions make such messages, as in `db.add(topic.event(value))`.
+        If no transaction is open, the message is committed immediately. Extensions create such messages, as
+        in `db.add(topic.event(value))`.
         """
         self._add(None, message)
 
     def signal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
-        """Send a run a signal once if the open transaction commits, and only then; without one, now."""
+        """Send a signal to a run once, if and only if the open transaction commits.
+
+        If no transaction is open, the signal is committed immediately.
+        """
         self._signal(None, run, signal, value, id)
 
     async def astart(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Do as `start`, in an async view."""
+        """The async version of `start`, for async views."""
         return await sync_to_async(self._start)(None, run, args, kwargs)
 
     async def aadd(self, message: Staged) -> None:
-        """Do as `add`, in an async view."""
+        """The async version of `add`, for async views."""
         await sync_to_async(self._add)(None, message)
 
     async def asignal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
-        """Do as `signal`, in an async view."""
+        """The async version of `signal`, for async views."""
         await sync_to_async(self._signal)(None, run, signal, value, id)

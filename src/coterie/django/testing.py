@@ -1,8 +1,8 @@
-"""A cluster for Django's tests.
+"""A Coterie cluster for Django's tests.
 
-A `TestCase` never commits, and SQLite in memory cannot serve two connections. So all threads use the
-connections of the test, and take turns: a thread gives them up only while it waits for Coterie, as in
-`run_until_idle()`, and has no transaction of its own open.
+A `TestCase` never commits, and an in-memory SQLite database cannot serve two connections. All threads
+therefore use the test's connections, and take turns. A thread releases the connections only while it waits
+for Coterie, as in `run_until_idle()`, and has no transaction of its own open.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ __all__ = ["running_cluster"]
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_LOOK_S = 0.05
+_POLL_S = 0.05
 _STALLED_S = 3.0
-"""How long a thread waits for another, which waits for Coterie within a transaction."""
+"""How long a thread waits for the connections while their holder waits for Coterie inside a transaction."""
 _BUSY_S = 30.0
-"""How long it waits for a function that is running."""
+"""How long a thread waits for the connections while another thread's function is using them."""
 
 
 @contextmanager
 def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, None, None]:
-    """Run a new, empty `Cluster` of the project's app on the database of the test. Its methods block.
+    """Run a new, empty `Cluster` of the project's app on the test's database. Its methods block.
 
         def setUp(self):
             self.cluster = self.enterContext(running_cluster())
 
     Plain functions run one at a time, and only while the test waits for Coterie. Tasks with `process=True`
-    run on threads, where mocks reach them. The lease is long, so that a slow machine repeats no task; a test
-    that kills nodes wants a shorter one.
+    run on threads, so that mocks apply to them. The default lease is long, so that a slow machine does not
+    cause a task to run twice. A test that kills nodes should pass a shorter `lease_s`.
     """
     if Shared.turn is not None:
         raise InvalidConfiguration("this test has a cluster already")
@@ -57,7 +57,7 @@ def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, 
         stack.enter_context(patch.object(SyncToAsync, "single_thread_executor", orm))
         stack.enter_context(patch.object(Shared, "turn", turns.turn))
         stack.enter_context(patch.object(Portal, "waiting", turns.waiting))
-        # In a context of its own: as in production, the test and its views are no part of a node.
+        # Use a separate context, so that the test and its views are not part of a node, as in production.
         context, cluster = Context(), Cluster(app, nodes=nodes, lease_s=lease_s, workers=0).sync
         running = context.run(cluster.__enter__)
         stack.callback(context.run, cluster.__exit__, None, None, None)
@@ -65,7 +65,7 @@ def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, 
 
 
 class _Turns:
-    """Lets one thread at a time use the connections of the thread that has made this."""
+    """Lets one thread at a time use the connections of the thread that created this object."""
 
     def __init__(self) -> None:
         self._connections = connections.all()
@@ -77,8 +77,8 @@ class _Turns:
 
     @contextmanager
     def shared(self) -> Generator[_Turns, None, None]:
-        """Let the test have the first turn. Afterwards, nobody gets one."""
-        self._take()
+        """Share the connections and give the test the first turn. After exit, no thread can get a turn."""
+        self._acquire()
         with ExitStack() as stack:
             for connection in self._connections:
                 connection.inc_thread_sharing()
@@ -88,13 +88,13 @@ class _Turns:
 
     @contextmanager
     def turn(self) -> Generator[None, None, None]:
-        """Within the `with`, the running thread has the connections."""
+        """Give the current thread exclusive use of the connections inside the `with` block."""
         if threading.current_thread() in {self._holder, self._test}:
             yield
             return
-        self._take()
+        self._acquire()
         with ExitStack() as stack:
-            stack.callback(self._give_up)
+            stack.callback(self._release)
             for connection in self._connections:
                 stack.callback(connections.__setitem__, connection.alias, connections[connection.alias])
                 connections[connection.alias] = connection
@@ -102,27 +102,27 @@ class _Turns:
 
     @contextmanager
     def waiting(self) -> Generator[None, None, None]:
-        """Within the `with`, others may have a turn, unless they would end up within a transaction."""
+        """Let other threads take turns inside the `with` block, unless a transaction is open."""
         with ExitStack() as stack:
             if self._holder is threading.current_thread():
                 if any(map(in_transaction, self._connections)):
                     self._is_stalled = True
                     stack.callback(setattr, self, "_is_stalled", False)
                 else:
-                    self._give_up()
-                    stack.callback(self._take)
+                    self._release()
+                    stack.callback(self._acquire)
             yield
 
-    def _give_up(self) -> None:
+    def _release(self) -> None:
         if self._holder is threading.current_thread():
             self._holder = None
             self._lock.release()
 
-    def _take(self) -> None:
+    def _acquire(self) -> None:
         stalled_s = busy_s = 0.0
-        while not self._lock.acquire(timeout=_LOOK_S):
-            stalled_s = stalled_s + _LOOK_S if self._is_stalled else 0.0
-            busy_s = 0.0 if self._holder is self._test else busy_s + _LOOK_S
+        while not self._lock.acquire(timeout=_POLL_S):
+            stalled_s = stalled_s + _POLL_S if self._is_stalled else 0.0
+            busy_s = 0.0 if self._holder is self._test else busy_s + _POLL_S
             if self._is_over:
                 raise NotRunning("the test has ended")
             if stalled_s > _STALLED_S:

@@ -1,7 +1,16 @@
-"""Topics: events that are kept, and given to each group of subscribers.
+"""Topics, consumer groups and views.
 
-The events are in the Log. The progress of each group is in the Store, so that an event, what its handler
-writes and what it publishes are one commit, whatever engine has the Log.
+A `Topic` stores published events in partitions and delivers each event to every consumer group. A `View`
+aggregates the events of a topic into a map, and a `Join` pairs the events of two topics. A topic can also be
+external: a Kafka topic or a RabbitMQ queue that belongs to other programs.
+
+Events are stored in the Log, but each group's progress is stored in the Store. Marking an event as handled
+can therefore share one commit with the handler's writes and the events that it publishes, whichever engine
+provides the Log. Events that a commit publishes wait in an outbox in the Store until a relay appends them to
+the Log.
+
+Start with `declarations` and `topic`, which are the public API. `block` assembles the parts on a node,
+`publishing` is the write path, and `consumer` runs the handlers.
 """
 
 from .block import TopicBlock

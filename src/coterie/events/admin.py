@@ -1,4 +1,4 @@
-"""Topics: the lag of their consumer groups, and their dead letters."""
+"""Admin queries and actions for topics: consumer group lag and dead letters."""
 
 from __future__ import annotations
 
@@ -34,22 +34,25 @@ __all__ = [
 
 
 MAX_COUNTED = 10_000
-"""Dead letters have to be read to be counted, so the count stops here."""
+"""Counting dead letters requires reading them, so the count stops at this limit."""
 
 TopicName = Annotated[str, Cli(metavar="TOPIC")]
 _Ids = Annotated[tuple[str, ...], Cli(metavar="ID")]
-_Group = Annotated[str, Cli(help="Only the letters of this group.")]
-_All = Annotated[bool, Cli(help="All open letters, or all of --group.")]
+_Group = Annotated[str, Cli(help="Only the dead letters of this group.")]
+_All = Annotated[bool, Cli(help="All open dead letters, or all those of --group.")]
 
 
 class TopicSummary(TopicFacts, frozen=True, kw_only=True):
-    """The facts of a topic, and how many open dead letters it has."""
+    """The statistics of a topic, plus the number of its open dead letters."""
 
     dead_letters: int
 
 
 class Letter(msgspec.Struct, frozen=True):
-    """An event that a group gave up at `time`, in seconds since 1970. `trace` is the last traceback."""
+    """A dead letter: an event that a consumer group gave up on.
+
+    `time` is when the group gave up, in seconds since 1970. `trace` is the traceback of the last attempt.
+    """
 
     id: str
     group: str
@@ -59,13 +62,13 @@ class Letter(msgspec.Struct, frozen=True):
     trace: str
     key: str
     value: str | None
-    """JSON, or None if it is withheld (see `values.shown`) or cannot be decoded."""
+    """The event as JSON, or None if it is withheld (see `values.shown`) or cannot be decoded."""
     value_base64: str | None
-    """The bytes of an event that cannot be decoded."""
+    """The raw bytes of an event that cannot be decoded, in Base64."""
 
 
 class Letters(msgspec.Struct, frozen=True):
-    """Open dead letters, the oldest of each partition first."""
+    """A page of open dead letters, oldest first within each partition."""
 
     dead_letters: list[Letter]
     more: bool
@@ -109,8 +112,11 @@ async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> To
     return TopicSummary(**msgspec.structs.asdict(facts), dead_letters=dead)
 
 
-async def _chosen(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
-    """Yield the open letters that a command names. An unknown id is an error before the first."""
+async def _selected(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+    """Yield the open dead letters that a command selects.
+
+    An unknown id raises `NotFound` before anything is yielded.
+    """
     named = []
     async for letter in letters.open():
         if group in {"", letter.group}:
@@ -126,15 +132,15 @@ async def _chosen(letters: DeadLetters, ids: Collection[str], group: str) -> Asy
 
 
 async def _with_batches(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
-    """Yield what `_chosen` does, and the other letters of each batch that has had an effect."""
-    named = {letter.execution async for letter in _chosen(letters, ids, group)} if ids else None
-    async for letter in _chosen(letters, (), group):
+    """Yield the selected dead letters, plus the rest of each selected batch that has had an effect."""
+    named = {letter.execution async for letter in _selected(letters, ids, group)} if ids else None
+    async for letter in _selected(letters, (), group):
         if named is None or letter.execution in named:
             yield letter
 
 
 def _decoded(found: Letters) -> dict[str, object]:
-    """Return letters for other programs: with ISO times, and the events as values instead of text."""
+    """Return dead letters for `--json`: times in ISO format, and events as values instead of strings."""
     letters = []
     for each in found.dead_letters:
         facts = msgspec.structs.asdict(each) | {"time": datetime.fromtimestamp(each.time, UTC).isoformat()}
@@ -147,14 +153,14 @@ def _decoded(found: Letters) -> dict[str, object]:
 async def dead_letters(
     runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", limit: Listed = 100
 ) -> Letters:
-    """List the open dead letters of TOPIC, or show those with an ID in full.
+    """List the open dead letters of TOPIC, or show the ones with the given IDs in full.
 
     Examples:
         coterie topics dead-letters show shop:app orders
         coterie topics dead-letters show shop:app orders 3:17     # the whole event, and the traceback
     """
     topic, found = _find(runtime, name), list[Letter]()
-    async for letter in _chosen(DeadLetters(runtime, topic), ids, group):
+    async for letter in _selected(DeadLetters(runtime, topic), ids, group):
         if len(found) == limit:
             return Letters(found, more=True)
         record = letter.stored.record
@@ -189,14 +195,15 @@ async def replay_dead_letters(
     external: bool = False,
     restart: bool = False,
 ) -> int:
-    """Deliver dead letters of TOPIC again, each only to the group that gave it up.
+    """Redeliver dead letters of TOPIC, each only to the group that gave up on it.
 
-    The event keeps its id, and goes to the end of its partition. Repeating the command is safe.
-    The handler does not repeat the effects that it has had. If a batch has had any, all of it is replayed.
+    The event keeps its id and goes to the end of its partition. Repeating the command is safe. The handler
+    does not repeat effects that it has already had. If a batch has had any effect, the whole batch is
+    replayed.
 
     Options:
-        --restart: Forget what the handler has done so far, so that it does all of it again.
-        --external: Allow this on a topic that other programs read, too.
+        --restart: Discard the record of the handler's effects, so that it repeats all of them.
+        --external: Allow this on a topic that other programs also read.
 
     Examples:
         coterie topics dead-letters replay shop:app orders 3:17 0:4

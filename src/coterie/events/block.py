@@ -1,4 +1,4 @@
-"""What a node does with topics."""
+"""The block that runs topics on a node: publishers, outbox relays, consumer groups and views."""
 
 from __future__ import annotations
 
@@ -71,14 +71,14 @@ _DELIVERIES = WorkKind(
 )
 
 _SAVE_S = 1.0
-"""How much of a shutdown is reserved for saving the cursors."""
+"""The part of the shutdown timeout that is reserved for saving the consumers' cursors."""
 
 
 def _open_external(runtime: Runtime, topic: BaseTopic[Any]) -> ExternalTopic | ExternalQueue:
-    """Return the broker's side of a topic that belongs to other programs. It connects at its first use."""
+    """Return the broker client for an external topic. The client connects on first use."""
     engine = find_engine(topic.at)
     if not engine.open_topic:
-        raise Unsupported(f"{topic!r}: topics of others on {engine.name} cannot be read")
+        raise Unsupported(f"{topic!r}: external topics on {engine.name} cannot be read")
     topic.format.adapt(engine)
     opened: ExternalTopic | ExternalQueue = load_reference(engine, engine.open_topic)(
         topic.at, entropy=runtime.ports.entropy
@@ -87,12 +87,12 @@ def _open_external(runtime: Runtime, topic: BaseTopic[Any]) -> ExternalTopic | E
 
 
 def _unit(name: str, topic: BaseTopic[Any], work: Callable[[Ownership], Worker], **options: Any) -> Unit:
-    """Return a unit with the partitions of `topic`."""
+    """Return a unit of work that has the same partitions as `topic`, even if their number grows."""
     return Unit(name, topic.partitions, work, growing=lambda: topic.partitions, **options)
 
 
 class TopicBlock(Extension):
-    """Publishes events, and lets the groups of this node handle them."""
+    """The extension that publishes events and runs this node's share of the consumer groups."""
 
     name = "topics"
     order = 50
@@ -149,7 +149,7 @@ class TopicBlock(Extension):
             subscriptions = runtime.app.declared(Subscription).values()
             for subscription in subscriptions:
                 runtime.bindings[Meter, subscription] = Meter(_DELIVERIES)
-                for event in ("dead", "lost"):  # From 0, so that an alert sees the first one.
+                for event in ("dead", "lost"):  # Start at 0, so that an alert detects the first increase.
                     self._events.add((subscription.name, event), 0)
             self._native = {
                 each: NativeGroup(each, self._external.get(each.topic))
@@ -183,7 +183,11 @@ class TopicBlock(Extension):
     def _open_external(
         self, topics: Iterable[BaseTopic[Any]]
     ) -> tuple[dict[BaseTopic[Any], ExternalTopic], dict[BaseTopic[Any], BaseTopic[Any]]]:
-        """Return the log of each external topic and, for each one on a queue, the topic that sends to it."""
+        """Open the external topics.
+
+        Returns the log of each external topic and, for each topic backed by a queue, the internal topic that
+        sends to that queue.
+        """
         logs, sending = {}, {}
         for topic in (each for each in topics if each.at):
             opened = self._external[topic] = _open_external(self.runtime, topic)
@@ -196,7 +200,7 @@ class TopicBlock(Extension):
         return logs, sending
 
     def _inboxes(self) -> Iterable[Unit]:
-        """Yield an inbox for each topic on a queue that has a subscriber. The others only send."""
+        """Yield an inbox for each queue-backed topic that has a subscriber. Other such topics only send."""
         subscriptions = self.runtime.app.declared(Subscription).values()
         for topic, queue in self._external.items():
             groups = [each for each in subscriptions if each.topic is topic]
@@ -222,7 +226,7 @@ class TopicBlock(Extension):
         )
 
     async def prepare(self) -> None:
-        # Before the node joins: one that cannot start must not be given partitions.
+        # Do this before the node joins, so that a node that cannot start is never assigned partitions.
         await self.runtime.with_engine(self._prepare)
 
     async def _prepare(self) -> None:
@@ -248,7 +252,8 @@ class TopicBlock(Extension):
             self._background.run("the layouts of topics", sweeper.follow_layouts)
 
     async def retire(self) -> None:
-        if self._groups is not None:  # Its handlers get the time of the drain, not that of a handover.
+        # Running handlers now get the drain timeout instead of the handover timeout.
+        if self._groups is not None:
             self._groups.leaving = True
 
     async def drain(self, timeout_s: float) -> None:
@@ -258,7 +263,8 @@ class TopicBlock(Extension):
     async def leave(self) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(_SAVE_S):
-                await self.drain(0.0)  # Even without a drain, what was done must not be delivered again.
+                # Save progress even without a drain, so that handled events are not redelivered.
+                await self.drain(0.0)
         await self._stop()
 
     async def close(self) -> None:

@@ -1,4 +1,4 @@
-"""`coterie topics`: the lag of groups, and commands that read, publish and replay events."""
+"""The `coterie topics` commands, which show consumer lag and read, publish and replay events."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ _From = Annotated[
     ),
 ]
 _MAX_CELL = 60
-_NOBODY = ("none", "yellow")
+_NO_NODE = ("none", "yellow")
 
 
 @view(topics, empty=lambda found: bool(found) and not any(each.events for each in found))
@@ -81,17 +81,17 @@ def _rows(facts: TopicSummary) -> Iterator[tuple[Cell, ...]]:
         yield *topic, "-", "", "", "", ""
     for group in facts.groups:
         nodes = len({each.node for each in group.partitions} - {None})
-        behind = _behind(group, any(each.expired for each in group.partitions))
-        yield *topic, group.group, *behind, _rate(group.handled_per_s), str(nodes) if nodes else _NOBODY
+        behind = _lag_cells(group, any(each.expired for each in group.partitions))
+        yield *topic, group.group, *behind, _rate(group.handled_per_s), str(nodes) if nodes else _NO_NODE
         topic = ("",) * len(topic)
 
 
 def _partition_row(group: GroupFacts, facts: PartitionFacts) -> tuple[Cell, ...]:
     numbers = map(str, (facts.partition, facts.offset, facts.end))
-    return group.group, *numbers, *_behind(facts, facts.expired), facts.node or _NOBODY
+    return group.group, *numbers, *_lag_cells(facts, facts.expired), facts.node or _NO_NODE
 
 
-def _behind(facts: GroupFacts | PartitionFacts, expired: bool) -> tuple[Cell, Cell]:
+def _lag_cells(facts: GroupFacts | PartitionFacts, expired: bool) -> tuple[Cell, Cell]:
     lag = (f"{facts.lag:,} (more have expired)", "red") if expired else f"{facts.lag:,}"
     return lag, "-" if facts.oldest_s is None else span(facts.oldest_s)
 
@@ -185,13 +185,13 @@ def replay(
     dry_run: bool = False,
     yes: bool = False,
 ) -> None:
-    """Have a group handle the events of TOPIC from a time or an offset on.
+    """Make a group handle the events of TOPIC again, starting from a time or an offset.
 
-    A group that has handled them repeats their effects. Its nodes may keep running. No event is skipped:
-    a group that has not got so far goes on where it is.
+    A group that has already handled these events repeats their effects. Its nodes may keep running. No event
+    is skipped: a group that has not reached that position continues from where it is.
 
     Options:
-        --group: The group that is to handle the events.
+        --group: The group that should handle the events.
         --partition: Only this partition; may be repeated.
         --dry-run: Show the offsets, and change nothing.
         --yes: Do not ask for confirmation.
@@ -220,7 +220,7 @@ def replay(
     planned = program.run(plan)
     events = counted(sum(each.events for each in planned), "event")
     if not dry_run:
-        if not yes:  # Nothing is connected while a person thinks.
+        if not yes:  # No connection to the engine is open while the prompt waits.
             confirm(program, f"the group {group!r} will handle {events}, even those it already has")
         program.run(apply)
     if program.json:
@@ -233,17 +233,17 @@ def replay(
 
 @view(dead_letters)
 def dead_letters_(found: Letters, given: SimpleNamespace) -> None:
-    """Print a table of letters, or all of those that were named."""
+    """Print a table of dead letters, or the full details of those that were requested by id."""
     if not found.dead_letters:
         of_group = f" of the group {given.group!r}" if given.group else ""
         echo(f"The topic {given.name!r} has no open dead letters{of_group}.")
     elif given.ids:
         for letter in found.dead_letters:
-            lines = [f"{field:<9}{text}" for field, text in _texts(letter).items()]
+            lines = [f"{field:<9}{text}" for field, text in _fields(letter).items()]
             echo("\n".join(map(visible, [*lines, "", *letter.trace.split("\n")])))
     else:
         print_rows(
-            {field: _shortened(text) for field, text in _texts(each).items()} for each in found.dead_letters
+            {field: _shortened(text) for field, text in _fields(each).items()} for each in found.dead_letters
         )
         if found.more:
             echo("There are more: raise --limit.")
@@ -252,7 +252,7 @@ def dead_letters_(found: Letters, given: SimpleNamespace) -> None:
         )
 
 
-def _texts(letter: Letter) -> dict[str, str]:
+def _fields(letter: Letter) -> dict[str, str]:
     texts = {field: str(value) for field, value in pick(letter, "id group time attempts error key").items()}
     event = f"base64: {letter.value_base64}" if letter.value is None else json_line(json.loads(letter.value))
     return texts | {"time": moment(letter.time), "event": event}

@@ -1,7 +1,8 @@
-"""`Consumer`: runs a group's handler for the events of one partition.
+"""Runs a consumer group's handler for the events of one partition.
 
-A `Fetcher` fills the lanes of `GroupProgress`. Workers take ready lanes and call the handler, and a `ProgressCheckpoint`
-saves what is done. A worker handles one event after the other, so a quick handler costs no task and no timer.
+A `Fetcher` fills the lanes of `GroupProgress`. Workers take ready lanes and call the handler, and a
+`ProgressCheckpoint` saves the progress. A worker handles events one after another, so a fast handler needs no
+task or timer per event.
 """
 
 from __future__ import annotations

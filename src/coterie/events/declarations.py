@@ -1,4 +1,4 @@
-"""`Topic`, `View` and `Join`: the constructors with which a program declares them."""
+"""The constructors with which an application declares topics, views and joins."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ V = TypeVar("V")
 
 
 class Topic(BaseTopic[E], Synchronous):
-    """A topic of events of type `tp`, which are kept for `retention_s`.
+    """A topic of events of type `tp`, which are retained for `retention_s` seconds.
 
-    Events with the same `key` are handled in the order in which they were published. Up to `partitions`
-    nodes share the work of a group. A later version of the program may raise that number.
-    With `wait_for_groups`, an event is kept for longer if a group has yet to handle it.
+    Events with the same `key` are handled in the order in which they were published. Up to `partitions` nodes
+    share the work of a consumer group. A later version of the application may increase that number. With
+    `wait_for_groups`, an event is retained longer if a group has not handled it yet.
 
-    With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
-    `amqp://host:5672/clicks`. Then its owner decides on partitions and retention, and events are
-    JSON unless `format` says otherwise.
+    With `at`, the topic is external: it belongs to programs that do not use Coterie. Examples are
+    `kafka://host:9092/clicks` and `amqp://host:5672/clicks`. The topic's owner then controls its partitions
+    and retention, and events are JSON unless `format` says otherwise.
 
-    `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
+    `publish` says who may publish to the topic. `subscribe` says who may `read` it or follow it over HTTP.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Topic(BaseTopic[E], Synchronous):
             wait_for_groups=wait_for_groups,
         )
         self._declare = partial(_subscribe, app)
-        app.presence.adopt(self)  # First, because the topic of the dead letters is a copy of this one.
+        app.presence.adopt(self)  # This must come first, because the dead-letter topic is a copy of this one.
         for other in app.state(Topics).values():
             if other.dead_letters.name == name or other.name == self.dead_letters.name:
                 raise InvalidConfiguration(
@@ -98,18 +98,19 @@ class Topic(BaseTopic[E], Synchronous):
 
 
 class View(BaseView):
-    """Keeps the `fold` of each key's events in the map `into`. Each event counts exactly once.
+    """Aggregates the events of each key with `fold`, and stores the result in the map `into`.
 
-    `key` defaults to the topic's key. A `window` goes by the time that `at` returns, or else by the time
-    of publishing. `then(txn, key, value)` commits together with each new value; with a window that is not
-    `Sliding`, once when that closes. What is late, or makes a function raise, becomes a dead letter.
+    Each event is counted exactly once. `key` defaults to the topic's key. A `window` uses the event time that
+    `at` returns, or by default the time of publishing. The callback `then(txn, key, value)` commits together
+    with each new value; with any window except `Sliding`, it runs once, when the window closes. An event that
+    arrives too late, or that makes one of these functions raise, becomes a dead letter.
 
-    Raise `version` whenever the computation changes. The nodes then rebuild the view from the topic, and
-    replace the map's values once they have caught up. If retention has deleted events that the results
-    depend on, they refuse to start, unless `partial_rebuild` allows that.
+    Increase `version` whenever the computation changes. The nodes then rebuild the view from the topic, and
+    replace the map's values once they have caught up. If retention has deleted events that the results depend
+    on, the nodes refuse to start unless `partial_rebuild` is set.
 
-    Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
-    `InvalidArgument` if `initial` is not of the map's type.
+    Raises `InvalidConfiguration` if there is no key or the map already has a view, and `InvalidArgument` if
+    `initial` is not of the map's type.
     """
 
     def __init__(
@@ -151,13 +152,14 @@ class View(BaseView):
 
 
 class Join(View):
-    """Calls `then(txn, left, right)` for any two events with the same key less than a `window` apart.
+    """Joins two topics by key, and calls `then(txn, left, right)` for each matching pair of events.
 
-    With `Latest()`, `right` is a table: each left event is paired with the latest right one of its key,
-    as of its own time. The right event `None` deletes a key.
+    With a `Sliding` window, two events match if they have the same key and are less than the window apart.
+    With `Latest()`, `right` is treated as a table: each left event is paired with the latest right event of
+    its key, as of the left event's time. The right event `None` deletes a key.
 
-    `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
-    publish happens exactly once. Keys, times, versions and errors are as for `View`.
+    `unmatched(txn, left)` is called for each left event whose window closes without a match. The writes and
+    publishes of both callbacks happen exactly once. Keys, times, versions and errors work as for `View`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Events, and how they are kept in the Log."""
+"""The `Event` class, and the headers with which events are stored in the Log."""
 
 from __future__ import annotations
 
@@ -30,48 +30,49 @@ E = TypeVar("E")
 
 ID = "id"
 PROGRAMS_ID = ESCAPE + ID
-"""The name under which a program's header `id` is stored, unless the topic is external."""
+"""The name under which an application's own `id` header is stored, unless the topic is external."""
 NUMBER = "number"
-"""The header with the place of an event among those that came through the outbox. It may be written twice."""
+"""The header with an event's sequence number in the outbox. The relay may append an event twice."""
 ONLY = "only"
-"""The header that names the one group that is to get an event again: `billing`.
+"""The header that names the only group to which a replayed event is delivered, such as `billing`.
 
-If the handler had effects the first time, the offset of their journal follows: `billing@17`."""
+If the handler had effects the first time, the offset of their journal follows: `billing@17`.
+"""
 JOURNAL = "coterie-journal"
-"""The header of a dead letter that says under which offset the effects of its handler are recorded."""
+"""The dead-letter header with the offset under which the handler's effects are journaled."""
 OMITTED = "coterie-omitted"
-"""The header of a dead letter that only says where its event is, because that is too large to copy."""
+"""The header of a dead letter that only points to its event, because the event is too large to copy."""
 TIME = "coterie-time"
-"""The header that says when an event was published, if that was long before it reached the Log."""
+"""The header with an event's publish time, if that was long before the event reached the Log."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
-"""The headers that steer consumers. A program's own headers with these names are `escaped`."""
+"""The headers that control consumers. An application's own headers with these names are `escaped`."""
 PARTITION = "coterie-partition"
-"""The header of a replayed dead letter that has to return to the partition of its journal."""
+"""The header of a replayed dead letter that must return to the partition that has its journal."""
 _HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
-"""Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
+"""The upper bound for event times. Kafka producers can set timestamps that `datetime` cannot hold."""
 
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 
 
 class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
-    """An event with all that is known of it."""
+    """An event's value together with its metadata."""
 
     value: E
     key: str
-    """Events with the same key are handled in their order."""
+    """Events with the same key are handled in the order in which they were published."""
     id: str
-    """The same whenever the event is handled again."""
+    """The event's id, which stays the same when the event is redelivered."""
     time: datetime
-    """When it was published."""
+    """When the event was published."""
     partition: int
     offset: int
     attempt: int = 1
-    """The number of this attempt to handle it. Outages do not count."""
+    """The number of this attempt to handle the event. Attempts that fail due to an outage do not count."""
     headers: Mapping[str, str] = {}
-    """The headers as text. If a name is repeated, this has its last value."""
+    """The headers as strings. For a repeated name, this has the last value."""
     raw_headers: tuple[tuple[str, bytes], ...] = ()
-    """All headers in their order, as the bytes that were published."""
+    """All headers in their original order, as the bytes that were published."""
 
     @property
     def raw_key(self) -> bytes:
@@ -103,7 +104,7 @@ def with_header(record: Record, name: str, text: str) -> Record:
 
 
 def header(record: Record, name: str) -> str:
-    """Return the last value of a header, or an empty string. Coterie adds its own after a program's."""
+    """Return the last value of a header, or "". Coterie adds its headers after the application's."""
     for each, text in reversed(record.headers):
         if each == name:
             return text
@@ -116,41 +117,45 @@ def given_id(record: Record) -> str:
 
 
 def escaped(name: str) -> str:
-    """Return the name under which a program's header is stored. It is never one of Coterie's own."""
+    """Return the name under which an application's header is stored, which never clashes with Coterie's."""
     ours = name in RESERVED or (name.startswith("coterie-") and name != TOMBSTONE[0])
     return ESCAPE + name if ours else name
 
 
 def unescaped(name: str) -> str:
-    """Return the name that was given to `escaped`."""
+    """Reverse `escaped`: return the header name that the application used."""
     return name.removeprefix(ESCAPE)
 
 
 def number_of(record: Record) -> int:
-    """Return the place of an event among those that came through the outbox, or 0."""
+    """Return an event's sequence number in the outbox, or 0 if it did not go through the outbox."""
     number = header(record, NUMBER)
     return int(number) if number.isdecimal() else 0
 
 
 def checked_id(id_: object) -> str:
-    """Return the id that a program gives to an event; raise `InvalidArgument` unless it is valid text."""
+    """Return an event id given by the application; raise `InvalidArgument` unless it is a valid string."""
     if not isinstance(id_, str):
-        raise InvalidArgument(f"the id of an event must be text, not {id_!r:.60}", hint="pass str(...)")
+        raise InvalidArgument(f"the id of an event must be a str, not {id_!r:.60}", hint="pass str(...)")
     if id_.encode(errors="replace").decode() != id_:
         raise InvalidArgument(f"the id {id_!a:.60} is not valid Unicode")
     return id_
 
 
 def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
-    """Return the id of an event that has none. It includes the time, since a restored Log reuses offsets."""
+    """Return the id for an event that was published without one.
+
+    The id includes the time, because a Log that was restored from a backup reuses offsets.
+    """
     return f"{topic}/{partition}/{offset}/{round(time_of(event) * 1e6) // 1_000_000}"
 
 
 def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
-    """Return an event for its handler."""
+    """Build the `Event` that a handler receives for a stored record."""
     record = stored.record
     id_, shown = header(record, ID), [each for each in record.headers if each[0] not in _HIDDEN]
-    had_none = id_.startswith(f"{topic}/") and header(record, ONLY)  # Before it was replayed.
+    # A replayed event may carry a generated id that it did not have when it was published.
+    had_none = id_.startswith(f"{topic}/") and header(record, ONLY)
     if id_ and (had_none or PROGRAMS_ID in dict(shown)):
         shown.remove((ID, id_))
     headers = [(unescaped(name), text) for name, text in shown]

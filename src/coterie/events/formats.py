@@ -1,4 +1,4 @@
-"""How events are encoded in topics that other programs read or write."""
+"""The formats in which events are encoded, mainly for topics that other programs read or write."""
 
 from __future__ import annotations
 
@@ -35,17 +35,18 @@ class SchemaPending(Unavailable):
 
 
 async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
-    """Return `convert(*arguments)`, after the lookups that it needs. Raises the error of a failed lookup."""
+    """Return `convert(*arguments)`, waiting for any schema lookups. Raises the error of a failed lookup."""
     while True:
         try:
             return convert(*arguments)
         except SchemaPending as pending:
             lookup = pending.lookup
-        await asyncio.shield(asyncio.wrap_future(lookup))  # Others wait for it too.
+        # Shielded, because other callers wait for the same lookup.
+        await asyncio.shield(asyncio.wrap_future(lookup))
 
 
 class Format(ABC):
-    """Turns the events of a topic into bytes and headers, and back. Subclass it for a format of your own."""
+    """Converts the events of a topic to and from bytes and headers. Subclass it for a custom format."""
 
     id_header: str = ""
     """The header in which every event must carry a unique id, if the format requires one."""
@@ -56,17 +57,17 @@ class Format(ABC):
 
     @abstractmethod
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
-        """Return the event.
+        """Decode an event from its value and headers.
 
         Raises:
-            InvalidArgument: the event is invalid. It goes to the dead letters.
-            Unavailable: the event cannot be decoded right now. It waits.
+            InvalidArgument: the event is invalid. It becomes a dead letter.
+            Unavailable: the event cannot be decoded right now. It is retried later.
         """
 
     def bind(self, codec: Codec[Any], name: str) -> Self:
-        """Return the format for a topic that its broker calls `name`.
+        """Return the format to use for one topic, whose name on its broker is `name`.
 
-        Raises `InvalidConfiguration` if the format does not suit the type of `codec`.
+        Raises `InvalidConfiguration` if the format does not support the type of `codec`.
         """
         return self
 
@@ -74,7 +75,10 @@ class Format(ABC):
         """Follow the conventions of the topic's broker. A node calls this on the result of `bind`."""
 
     async def prepare(self) -> None:  # noqa: B027 - most formats need nothing
-        """Look up what `encode` will need. Raises `Unavailable` if that is not possible now."""
+        """Fetch anything that `encode` needs, such as a schema.
+
+        Raises `Unavailable` if that fails for now.
+        """
 
     def id_of(self, record: Record) -> str:
         """Return the id that the publisher gave an event, or an empty string."""
@@ -82,38 +86,38 @@ class Format(ABC):
 
 
 class MessagePack(Format):
-    """The format of an app's own topics."""
+    """The default format of an app's own topics."""
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as MessagePack."""
         return codec.encode(event), {}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
-        """Return the event."""
+        """Decode an event from MessagePack."""
         return codec.decode(value)
 
 
 class Json(Format):
-    """JSON. Fields that the topic's type does not have are ignored."""
+    """Encodes events as JSON. Decoding ignores fields that the topic's type does not have."""
 
     content_type = "application/json"
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
         encoded = codec.encode_json(event)
-        codec.screen.json(encoded)  # As its readers will.
+        codec.screen.json(encoded)  # Reject now any JSON that the topic's readers would reject.
         return encoded, {_CONTENT_TYPE: self.content_type}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
-        """Return the event."""
+        """Decode an event from JSON."""
         return codec.decode_json(value, strict=False)
 
 
 class Raw(Format):
-    """The bytes as they are, for topics of the type `bytes` or `bytes | None`."""
+    """Passes bytes through unchanged, for topics of type `bytes` or `bytes | None`."""
 
     def bind(self, codec: Codec[Any], name: str) -> Self:
-        """Check the type of the topic."""
+        """Raise `InvalidConfiguration` unless the topic's type is `bytes` or `bytes | None`."""
         if codec.type not in (bytes, bytes | None):
             raise InvalidConfiguration(f"Raw() needs a topic of bytes, not of {type_name(codec.type)}")
         return self
@@ -143,10 +147,11 @@ _UNQUOTED = string.punctuation.replace('"', "").replace("%", "")
 
 
 class CloudEvents(Json):
-    """CloudEvents 1.0 with JSON data. Writes the binary content mode, and reads the structured mode too.
+    """CloudEvents 1.0 with JSON data. Writes the binary content mode, and also reads the structured mode.
 
-    `source` and `type` are the attributes of published events, such as `/shop` and `order.placed`. Each event
-    gets an `id`. Source: the Kafka, AMQP and HTTP bindings at https://github.com/cloudevents/spec.
+    `source` and `type` are the CloudEvents attributes of published events, such as `/shop` and
+    `order.placed`. Each event gets an `id`. Source: the Kafka, AMQP and HTTP bindings at
+    https://github.com/cloudevents/spec.
     """
 
     def __init__(self, source: str, type: str) -> None:  # noqa: A002
@@ -167,7 +172,7 @@ class CloudEvents(Json):
 
     def _name_headers(self, prefix: str) -> None:
         attributes = self._attributes
-        if prefix == _HTTP_PREFIX:  # Bindings with HTTP's names also have its percent-encoding.
+        if prefix == _HTTP_PREFIX:  # Bindings that use HTTP's header names also use its percent-encoding.
             attributes = {name: quote(text, _UNQUOTED) for name, text in attributes.items()}
             attributes["datacontenttype"] = self.content_type
         self.id_header: str = f"{prefix}id"
@@ -179,7 +184,7 @@ class CloudEvents(Json):
         return value, {**headers, **self._headers}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
-        """Return the data of the event."""
+        """Decode the data of a CloudEvent in either content mode."""
         if _attribute(headers, "specversion") is None:
             try:
                 whole = _read_structured(value)
@@ -189,7 +194,7 @@ class CloudEvents(Json):
         return super().decode(codec, value, headers)
 
     def id_of(self, record: Record) -> str:
-        """Return the attribute `id`."""
+        """Return the CloudEvent's `id` attribute, or an empty string."""
         with suppress(*UNREADABLE):
             return _attribute(dict(record.headers), "id") or _read_structured(record.value).id
         return ""

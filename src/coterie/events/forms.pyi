@@ -18,7 +18,7 @@ class BlockingTopic(_Form, Generic[_E]):
     def name(self) -> str: ...
     @property
     def dead_letters(self) -> Self:
-        """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
+        """The topic of events that failed every attempt. Their `headers` say which group failed, and why."""
     def publish(
         self,
         event: _E,
@@ -28,14 +28,14 @@ class BlockingTopic(_Form, Generic[_E]):
         key: str | bytes | None = None,
         headers: GivenHeaders = ...,
     ) -> None:
-        """Publish `event`. It is stored when this returns."""
+        """Publish `event`, and return once it is stored."""
     def publish_many(self, events: Iterable[_E]) -> None:
-        """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
+        """Publish `events` as fast as the engine accepts them."""
     def read(self, *, start: Start = "latest") -> Iterator[Event[_E]]:
-        """Yield events as they are published, without a group: every reader gets all of them."""
+        """Yield events as they are published, without a consumer group: every reader receives all events."""
 
 class BlockingSubscription(_Form, Generic[_E]):
     def __call__(self, event: _E | Sequence[_E]) -> None:
-        """Call the handler, for tests: with a transaction, if it takes one."""
+        """Call the handler directly, in a transaction if it takes one. This is meant for tests."""
     def lag(self) -> int:
-        """Return how many events the group has yet to handle, about."""
+        """Return the approximate number of events that the group has not handled yet."""

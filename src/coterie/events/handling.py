@@ -54,7 +54,10 @@ class EventRange(msgspec.Struct, frozen=True):
 
 
 class Shorter(Exception):
-    """The handler of a `EventRange` takes only so many `events` at once. That does not count as an attempt."""
+    """The handler of an `EventRange` asks for a batch of at most `events` events.
+
+    This does not count as a failed attempt.
+    """
 
     def __init__(self, events: int, *, is_usual: bool = False) -> None:
         super().__init__(f"the handler takes the first {events} events, and then the others")

@@ -1,4 +1,4 @@
-"""`TopicOutbox`: events that a commit to the Store publishes. They wait there for the relay of their partition."""
+"""The outbox of a topic: events published by a Store commit wait here for their partition's relay."""
 
 from __future__ import annotations
 

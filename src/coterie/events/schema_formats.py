@@ -1,4 +1,4 @@
-"""Avro and Protobuf, with the schemas in a registry."""
+"""The Avro and Protobuf formats, whose schemas are stored in a schema registry."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ __all__ = ["Avro", "Protobuf"]
 E = TypeVar("E")
 
 _AVRO_TYPES = (bytes, bytearray, date, datetime, Decimal, time)
-"""What fastavro converts itself, as the schema's logical types say."""
+"""The types that fastavro converts by itself, according to the schema's logical types."""
 _FIRST_MESSAGE = b"\x02\x00"
-"""The indexes of the first message of a `.proto` file. Most writers shorten them to one zero byte."""
+"""The message indexes of the first message in a `.proto` file. Most writers shorten them to one zero byte."""
 _BUILT_IN = ("google/protobuf/", "google/type/", "confluent/")
-"""The `.proto` files that a registry already knows."""
+"""The path prefixes of the `.proto` files that are built into a registry."""
 
 
 class _SchemaFormat(Format):
-    """A format that writes with one version of a subject."""
+    """A format that writes events with one schema version of a registry subject."""
 
     def __init__(self, registry: str, subject: str) -> None:
         self._registry = Registry(registry)
         self.subject: str = subject
 
     def bind(self, codec: Codec[Any], name: str) -> Self:
-        """Name the subject after the topic, unless it was given."""
+        """Return a copy whose subject is named after the topic, unless a subject was given."""
         bound = copy.copy(self)
         bound.subject = self.subject or f"{name}-value"
         return bound
 
     async def prepare(self) -> None:
-        """Look up the schema to write with."""
+        """Fetch the writer schema from the registry."""
         await when_ready(self._writer)
 
     def _writer(self) -> Any:
@@ -55,25 +55,25 @@ class _SchemaFormat(Format):
 
     @abstractmethod
     def _load_writer(self, versions: str) -> Any:
-        """Ask the registry for what `encode` needs. `versions` is the path of the subject's versions."""
+        """Fetch the schema data that `encode` needs. `versions` is the path of the subject's versions."""
 
 
 class Avro(_SchemaFormat):
     """Avro in the wire format of a schema registry. Needs `coterie[avro]`.
 
     Each event is read with the schema that it was written with, and converted to the topic's type by field
-    name. Events are written with `schema`, which is registered under `subject`. Without one, they are written
-    with the latest version that the subject has when the process first asks.
+    name. Events are written with `schema`, which is registered under `subject`. Without `schema`, they are
+    written with the subject's latest version as of the process's first lookup.
 
     Args:
         registry: a URL such as `https://user:password@registry:8081`.
         subject: by default the name of the topic on its broker, followed by `-value`.
-        schema: an Avro schema, as JSON text or parsed.
+        schema: an Avro schema, as a JSON string or already parsed.
     """
 
     def __init__(self, registry: str, *, subject: str = "", schema: str | Mapping[str, Any] = "") -> None:
         super().__init__(registry, subject)
-        self._avro = _library("fastavro", "avro")
+        self._avro = _import_extra("fastavro", "avro")
         self._schema = schema if isinstance(schema, str) else json.dumps(dict(schema))
         if schema:
             try:
@@ -95,7 +95,7 @@ class Avro(_SchemaFormat):
         return prefix + out.getvalue(), {}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
-        """Return the event."""
+        """Decode an event with the Avro schema that it was written with."""
         path, body = split_prefix(value, headers)
         schema = self._registry.cached(path, lambda path: self._parse(self._registry.request(path), {}))
         try:
@@ -110,7 +110,7 @@ class Avro(_SchemaFormat):
         return prefix_of(found["id"]), self._parse(found, {})
 
     def _parse(self, found: Mapping[str, Any], named: dict[str, Any]) -> Any:
-        """Parse a schema of the registry. Add its types, and those that it refers to, to `named`."""
+        """Parse a schema from the registry, adding its types and those of its references to `named`."""
         _check_kind(found, "AVRO")
         for each in found.get("references") or ():
             if each["name"] not in named:
@@ -126,23 +126,24 @@ class Avro(_SchemaFormat):
 class Protobuf(_SchemaFormat):
     """Protobuf in the wire format of a schema registry. Needs `coterie[protobuf]`.
 
-    Messages are converted to and from the topic's type by the field names in the `.proto` file, with the
-    values of Protobuf's JSON mapping. An event that is another kind of message is invalid.
+    Messages are converted to and from the topic's type by the field names in the `.proto` file, with values
+    as in Protobuf's JSON mapping. An event of any other message type is invalid.
 
     Args:
         registry: a URL such as `https://user:password@registry:8081`.
-        message: the class that `protoc` has generated.
+        message: the message class that `protoc` has generated.
         subject: by default the name of the topic on its broker, followed by `-value`.
-        register: whether to register the file of `message`, and those that it imports. Otherwise published
-            events name the latest version that the subject has when the process first asks.
+        register: whether to register the `.proto` file of `message` and the files that it imports.
+            Otherwise, published events refer to the subject's latest version as of the process's first
+            lookup.
     """
 
     def __init__(
         self, registry: str, message: type[Any], *, subject: str = "", register: bool = False
     ) -> None:
         super().__init__(registry, subject)
-        self._json = _library("google.protobuf.json_format", "protobuf")
-        self._file = _library("google.protobuf.descriptor_pb2", "protobuf").FileDescriptorProto
+        self._json = _import_extra("google.protobuf.json_format", "protobuf")
+        self._file = _import_extra("google.protobuf.descriptor_pb2", "protobuf").FileDescriptorProto
         if not hasattr(message, "DESCRIPTOR"):
             raise InvalidConfiguration(f"Protobuf needs a class that protoc has generated, not {message!r}")
         self._message = message
@@ -150,7 +151,7 @@ class Protobuf(_SchemaFormat):
         self._register = register
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
-        """Return the id of the schema and the indexes of the message in it, followed by the message."""
+        """Return the schema id and the message indexes, followed by the serialized message."""
         prefix = self._writer()
         try:
             message = self._json.Parse(codec.encode_json(event), self._message())
@@ -159,7 +160,7 @@ class Protobuf(_SchemaFormat):
             raise InvalidArgument(f"the event does not match the message {self._name}: {error}") from error
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
-        """Return the event."""
+        """Decode an event from Protobuf, after checking that it has the expected message type."""
         path, body = split_prefix(value, headers)
         _, indexes = self._registry.cached(path, self._locate)
         if indexes == b"\0" and body.startswith(_FIRST_MESSAGE):
@@ -184,7 +185,7 @@ class Protobuf(_SchemaFormat):
         return prefix_of(found["id"]) + indexes
 
     def _register_file(self, file: Any, versions: str) -> dict[str, Any]:
-        """Register a `.proto` file after those that it imports. Return its `id` and `version`."""
+        """Register a `.proto` file after the files that it imports. Return its `id` and `version`."""
         references = [
             {
                 "name": name,
@@ -200,12 +201,13 @@ class Protobuf(_SchemaFormat):
         return self._registry.request(versions.removesuffix("/versions"), schema)
 
     def _locate(self, path: str) -> tuple[dict[str, Any], bytes]:
-        """Return a schema of the registry, and the encoded indexes of the message in it."""
+        """Fetch a schema from the registry. Return it with the encoded indexes of our message type."""
         found = self._registry.request(f"{path}?format=serialized")
         _check_kind(found, "PROTOBUF")
         try:
             file = self._file.FromString(b64decode(found["schema"], validate=True))
-        except ValueError:  # This registry only returns source text. Assume the order of our own file.
+        # This registry only returns source code. Assume the message order of our own file.
+        except ValueError:
             file = self._file.FromString(self._message.DESCRIPTOR.file.serialized_pb)
         for name, indexes in _messages(file.message_type, file.package, ()):
             if name == self._name:
@@ -222,7 +224,7 @@ def _messages(types: Any, scope: str, above: tuple[int, ...]) -> Iterator[tuple[
 
 
 def _zigzag(number: int) -> bytes:
-    """Return a number that is not negative as a signed varint."""
+    """Encode a non-negative integer as a zigzag varint."""
     rest, digits = 2 * number, []
     while rest > 0x7F:
         digits.append(rest & 0x7F | 0x80)
@@ -237,7 +239,7 @@ def _check_kind(found: Mapping[str, Any], expected: str) -> None:
 
 def _converted(codec: Codec[E], plain: object) -> E:
     try:
-        # Not strict, because Protobuf gives 64-bit numbers as text.
+        # Not strict, because Protobuf's JSON mapping represents 64-bit integers as strings.
         event: E = msgspec.convert(
             plain, decodable(codec.type), strict=False, str_keys=True, dec_hook=received_hook
         )
@@ -246,7 +248,7 @@ def _converted(codec: Codec[E], plain: object) -> E:
     return event
 
 
-def _library(module: str, extra: str) -> Any:
+def _import_extra(module: str, extra: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError as error:

@@ -1,4 +1,4 @@
-"""What a topic can do, and the subscriptions of the groups that handle its events."""
+"""The operations of a topic, and the subscriptions through which consumer groups handle its events."""
 
 from __future__ import annotations
 
@@ -80,38 +80,41 @@ E = TypeVar("E")
 E_co = TypeVar("E_co", covariant=True)
 
 GivenHeaders: TypeAlias = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
-"""Headers as a publisher gives them. In pairs, a name can be repeated."""
+"""Headers as a publisher passes them: a mapping, or a sequence of pairs in which names may repeat."""
 Gives: TypeAlias = Literal["value", "event", "batch", "stretch"]
-"""What a handler gets: a value, an `Event`, a list of values, or a `Stretch` of a partition."""
+"""The argument that a handler receives: a value, an `Event`, a list of values, or an `EventRange`."""
 
-_MAX_AT_ONCE = 1000
+_MAX_EVENTS = 1000
 _MAX_BYTES = 900_000
 _MAX_HEADER_BYTES = 32_000
 
 
 class EventWrite(NamedTuple):
-    """An event of about `size` bytes that has been checked, and that a commit is to publish."""
+    """A validated event of about `size` bytes, ready to be published by a commit."""
 
     size: int
     write: Callable[[], Awaitable[tuple[Put, Callable[[], None]]]]
-    """Returns the write that publishes the event, and the function to call when that is committed."""
+    """Returns the write that publishes the event, and a callback to run after the commit."""
 
 
 class BaseTopic(TopicDefinition[E], Destination):
-    """All of a `Topic` except for its constructor, which needs the block and so cannot be imported by it."""
+    """The implementation of `Topic`, without the constructor.
+
+    The constructor is separate because it imports `TopicBlock`, which imports this module.
+    """
 
     max_bytes: int = _MAX_BYTES
-    """The size limit of one event. A ledger lowers it."""
+    """The maximum size of one event. A ledger lowers it."""
     _declare: Callable[[Subscription[Any]], object]
     """Adds a subscription to the app."""
 
     @property
     def address(self) -> str:
-        """The name of the topic in the outbox of the program's own tables."""
+        """The name that identifies this topic in the outbox table of the application's SQL database."""
         return f"topic {self.name}"
 
     def make_internal(self) -> None:
-        """Turn an external topic into one of the app's own, for the simulator, which has no brokers."""
+        """Turn an external topic into an internal one. The simulator needs this, as it has no brokers."""
         if self.at:
             self.at = ""
             self.format: Format = MessagePack()
@@ -119,7 +122,7 @@ class BaseTopic(TopicDefinition[E], Destination):
 
     @functools.cached_property
     def dead_letters(self) -> Self:
-        """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
+        """The topic of events that failed every attempt. Their `headers` say which group failed, and why."""
         letters = copy.copy(self)
         TopicDefinition.__init__(
             letters,
@@ -141,16 +144,17 @@ class BaseTopic(TopicDefinition[E], Destination):
 
     @property
     def with_dead_letters(self) -> tuple[Self, Self]:
-        """The topic, and that of its dead letters."""
+        """This topic and its dead-letter topic."""
         return self, self.dead_letters
 
     def event(
         self, value: E, *, after_s: float = 0.0, key: str | bytes | None = None, headers: GivenHeaders = ()
     ) -> Staged:
-        """Return an event for `txn.add` or `db.add`, which publish it once, and only if they commit.
+        """Return an event to pass to `txn.add` or `db.add`.
 
-        Events with the same key keep the order in which they were added. The options are those of `publish`.
-        With `db.add`, `after_s` counts from the moment when a node takes the event out of the database.
+        The event is published exactly once if that transaction commits, and not at all otherwise. Events with
+        the same key keep the order in which they were added. The options are the same as for `publish`. With
+        `db.add`, `after_s` counts from the moment when a node takes the event out of the database.
         """
         return _StagedEvent(self, value, after_s, key, headers)
 
@@ -160,7 +164,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         return self.event(self.codec.decode(row.value), after_s=row.after_s, key=row.key, headers=row.headers)
 
     def staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> EventWrite:
-        """Check an event for a transaction or an actor, and return what makes its write."""
+        """Validate and authorize an event for a transaction or an actor, and return its pending write."""
         record, publisher = self._authorized(self.outgoing(event, key, headers)), self.binding().sender
         with producing("create", self.name) as span:
             record = with_context(span, record)
@@ -180,16 +184,16 @@ class BaseTopic(TopicDefinition[E], Destination):
         key: str | bytes | None = None,
         headers: GivenHeaders = (),
     ) -> None:
-        """Publish `event`. It is stored when this returns.
+        """Publish `event`, and return once it is stored.
 
         If an event with the same `id` was published within the last day, this does nothing. With `after_s`,
-        subscribers get it so many seconds later. If the outcome of an error is unknown, and you publish
-        again without an `id`, subscribers may get the event twice. In a handler, a workflow step or an
-        idempotent call, it is published once however often that code runs. Raises `Overloaded` if too many
-        events wait for the engine.
+        subscribers receive the event that many seconds later. If this raises an error whose outcome is
+        unknown and you publish again without an `id`, subscribers may receive the event twice. In a handler,
+        a workflow step or an idempotent call, the event is published once, however often that code runs.
+        Raises `Overloaded` if too many events are waiting for the engine.
 
-        `key` replaces the key that the topic would compute. `headers` are a mapping or pairs. In an external
-        topic, the event `None` is a tombstone.
+        `key` overrides the key that the topic would compute. `headers` is a mapping or a sequence of pairs.
+        In an external topic, the event `None` is a tombstone.
         """
         id_ = "" if id == "" else checked_id(id)
         try:
@@ -204,7 +208,10 @@ class BaseTopic(TopicDefinition[E], Destination):
             await publisher.sender.publish(with_context(span, outgoing), id_, after_s, known_as)
 
     async def publish_many(self, events: Iterable[E]) -> None:
-        """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
+        """Publish `events` as fast as the engine accepts them.
+
+        If this fails, some may have been published.
+        """
         await self.format.prepare()
         events, known = tee(events) if recording() else (events, iter(()))
         publisher, records = self.binding(), map(self.outgoing, events)
@@ -221,7 +228,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         return record
 
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
-        """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
+        """Encode an event as a Log record; raise `InvalidArgument` if it is not of the topic's type."""
         try:
             own: Mapping[str, str] = {}
             if self._native:
@@ -230,7 +237,8 @@ class BaseTopic(TopicDefinition[E], Destination):
                 value, own = b"", dict([TOMBSTONE])
             else:
                 value, own = self.format.encode(self.codec, checked)
-        except InvalidConfiguration:  # It is a `ValueError` too, but the event is not to blame.
+        # This is also a `ValueError`, but it does not mean that the event is invalid.
+        except InvalidConfiguration:
             raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
@@ -240,11 +248,14 @@ class BaseTopic(TopicDefinition[E], Destination):
         return Record(value, key, merged)
 
     def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
-        """Return the stored key of an event of `size` bytes; raise `InvalidArgument` if either is unfit."""
+        """Return the key under which an event of `size` bytes is stored.
+
+        Raises `InvalidArgument` if the key is invalid or the event is too large.
+        """
         if size > self.max_bytes:
             raise InvalidArgument(
                 f"an event of the topic {self.name!r} has {size} bytes; the limit is {self.max_bytes}",
-                hint="put what is large elsewhere, and publish where it is",
+                hint="store the large data elsewhere, and publish a reference to it",
             )
         if key is None:
             key = "" if self.key is None else self.key(event)
@@ -252,17 +263,17 @@ class BaseTopic(TopicDefinition[E], Destination):
             key = as_text(key)
         if type(key) is not str or len(key) > 200:
             raise InvalidArgument(
-                f"the key of an event must be text of up to 200 characters, not {key!r:.60}"
+                f"the key of an event must be a string of up to 200 characters, not {key!r:.60}"
             )
-        if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
+        if not key.isprintable():  # Check now, or the Log would reject all events in the same append.
             validate_key(key, _MAX_BYTES)
         return key
 
     async def read(self, *, start: Start = "latest") -> AsyncIterator[Event[E]]:
-        """Yield events as they are published, without a group: every reader gets all of them.
+        """Yield events as they are published, without a consumer group: every reader receives all events.
 
-        Events with the same key come in order. It logs a warning for events that it cannot decode or that
-        retention has deleted, and continues with the next.
+        Events with the same key arrive in order. Events that cannot be decoded, or that retention has
+        deleted, are skipped with a warning in the log.
         """
         self.binding().operations.authorize("subscribe", self.ruled_as)
         async with aclosing(self.binding().tail.events(checked_start(start, self))) as events:
@@ -277,18 +288,21 @@ class BaseTopic(TopicDefinition[E], Destination):
         concurrency: int = 64,
         **options: Unpack[SubscriptionOptions[E]],
     ) -> Subscribing[E]:
-        """Make a function, `async` or plain, the handler of `group`. Each group gets each event.
+        """Return a decorator that makes a function, `async` or plain, the handler of consumer group `group`.
 
-        The nodes share the partitions, and run up to `concurrency` handlers for each. Events with the same
-        key are handled in order. `ordered=False` drops that order, and lets nodes without a partition help.
+        Every group receives every event. The nodes share the partitions, and run up to `concurrency` handlers
+        per partition. Events with the same key are handled in order. `ordered=False` drops that guarantee,
+        and lets nodes that own no partition run handlers too.
 
-        A handler may run again for the same event, but what it writes to maps and publishes happens once.
-        If it takes a transaction as its second argument, these effects are also atomic.
+        A handler may run again for the same event, but its writes to maps and its publishes happen once. If
+        the handler takes a transaction as its second argument, these effects are also atomic.
 
-        A failing event is retried and then goes to the dead letters. Meanwhile only its key waits.
-        `Unavailable`, `Overloaded` and `DeadlineExceeded` are outages, and are retried without limit.
-        The options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s`, `handover_s` and `native`:
-        see `SubscriptionOptions`.
+        A failing event is retried, and finally becomes a dead letter. Meanwhile, only events with the same
+        key wait. `Unavailable`, `Overloaded` and `DeadlineExceeded` count as outages, and are retried without
+        limit.
+
+        The other options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s`, `handover_s` and
+        `native`: see `SubscriptionOptions`.
         """
         return self._subscribing("value", group=group, ordered=ordered, concurrency=concurrency, **options)
 
@@ -311,11 +325,12 @@ class BaseTopic(TopicDefinition[E], Destination):
         within_s: float = 0.05,
         **options: Unpack[SubscriptionOptions[E]],
     ) -> Subscribing[Sequence[E]]:
-        """Like `subscribe`, for a handler that gets up to `most` events of a partition at once.
+        """Like `subscribe`, for a handler that receives a batch of up to `most` events from one partition.
 
-        A batch waits up to `within_s` to fill. If it fails, the handler gets each event alone, so that only
-        the bad one goes to the dead letters. But once the handler has had an effect outside of a
-        transaction, the batch stays as it is: it is retried, given up and replayed as a whole.
+        A batch waits up to `within_s` seconds to fill. If the handler fails, it is called again with each
+        event alone, so that only the bad event becomes a dead letter. But once the handler has had an effect
+        outside a transaction, the batch is no longer split: it is retried, dead-lettered and replayed as a
+        whole.
         """
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 
@@ -329,7 +344,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         return cast("Subscribing[E]", subscribe)
 
     def binding(self) -> Publisher:
-        """Return what publishes on the node that the calling code runs on."""
+        """Return this topic's `Publisher` on the current node."""
         return bound(Publisher, self)
 
 
@@ -338,7 +353,10 @@ class Topics(dict[str, BaseTopic[Any]]):
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True):
-    """An event in the outbox of the program's own tables. The node that moves it applies the format."""
+    """An event in the outbox table of the application's SQL database.
+
+    The topic's format is applied later, by the node that moves the event out of the table.
+    """
 
     value: bytes
     after_s: float
@@ -350,7 +368,7 @@ _read_row = record_decoder(_Row, "an event in the outbox of a database")
 
 
 class _StagedEvent(msgspec.Struct, frozen=True):
-    """What `Topic.event` returns."""
+    """An event that is waiting to be added to a transaction, as returned by `Topic.event`."""
 
     topic: BaseTopic[Any]
     value: object
@@ -374,14 +392,15 @@ class _StagedEvent(msgspec.Struct, frozen=True):
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error
         key = topic.key_for(self.value, self.key, len(topic.payload_hook.encode(value)))
-        headers = _as_text(self.headers)
-        _merged({}, headers, is_external=topic.is_external)  # A row that a node refuses would block its key.
+        headers = _header_strings(self.headers)
+        # Validate the headers now: an outbox row that a node rejects would block all later rows of its key.
+        _merged({}, headers, is_external=topic.is_external)
         authorize("publish", topic.ruled_as, key)
         row = _Row(value, checked_delay(self.after_s), None if self.key is None else key, headers)
         return Serialized(topic, encode(row), key)
 
 
-def _as_text(given: GivenHeaders) -> list[tuple[str, str]]:
+def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:
     pairs = []
     for name, value in given.items() if isinstance(given, Mapping) else given:
         if type(name) is not str or not isinstance(value, str | bytes):
@@ -391,14 +410,14 @@ def _as_text(given: GivenHeaders) -> list[tuple[str, str]]:
 
 
 def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -> tuple[tuple[str, str], ...]:
-    """Return the headers of the format and those of the publisher, which take precedence.
+    """Merge the format's headers with the publisher's, which take precedence.
 
-    Other programs name an event by the header `id`. In Coterie's own topics only `publish(id=...)` does so,
-    since it sees to it that the id is new.
+    In an external topic, other programs identify an event by its `id` header. In Coterie's own topics, only
+    `publish(id=...)` sets an event's id, because only that checks that the id is new.
     """
     pairs = [
         (PROGRAMS_ID if name == ID and not is_external else escaped(name), text)
-        for name, text in _as_text(given)
+        for name, text in _header_strings(given)
     ]
     if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MAX_HEADER_BYTES:
         raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MAX_HEADER_BYTES}")
@@ -410,24 +429,32 @@ class SubscriptionOptions(TypedDict, Generic[E], total=False):
     """The options that `subscribe`, `subscribe_events` and `subscribe_many` have in common."""
 
     start: Start
-    """Where a new group begins; `"earliest"` by default. A group that exists continues where it was."""
+    """Where a new group starts reading; `"earliest"` by default. An existing group resumes where it was."""
     retry: Retry
-    """How often a failing event is tried, and the pauses between. Ten attempts by default."""
+    """How often a failing event is attempted, and the backoff between attempts. Ten attempts by default."""
     repeatable: bool
-    """Whether the handler is safe to run again from the top. Then it needs no journal, and never diverges."""
+    """Whether the handler is safe to run again from the top.
+
+    If so, it needs no journal and cannot diverge.
+    """
     dead_letter: BaseTopic[E] | bool
     """Where an event goes after its last attempt. `True`, the default, is the topic's own `dead_letters`.
-    With `False` it is never given up, and the later events of its key wait for it."""
+
+    With `False` the event is retried forever, and later events with the same key wait for it.
+    """
     timeout_s: float
-    """A handler that takes longer is cancelled, which is a failed attempt. 300 by default; may be `inf`."""
+    """The handler's timeout. Exceeding it cancels and fails the attempt. 300 by default; may be `inf`."""
     handover_s: float
-    """How long a running handler may take when its partition moves to another node. 1 by default."""
+    """How long a running handler may continue when its partition moves to another node. 1 by default."""
     native: bool
-    """Whether to join Kafka's own consumer group of this name, and share the events with other programs."""
+    """Whether to join Kafka's own consumer group of this name, sharing the events with other programs."""
 
 
 class Subscribing(Protocol[E_co]):
-    """Makes a handler a subscriber. With a `txn`, what it writes and publishes is one commit."""
+    """The decorator that `subscribe` returns.
+
+    If the handler takes a transaction, its writes and publishes are committed together.
+    """
 
     @overload
     def __call__(self, handler: Callable[[E_co], Awaitable[None] | None], /) -> Subscription[Any]: ...
@@ -436,7 +463,7 @@ class Subscribing(Protocol[E_co]):
 
 
 class Subscription(Synchronous, Generic[E]):
-    """The handler of a group for a topic."""
+    """A consumer group's subscription to a topic: the handler and its options."""
 
     def __init__(
         self,
@@ -465,18 +492,18 @@ class Subscription(Synchronous, Generic[E]):
         self.topic: BaseTopic[E] = topic
         self.group: str = checked_name("a group", group)
         self.name: str = f"{group}/{topic.name}"
-        """The group and the topic: what plans and cursors call it."""
+        """`group/topic`, which identifies the subscription in partition plans and cursors."""
         of = f"of the subscription {self.name}"
-        Range(1, _MAX_AT_ONCE, unit="events at once").whole(f"concurrency {of}", concurrency)
+        Range(1, _MAX_EVENTS, unit="events at once").whole(f"concurrency {of}", concurrency)
         self.start: Start = checked_start(start, topic)
         self.gives: Gives = gives
         self.decodes: bool = decodes
-        """Whether a `Stretch` has values."""
+        """Whether the `EventRange` that the handler receives includes decoded values."""
         self.batches: bool = gives in {"batch", "stretch"}
         self.ordered: bool = ordered
         self.order: Order = "partition" if gives == "stretch" else "key" if ordered else "none"
         self.delegates: bool = not ordered
-        """Whether nodes without a partition help the owners."""
+        """Whether partition owners may delegate handler calls to nodes that own no partition."""
         self.concurrency: int = 1 if self.batches else concurrency
         self.repeatable: bool = repeatable
         self.dead_letter: BaseTopic[E] | None = _dead_letter_topic(topic, dead_letter)
@@ -484,11 +511,11 @@ class Subscription(Synchronous, Generic[E]):
         self.timeout_s: float = Range(above=0, most=math.inf).number(f"timeout_s {of}", timeout_s)
         self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
         self.native: bool = native
-        self.most: int = Range(1, _MAX_AT_ONCE, unit="events").whole(f"most {of}", most)
+        self.most: int = Range(1, _MAX_EVENTS, unit="events").whole(f"most {of}", most)
         self.within_s: float = Range(0, 60).number(f"within_s {of}", within_s)
         self.handler: Callable[..., Awaitable[None]] = handler
         self.transaction: Transactional[[Any], None] | None = None
-        """The handler as a transaction, if it takes one."""
+        """The handler wrapped as a transaction, or None if it does not take one."""
         if _takes_transaction(handler):
 
             async def handle(txn: Transaction, event: Any) -> None:
@@ -503,18 +530,18 @@ class Subscription(Synchronous, Generic[E]):
         def sync(self) -> forms.BlockingSubscription[E]: ...
 
     def make_internal(self) -> None:
-        """Do without the broker's own consumer group, for the simulator, which has no brokers."""
+        """Stop using the broker's own consumer group. The simulator needs this, as it has no brokers."""
         self.native = False
 
     def __repr__(self) -> str:
         return f"<subscription {self.name}>"
 
     async def __call__(self, event: E | Sequence[E]) -> None:
-        """Call the handler, for tests: with a transaction, if it takes one."""
+        """Call the handler directly, in a transaction if it takes one. This is meant for tests."""
         await (self.handler if self.transaction is None else self.transaction)(event)
 
     async def lag(self) -> int:
-        """Return how many events the group has yet to handle, about."""
+        """Return the approximate number of events that the group has not handled yet."""
         return await self.topic.binding().lag(self.name, self.start)
 
 
@@ -526,14 +553,17 @@ def _retry_policy(retry: object, *, gives_up: bool) -> RetryPolicy:
 
 
 def _takes_transaction(handler: Callable[..., object]) -> bool:
-    """Return whether a handler's second parameter is for a transaction. Others must have defaults."""
+    """Return whether a handler's second parameter is a transaction.
+
+    Raises `InvalidConfiguration` if any further parameter has no default.
+    """
     signature = signature_of(handler)
     parameters = signature.parameters.values()
     second = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:2]
     takes = any(each.default is each.empty or "Transaction" in str(each.annotation) for each in second)
     try:
         signature.bind(*range(1 + takes))
-    except TypeError as error:  # Otherwise every event would go to the dead letters.
+    except TypeError as error:  # Fail now, or every event would become a dead letter.
         raise InvalidConfiguration(
             f"a handler takes an event and perhaps a transaction, but {handler!r} is {error}"
         ) from None

@@ -1,4 +1,4 @@
-"""What a node does for ledgers."""
+"""The block that runs ledgers on a node, and its settings."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ __all__ = ["LedgerBlock", "LedgerSettings"]
 _CHECKS = DoctorChecks({
     "ledger_alarm": DoctorCheck(
         "critical", "security", "coterie ledger verify TARGET {0}",
-        "Events are still appended, but none gets a receipt. Bring back the right data, or go on under a new "
+        "Events are still appended, but none gets a receipt. Restore the right data, or continue under a new "
         "origin: docs/ledger.md says how.",
     ),
     "ledger_unsealed": DoctorCheck(
@@ -43,7 +43,7 @@ _CHECKS = DoctorChecks({
 
 @dataclass(frozen=True, kw_only=True)
 class LedgerSettings(Settings):
-    """The table `[ledger]` of coterie.toml."""
+    """The settings in the `[ledger]` table of coterie.toml."""
 
     table = "ledger"
 
@@ -52,9 +52,10 @@ class LedgerSettings(Settings):
 
 
 class LedgerBlock(Extension):
-    """Seals and serves the ledgers of an app.
+    """The extension that seals an app's ledgers (signs their checkpoints) and serves them over HTTP.
 
-    A node refuses to start with a key or a policy that could never seal, or a topic with several partitions.
+    A node refuses to start if a ledger's key or policy could never produce a valid checkpoint, or if its
+    topic has more than one partition.
     """
 
     name = "ledgers"

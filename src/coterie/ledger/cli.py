@@ -1,4 +1,4 @@
-"""`coterie ledger`: makes keys, shows ledgers, and writes and checks proofs."""
+"""The `coterie ledger` commands, which generate keys, show ledgers, and write and check proofs."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def key(terminal: Terminal, origin: str, file: File) -> None:
 
 @command("ledger show")
 def show(program: CliProgram, name: str = "") -> None:
-    """Show how far each ledger is. With a NAME, print its latest checkpoint, to be kept somewhere else.
+    """Show the status of each ledger. With NAME, print its latest checkpoint, for you to store elsewhere.
 
     Examples:
         coterie ledger show shop:app
@@ -74,28 +74,30 @@ def prove(program: CliProgram, name: str, id_: str, file: File, *, position: boo
     """Write the event ID of the ledger NAME to FILE, and its proof to FILE.tlog-proof.
 
     Options:
-        --position: ID is the position of the event.
+        --position: Treat ID as the event's position in the ledger.
 
     Examples:
         coterie ledger prove shop:app sales sale-17 sale-17.json
     """
     if position and not id_.isdecimal():
-        raise InvalidArgument(f"{id_!r} is no position")
+        raise InvalidArgument(f"{id_!r} is not a position")
     ledger = _named(program, name)
     receipt = program.run(lambda _: ledger.prove(int(id_) if position else id_))
     write_private(file, receipt.data)
-    write_private(proof := _proof_of(file), receipt.proof.encode())
+    write_private(proof := _proof_path(file), receipt.proof.encode())
     program.report(f"Wrote {file} and {proof}.", data=str(file), proof=str(proof))
 
 
 @command("ledger check", (as_json,))
 def check(terminal: Terminal, file: File, policy: File) -> None:
-    """Check FILE and FILE.tlog-proof against a POLICY. Needs no program and no engine. Exits with 1 if false.
+    """Check the event in FILE and its proof in FILE.tlog-proof against a POLICY.
+
+    This needs neither the application nor an engine. Exits with 1 if the proof is invalid.
 
     Examples:
         coterie ledger check sale-17.json sales.policy
     """
-    position, id_, checkpoint = verify_receipt(Receipt(_read(file), _text(_proof_of(file))), _text(policy))
+    position, id_, checkpoint = verify_receipt(Receipt(_read(file), _text(_proof_path(file))), _text(policy))
     text = f"{file} is entry {position} of {checkpoint.origin}" + (f", with the id {id_!r}." if id_ else ".")
     terminal.report(text, position=position, id=id_, origin=checkpoint.origin, size=checkpoint.size)
 
@@ -104,10 +106,10 @@ def check(terminal: Terminal, file: File, policy: File) -> None:
 def verify(
     program: CliProgram, name: str, *, files: Annotated[tuple[str, ...], Cli("--checkpoint")] = ()
 ) -> None:
-    """Read all of the ledger NAME, and check each hash. Exits with 1 at the first entry that was changed.
+    """Read the whole ledger NAME and check every hash. Exits with 1 at the first entry that was changed.
 
     Options:
-        --checkpoint FILE: A checkpoint that was kept elsewhere. Repeatable.
+        --checkpoint FILE: Also check against a checkpoint that was stored elsewhere. Repeatable.
 
     Examples:
         coterie ledger verify shop:app sales --checkpoint monday.checkpoint
@@ -127,7 +129,7 @@ def _state(status: LedgerStatus) -> str:
     return "waits for witnesses" if status.waits_since else "ok"
 
 
-def _proof_of(file: Path) -> Path:
+def _proof_path(file: Path) -> Path:
     return Path(f"{file}.tlog-proof")
 
 

@@ -1,4 +1,4 @@
-"""`Ledger`: the constructor with which a program declares one."""
+"""The constructor with which an application declares a ledger."""
 
 from __future__ import annotations
 
@@ -25,23 +25,26 @@ __all__ = ["Ledger"]
 E = TypeVar("E")
 
 _MAX_NAME = 56
-"""The names of its schedule and its leader contain it."""
+"""The maximum length of a ledger's name, which is part of the names of its schedule and its leader."""
 
 
 class Ledger(BaseLedger[E], Synchronous):
-    """Keeps the events of `topic` for ever, in a Merkle tree by which others can check them.
+    """Stores the events of `topic` permanently, in a Merkle tree that lets other parties verify them.
 
-    To append, publish to the topic. It must have one partition, and its events may have 240,000 bytes.
-    `origin` names the ledger in its checkpoints, such as `shop.example/sales`. The key that signs them (see
-    `coterie ledger key`) is in the file `key_file` or in the environment variable `key_env`, and is read when
-    first needed. `policy` is the file that names the witnesses who cosign them; without it, `verify` needs
-    the key. `id` returns the id of an event; by default that is the one given to `publish`. Every `verify_s`
-    seconds a node reads and checks everything.
+    To append an event, publish it to the topic. The topic must have one partition, and its events are limited
+    to 240,000 bytes.
 
-    `allow` says who may fetch checkpoints and tiles, if `[ledger] ledgers` serves them. Whoever may
-    subscribe to the topic may read the events. Erasing also needs `erase`, or else the right to publish.
+    `origin` identifies the ledger in its checkpoints, such as `shop.example/sales`. The key that signs the
+    checkpoints (see `coterie ledger key`) is in the file `key_file` or the environment variable `key_env`,
+    and is read on first use. `policy` is the file that names the witnesses who cosign the checkpoints;
+    without a policy, `verify` needs the key. `id` is a function that returns an event's id; by default, the
+    id is the one passed to `publish`. Every `verify_s` seconds, a node reads and verifies the whole ledger.
 
-    It needs the extra `security`, and an engine whose writes outlive a power loss.
+    `allow` says who may fetch checkpoints and tiles, if the setting `[ledger] ledgers` serves them. Anyone
+    who may subscribe to the topic may read the events. Erasing additionally requires the permission given as
+    `erase`, which defaults to the permission to publish.
+
+    A ledger needs `coterie[security]`, and an engine whose writes survive a power loss.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A ledger proves to others that the events of a topic were not rewritten."""
+"""The operations of a ledger, which proves to other parties that a topic's events were not rewritten."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _MAX_REASON_CHARACTERS = 1000
 
 
 class LedgerEntry(msgspec.Struct, Generic[E], frozen=True):
-    """An event of a ledger. If it was erased, its `id` is empty and its `value` None."""
+    """An event in a ledger. If the event was erased, `id` is empty and `value` is None."""
 
     position: int
     id: str
@@ -40,23 +40,26 @@ class LedgerEntry(msgspec.Struct, Generic[E], frozen=True):
 
 
 class LedgerStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a ledger is."""
+    """The size of a ledger, and the state of its sealing."""
 
     name: str
     origin: str
     size: int
-    """How many entries it has, with those that record erasures."""
+    """The number of entries, including the entries that record erasures."""
     sealed: int
-    """How many of them its latest checkpoint has."""
+    """The number of entries that the latest published checkpoint covers."""
     waits_since: float | None
-    """When the checkpoint was signed that waits for witnesses, in seconds since 1970."""
+    """The signing time of the checkpoint that is waiting for witnesses, if any, in seconds since 1970."""
     alarm: str
-    """Why it is no longer sealed. Otherwise empty."""
+    """The reason why sealing has stopped, or an empty string."""
     checkpoint: str
 
 
 class BaseLedger(Generic[E]):
-    """All of a `Ledger` except for its constructor, which needs the block and so cannot be imported by it."""
+    """The implementation of `Ledger`, without the constructor.
+
+    The constructor is separate because it imports `LedgerBlock`, which imports this module.
+    """
 
     def __init__(
         self,
@@ -80,12 +83,13 @@ class BaseLedger(Generic[E]):
     async def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:  # noqa: A002
         """Return the receipt for the first event with an id, or for the event at a position.
 
-        It waits up to `wait_s` for a checkpoint that has the event. Raises `NotFound` if there is no such
-        event or it was erased, `Unavailable` if it is not sealed in time, and `CorruptData` after an alarm.
+        Waits up to `wait_s` seconds for a checkpoint that covers the event. Raises `NotFound` if the event
+        does not exist or was erased, `Unavailable` if it is not sealed in time, and `CorruptData` if the
+        ledger has raised an alarm.
         """
         if type(id) not in {str, int} or id == "" or (isinstance(id, int) and not 0 <= id < 10**16):
             raise InvalidArgument(f"prove takes the id of an event or its position, not {id!r:.60}")
-        id = self._checked(id)  # noqa: A001
+        id = self._checked_id(id)  # noqa: A001
         position, checkpoint = await self._wait_sealed(id, Range(0, DAY_S).number("wait_s", wait_s))
         if (record := await self.storage.record_at(position)) is None or record.id is None:
             raise NotFound(f"entry {position} of {self!r} was erased, or records an erasure")
@@ -97,12 +101,12 @@ class BaseLedger(Generic[E]):
         return Receipt(record.data, str(proof))
 
     async def checkpoint(self) -> Checkpoint | None:
-        """Return the latest checkpoint that the witnesses have cosigned; None before the first."""
+        """Return the latest checkpoint that the witnesses have cosigned, or None if there is none yet."""
         published = (await self.storage.seal(self.origin)).published
         return Checkpoint.parse(published) if published else None
 
     async def status(self) -> LedgerStatus:
-        """Return how far it is, and whether it has raised an alarm."""
+        """Return the ledger's size, how much of it is sealed, and whether it has raised an alarm."""
         seal = await self.storage.seal(self.origin)
         return LedgerStatus(
             name=self.name,
@@ -115,9 +119,10 @@ class BaseLedger(Generic[E]):
         )
 
     async def entries(self, start: int = 0) -> AsyncIterator[LedgerEntry[E]]:
-        """Yield the events from the position `start` on, also those that are not sealed yet.
+        """Yield the events from position `start` onwards, including events that are not sealed yet.
 
-        This checks no hashes. Raises `InvalidArgument` at an event that does not fit the topic's type.
+        This does not check any hashes. Raises `InvalidArgument` at an event that does not match the topic's
+        type.
         """
         Range(0, 10**16).whole("start", start)
         async for position, record in self.storage.records(start, (await self.storage.head()).size):
@@ -128,10 +133,11 @@ class BaseLedger(Generic[E]):
                 yield LedgerEntry(position, record.id, value)
 
     async def erase(self, id: str | int, *, reason: str) -> None:  # noqa: A002
-        """Delete the data of all events with an id, or of the one at a position. The tree stays valid.
+        """Delete the data of all events with an id, or of the event at a position. The tree stays valid.
 
-        For each, an entry with its position and the `reason` is appended, which cannot be erased. The topic
-        keeps the event until its retention ends. Raises `NotFound` if the ledger does not have it yet.
+        Each erasure appends an entry with the event's position and the `reason`; that entry cannot be erased.
+        The topic still holds the event until its retention expires. Raises `NotFound` if the event has not
+        reached the ledger yet.
         """
         if (
             type(reason) is not str
@@ -141,7 +147,7 @@ class BaseLedger(Generic[E]):
             raise InvalidArgument(
                 f"the reason of an erasure is one line of up to {_MAX_REASON_CHARACTERS:,} characters"
             )
-        if isinstance(id := self._checked(id), str):  # noqa: A001
+        if isinstance(id := self._checked_id(id), str):  # noqa: A001
             positions = [each.value async for each in self.storage.ids.scan(id_key(id))]
         else:
             positions = [id] if type(id) is int and 0 <= id < (await self.storage.head()).size else []
@@ -153,10 +159,11 @@ class BaseLedger(Generic[E]):
             await _erase(self.name, position, id if isinstance(id, str) else None, reason)
 
     async def verify(self, *kept: Checkpoint | str) -> int:
-        """Read everything, compute the tree again, and return how many entries were checked.
+        """Read the whole ledger, recompute its tree, and return the number of entries that were checked.
 
-        Raises `CorruptData`, which names the first entry that was changed or removed. Whoever has the key
-        can compute a new tree: only witnesses reveal that, or checkpoints that were `kept` elsewhere.
+        Raises `CorruptData`, which names the first entry that was changed or removed. Anyone who has the
+        private key can compute and sign a new tree. Only witnesses can reveal that, or checkpoints that were
+        stored elsewhere and are passed as `kept`.
         """
         storage, policy = self.storage, self.policy()
         seal = await storage.seal(self.origin)
@@ -168,7 +175,7 @@ class BaseLedger(Generic[E]):
         size, gone = (await storage.head()).size, set[int]()
         roots = [(each.size, each.root) for each in checkpoints]
         await storage.tree.verify(0, self._leaves(0, size, gone), roots)
-        if gone:  # They may have been erased meanwhile.
+        if gone:  # The missing records may have been erased while the verification was running.
             earlier = set(gone)
             await storage.tree.verify(size, self._leaves(size, (await storage.head()).size, gone), ())
             gone &= earlier
@@ -181,7 +188,10 @@ class BaseLedger(Generic[E]):
         return size
 
     async def tile(self, level: int | None, number: int, width: int) -> bytes | None:
-        """Return the start of a tile, or with no `level` its entries; None if no checkpoint has it yet."""
+        """Return the first `width` hashes of a tile, or its entries if `level` is None.
+
+        Returns None if no checkpoint covers them yet.
+        """
         checkpoint, tile = await self.checkpoint(), Tile(level or 0, number)
         if checkpoint is None or tile.width_in(checkpoint.size) < width:
             return None
@@ -192,7 +202,7 @@ class BaseLedger(Generic[E]):
         return await self.storage.tree.tile(tile, (number * WIDTH + width) * WIDTH**level)
 
     def signer(self) -> Signer:
-        """Return its private key. Raises `InvalidConfiguration` if it is missing or invalid."""
+        """Return the ledger's private key. Raises `InvalidConfiguration` if the key is missing or invalid."""
         line = self._key()[0]
         try:
             signer = Signer.parse(line)
@@ -205,7 +215,7 @@ class BaseLedger(Generic[E]):
         return signer
 
     def policy(self) -> Policy:
-        """Read its policy. Without a file, that has only its own key."""
+        """Read the ledger's policy. Without a policy file, the policy has only the ledger's own key."""
         if not self._policy:
             return Policy(f"log {self.signer().verifier}\nquorum none")
         try:
@@ -216,7 +226,7 @@ class BaseLedger(Generic[E]):
                 f"the policy of {self!r} cannot be read: {problem}", hint="policy= names a file"
             ) from None
 
-    def _checked(self, id_: str | int) -> str | int:
+    def _checked_id(self, id_: str | int) -> str | int:
         if isinstance(id_, str) and id_.encode(errors="replace").decode() != id_:
             raise InvalidArgument(f"the id {id_!a:.60} is not valid Unicode")
         return id_
@@ -249,13 +259,16 @@ class BaseLedger(Generic[E]):
         )
 
     async def _leaves(self, start: int, end: int, gone: set[int]) -> AsyncIterator[bytes]:
-        """Yield the leaves of entries that fit their records. Keep those without an erasure in `gone`."""
+        """Yield the leaf hash of each entry, after checking that the entry matches its record.
+
+        `gone` collects the positions of missing records for which no erasure has been found.
+        """
         storage, entries, checked = self.storage, list[bytes](), list[LedgerRecord]()
         async for position, record in storage.records(start, end):
             number, at = divmod(position, WIDTH)
             if at == 0 or not entries:
                 entries = await storage.entries(number, Tile(0, number).width_in(end))
-                await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
+                await asyncio.sleep(0)  # Reads from an embedded engine never yield to other tasks.
             if record is None:
                 gone.add(position)
             elif entry_of(record.extra, record.data) != entries[at]:

@@ -1,7 +1,7 @@
-"""Signed checkpoints, and their keys.
+"""Signed checkpoints, and the keys that sign and verify them.
 
 Sources: `signed-note`, `tlog-checkpoint` and `tlog-cosignature` at c2sp.org. Python's own parsers accept far
-more than these formats do, so each text is matched as a whole first.
+more than these formats allow, so each string is first matched in full against a regular expression.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 SIGNATURE, COSIGNATURE = b"\1", b"\4"
-"""The kinds of Ed25519 keys: of a ledger, and of a witness."""
+"""The type bytes of Ed25519 keys: a ledger's key and a witness's key."""
 
 _NAME = r"[^\s+\0-\x1f\ud800-\udfff]+"
 _LINE = r"[^\0-\x1f\ud800-\udfff]+\n"
@@ -41,7 +41,7 @@ _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{
 _PRIVATE = "PRIVATE+KEY+"
 _ID_BYTES, _KEY_BYTES, _TIME_BYTES = 4, 32, 8
 _MAX_BODY_BYTES = 1_000_000
-"""As in torchwood."""
+"""The maximum size of a checkpoint's body, the same as in the Go library torchwood."""
 
 
 def as_base64(data: bytes) -> str:
@@ -49,12 +49,12 @@ def as_base64(data: bytes) -> str:
 
 
 def from_base64(text: str) -> bytes | None:
-    """Return None unless Go would decode the text. It ignores carriage returns."""
+    """Decode Base64, or return None if Go's decoder would reject it. Like Go, ignore carriage returns."""
     return b64decode(text) if _BASE64.fullmatch(text := text.replace("\r", "")) else None
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """The size and the root of a ledger at one time. `text` is the whole, with its signatures."""
+    """The size and root hash of a ledger at one moment. `text` is the full checkpoint with its signatures."""
 
     origin: str
     size: int
@@ -63,7 +63,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> Checkpoint:
-        """Read a checkpoint without checking who has signed it. Raises `CorruptData` if it is malformed."""
+        """Parse a checkpoint without verifying its signatures. Raises `CorruptData` if it is malformed."""
         found = _NOTE.fullmatch(text)
         if (
             not found
@@ -78,11 +78,14 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     @property
     def body(self) -> str:
-        """What the signatures are of."""
+        """The part of the checkpoint that the signatures cover."""
         return self.text[: self.text.rindex("\n\n") + 1]
 
     def signers(self, keys: Collection[Verifier]) -> dict[Verifier, str]:
-        """Return the line of each of `keys` that has signed. Raises `CorruptData` for a wrong one."""
+        """Return the signature line of each key in `keys` that has signed the checkpoint.
+
+        Raises `CorruptData` if a signature is malformed, or if a signature by one of `keys` is invalid.
+        """
         known, body = {(each.name, each.id): each for each in keys}, self.body
         signed: dict[Verifier, str] = {}
         for line in self.text[len(body) + 1 : -1].split("\n"):
@@ -98,7 +101,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class Verifier(NamedTuple):
-    """A public key. As text, it is `NAME+ID+KEY`."""
+    """A public key. Its string form is `NAME+ID+KEY`."""
 
     name: str
     kind: bytes
@@ -106,7 +109,7 @@ class Verifier(NamedTuple):
 
     @classmethod
     def parse(cls, text: str, kind: bytes) -> Verifier:
-        name, id_, material = _parts(text)
+        name, id_, material = _split_key(text)
         key = cls(name, kind, material[1:])
         if material[:1] != kind or key.id.hex() != id_:
             whose = "a ledger" if kind == SIGNATURE else "a witness that makes cosignatures"
@@ -123,7 +126,7 @@ class Verifier(NamedTuple):
         return sha256(f"{self.name}\n".encode() + self.kind + self.public).digest()[:_ID_BYTES]
 
     def accepts(self, body: str, signature: bytes) -> bool:
-        _check_extra()
+        _require_cryptography()
         from cryptography.exceptions import InvalidSignature
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
@@ -140,10 +143,10 @@ class Verifier(NamedTuple):
 
 
 class Signer:
-    """The private key of the ledger `origin`, from 32 random bytes."""
+    """The private key of the ledger `origin`, derived from a seed of 32 random bytes."""
 
     def __init__(self, origin: str, seed: bytes) -> None:
-        _check_extra()
+        _require_cryptography()
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
@@ -151,14 +154,14 @@ class Signer:
 
     @classmethod
     def parse(cls, text: str) -> Signer:
-        """Read what `reveal` returns. The error does not quote it."""
-        origin, id_, material = _parts(text.removeprefix(_PRIVATE))
+        """Parse a private key in the format of `reveal`. Error messages never quote the key."""
+        origin, id_, material = _split_key(text.removeprefix(_PRIVATE))
         if material[:1] != SIGNATURE or (signer := cls(origin, material[1:])).verifier.id.hex() != id_:
             raise InvalidConfiguration("it is no private key of a ledger", hint="see `coterie ledger key`")
         return signer
 
     def reveal(self) -> str:
-        """Return it in the format of Go's package `sumdb/note`."""
+        """Return the private key in the format of Go's package `sumdb/note`."""
         public, material = self.verifier, as_base64(SIGNATURE + self._key.private_bytes_raw())
         return f"{_PRIVATE}{public.name}+{public.id.hex()}+{material}"
 
@@ -179,15 +182,18 @@ def checked_origin(origin: str) -> str:
     return origin
 
 
-def _parts(key: str) -> tuple[str, str, bytes]:
-    """Return the name, the id, and the kind with the bytes of a key. All are empty if it is malformed."""
+def _split_key(key: str) -> tuple[str, str, bytes]:
+    """Split a key into its name, its id, and its type byte plus key bytes.
+
+    All are empty if it is malformed.
+    """
     found = re.fullmatch(rf"({_NAME})\+([0-9a-fA-F]{{8}})\+(.+)", key)
     if not found or len(material := from_base64(found[3]) or b"") != 1 + _KEY_BYTES:
         return "", "", b""
     return found[1], found[2].lower(), material
 
 
-def _check_extra() -> None:
+def _require_cryptography() -> None:
     if find_spec("cryptography") is None:
         raise InvalidConfiguration(
             "a ledger needs the package cryptography", hint="pip install 'coterie[security]'"

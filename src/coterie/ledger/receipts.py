@@ -1,7 +1,8 @@
-"""Receipts, which prove without a node that an event is in a ledger. Source: c2sp.org/tlog-proof.
+"""Receipts, which prove offline that an event is in a ledger. Source: c2sp.org/tlog-proof.
 
-An entry of the tree is `SHA-256(SHA-256(extra) + data)`, where `extra` is 16 random bytes and a label:
-`event ` with the id, or `erasure`. So the tree reveals nothing, and stays valid when a record is deleted.
+An entry of the tree is `SHA-256(SHA-256(extra) + data)`, where `extra` is a salt of 16 random bytes followed
+by a label: either `event ` and the id, or `erasure`. The tree therefore reveals nothing about the events, and
+stays valid when a record is deleted.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ _PROOF = re.compile(
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """An event as it was published, in the format of its topic, and the text that proves it."""
+    """An event as it was published, in its topic's format, and the proof that it is in the ledger."""
 
     data: bytes
     proof: str
 
 
 class Proven(NamedTuple):
-    """Where the event of a receipt stands. `id` is empty if it has none."""
+    """The position and id of a verified event, and the checkpoint that covers it. `id` may be empty."""
 
     position: int
     id: str
@@ -45,6 +46,8 @@ class Proven(NamedTuple):
 
 
 class Proof(NamedTuple):
+    """An inclusion proof: the hashes that lead from one entry to the root of a checkpoint."""
+
     extra: bytes
     position: int
     hashes: Iterable[bytes]
@@ -64,20 +67,23 @@ class Proof(NamedTuple):
         return _HEAD + "\n".join([*lines, "", self.checkpoint])
 
     def leads_to(self, checkpoint: Checkpoint, entry: bytes) -> bool:
-        """Return whether it shows that the tree of a checkpoint has `entry`."""
+        """Return whether this proof shows that the tree of `checkpoint` contains `entry`."""
         return root_from(leaf_of(entry), self.position, checkpoint.size, self.hashes) == checkpoint.root
 
 
 def entry_of(extra: bytes, data: bytes) -> bytes:
-    """Return what the tree holds of a record. No bytes can move between the two parts unnoticed."""
+    """Return the tree entry for a record.
+
+    `extra` is hashed separately, so that bytes cannot be moved between `extra` and `data` undetected.
+    """
     return sha256(sha256(extra).digest() + data).digest()
 
 
 def verify_receipt(receipt: Receipt, policy: str) -> Proven:
-    """Check that the ledger and a quorum of its witnesses vouch for `receipt.data`. This needs no node.
+    """Verify that the ledger and a quorum of its witnesses vouch for `receipt.data`. This needs no node.
 
-    `policy` is the text of a policy file. Raises `CorruptData` if the receipt proves nothing, and
-    `InvalidConfiguration` if the policy cannot be read.
+    `policy` is the content of a policy file. Raises `CorruptData` if the receipt is invalid, and
+    `InvalidConfiguration` if the policy cannot be parsed.
     """
     trusted, proof = Policy(policy), Proof.parse(receipt.proof)
     checkpoint, label = trusted.verify(proof.checkpoint), proof.extra[SALT_BYTES:]

@@ -17,10 +17,11 @@ def key_of(tile: Tile) -> str:
 
 
 class Tree:
-    """Reads tiles through `read`. Its owner keeps the size, and commits it together with what `RightEdge` appends.
+    """A Merkle tree whose tiles are loaded through `read`.
 
-    Since tiles only grow, those that are read after a size contain the tree of that size. All methods raise
-    `CorruptData` if they do not. `name` and `hint` are for messages.
+    The tree's owner stores the size, and commits it together with the data that `RightEdge` appends. Tiles
+    only grow, so tiles that are read after a size was read contain the tree of that size. All methods raise
+    `CorruptData` if they do not. `name` and `hint` are used in error messages.
     """
 
     def __init__(self, name: str, read: Callable[[str], Awaitable[bytes | None]], *, hint: str = "") -> None:

@@ -1,4 +1,7 @@
-"""The nodes' copies of eventual and causal maps. This query needs no engine, so it works in a partition."""
+"""The admin query that reports on the nodes' replicas of eventual and causal maps.
+
+The query needs no engine, so it also works during a network partition.
+"""
 
 from __future__ import annotations
 
@@ -18,25 +21,28 @@ from .merged.messenger import Counters
 __all__ = ["MapHealth", "Replication", "replication"]
 
 _IN_FLIGHT_S = 2.0
-"""Changes younger than this are on their way, and nothing to report."""
+"""Undelivered changes younger than this are considered in flight, and are not reported as a problem."""
 
 
 class MapCopy(msgspec.Struct, frozen=True):
-    """One node's copy of a map. Causal maps are replicated together, and share all figures but `keys`."""
+    """One node's replica of a map. Causal maps are replicated together, and share all figures but `keys`."""
 
     node: str
     keys: int | None
-    """None until it has counted them."""
+    """The number of keys, or None until the node has counted them."""
     behind: int
-    """How many records of the Log another node has read, and this one has not."""
+    """The number of Log records that another node has read and this node has not."""
     undelivered: int
-    """How many changes it has that the engine lacks."""
+    """The number of changes that this node has and the engine lacks."""
     waiting_s: float
-    """For how long it has not been able to deliver any."""
+    """How long this node has been unable to deliver any change to the engine."""
 
 
 class MapHealth(MapSummary, frozen=True, kw_only=True):
-    """A map with the copies that answer; a strong one has none. The figures are the greatest of a copy."""
+    """A map and the replicas that responded. A strong map has no replicas.
+
+    Each figure is the maximum over the replicas.
+    """
 
     copies: list[MapCopy] = msgspec.field(default_factory=list)
     keys: int | None = None
@@ -47,20 +53,20 @@ class MapHealth(MapSummary, frozen=True, kw_only=True):
 
 
 class ReplicaNode(msgspec.Struct, frozen=True):
-    """A node that keeps copies. One that is `cut off` from the engine works alone, and gossips."""
+    """A node that holds replicas. A node that is `cut off` from the engine keeps working, and uses gossip."""
 
     name: str
     state: Literal["up", "cut off", "unreachable"]
     problem: str = ""
-    """Why it cannot read or deliver changes."""
+    """Why the node cannot read changes from the engine or deliver changes to it."""
     refusal: str = ""
-    """Why it does not accept changes."""
+    """Why the node does not accept changes."""
     disk_bytes: int | None = None
     counters: Counters | None = None
 
 
 class Replication(msgspec.Struct, frozen=True):
-    """All maps and the nodes that copy them. The two sentences sum them up."""
+    """All maps and the nodes that replicate them. `summary` and `detail` describe the overall state."""
 
     healthy: bool
     summary: str
@@ -83,7 +89,7 @@ async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     reports = await runtime.block(ReplicationBlock).reports(with_census=count)
     healths = [_health(each, declared.get(each.name), reports) for each in summaries]
     nodes = [_node(name, report) for name, report in reports.items()]
-    if trouble := _trouble(healths, nodes):
+    if trouble := _worst_problem(healths, nodes):
         return Replication(False, *trouble, healths, nodes)
     if any(copy.behind or copy.undelivered for each in healths for copy in each.copies):
         return Replication(
@@ -122,7 +128,7 @@ def _health(
     )
 
 
-def _trouble(healths: list[MapHealth], nodes: list[ReplicaNode]) -> tuple[str, str] | None:
+def _worst_problem(healths: list[MapHealth], nodes: list[ReplicaNode]) -> tuple[str, str] | None:
     if all(each.state == "unreachable" for each in nodes):
         return (
             "No node answers.",

@@ -1,4 +1,4 @@
-"""`coterie maps copies`: all maps of an app, and how their copies are doing."""
+"""The `coterie maps copies` command, which shows an app's maps and the health of their replicas."""
 
 from __future__ import annotations
 
@@ -47,10 +47,11 @@ _MAX_EDGES = 20
 
 @command("maps copies")
 def list_copies(program: CliProgram, name: str | None = None) -> None:
-    """Show the nodes that copy maps and whether the engine has their changes, or each copy of the map NAME.
+    """Show the nodes that replicate maps, and whether the engine has their changes.
 
-    "undelivered" counts the changes that a node has and the engine lacks, and "behind" the records that it
-    has yet to read. "conflicts" counts keys with concurrent values.
+    With NAME, show each replica of that map. "undelivered" counts the changes that a node has and the engine
+    lacks. "behind" counts the records that a node has not read yet. "conflicts" counts the keys with
+    concurrent values.
 
     Examples:
         coterie maps copies shop.py
@@ -84,7 +85,7 @@ def list_copies(program: CliProgram, name: str | None = None) -> None:
 
 
 async def _without_engine(app: App, config: NodeConfig, nodes: list[Contact]) -> Replication:
-    """Ask `nodes` and their peers, since the engine is beyond the partition."""
+    """Query `nodes` and their peers directly, because the engine is unreachable."""
     bare = App(app.name)
     bare.use(ReplicationBlock)
     for each in app.declared(MergedMap).values():
@@ -108,7 +109,7 @@ def _print(rows: list[dict[str, Cell]]) -> None:
     """Print a table without the columns that are empty in all rows."""
     used = {name for row in rows for name, cell in row.items() if cell}
     print_rows({name: cell for name, cell in row.items() if name in used} for row in rows)
-    if rows and not on_terminal():  # There, a table has a margin of its own.
+    if rows and not on_terminal():  # On a terminal, a table has its own margin.
         echo("")
 
 

@@ -1,4 +1,4 @@
-"""The maps that a program declares: `EventualMap`, `CausalMap` and `LargeMap`."""
+"""The replicated maps that an application declares: `EventualMap`, `CausalMap` and `LargeMap`."""
 
 from __future__ import annotations
 
@@ -45,50 +45,57 @@ class _KeyOperations(MergedMap[M]):
         return self.kind.view(CrdtEntries.decode(await recorded(f"get {self.name}", encoded, bytes, stored)))
 
     async def get_item(self, key: str) -> Item[M]:
-        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+        """Like `get`, but return an `Item`, as all kinds of maps do. Its `version` is always 0."""
         return Item(key, await self.get(key), 0)
 
     async def update(
         self, key: str, fn: Callable[[M], object], *, durable: bool = False, once: bool = True
     ) -> M:
-        """Call `fn` with a draft of the value, store what it does as one change, and return the new value.
+        """Call `fn` with a draft of the value, store its edits as one change, and return the new value.
 
-        `fn` must have no other effect. If it raises, nothing changes. If the engine does not take a `durable`
-        change, `Unavailable` has the outcome `unknown`, and the change still spreads. A change of more than
-        512 KiB raises `TooLarge`. Where code may run again, `once=False` makes a change that does no harm
-        twice without a commit in the Store.
+        `fn` must have no side effects. If it raises, nothing changes. If the engine does not accept a
+        `durable` change, this raises `Unavailable` with the outcome `unknown`, and the change is still
+        replicated. A change of more than 512 KiB raises `TooLarge`.
+
+        In code that may run again, such as a handler or a step, a change normally costs a commit in the Store
+        so that it is applied only once. Pass `once=False` to skip that commit for a change that is safe to
+        repeat.
         """
         access, stored = self._locate_update(key, durable=durable, once=once)
         return self.kind.view(await self._write(access, stored, fn, durable=durable, once=once))
 
     async def put(self, key: str, value: object, *, durable: bool = False) -> None:
-        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record.
+        """Set `key` to `value`: elements for a set, a number for a counter, or a dict for a record.
 
-        It replaces what its node has seen. Concurrent changes still merge in. Errors are as for `update`.
+        This replaces the state that the node has seen. Concurrent changes are still merged in. Errors are the
+        same as for `update`.
         """
         access, stored = self._locate(key, "write", durable=durable)
         await self._write(access, stored, lambda draft: self.kind.assign(draft, value), durable=durable)
 
     async def delete(self, key: str, *, durable: bool = False) -> None:
-        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+        """Remove the state of `key` that the node has seen. Concurrent changes survive."""
         access, stored = self._locate(key, "write", durable=durable)
         await self._write(access, stored, None, durable=durable)
 
 
 class EventualMap(_KeyOperations[M]):
-    """A map from strings to mergeable values. Every node takes writes, even alone, and all of them converge.
+    """A map from strings to mergeable values, replicated on every node.
 
-    Keys are non-empty strings of up to 1,000 bytes. An absent key reads as an empty value. With `ttl_s`, a
-    key expires that many seconds after its last update.
+    Every node accepts writes, even while it is isolated, and all replicas converge. Keys are non-empty
+    strings of up to 1,000 bytes. An absent key reads as an empty value. With `ttl_s`, a key expires that many
+    seconds after its last update.
 
-    A write returns once it is on its node's disk, and reaches the engine a moment later. With `durable=True`
-    it first reads all that the engine has, and returns once the engine has it. With `fresh=True` a read does
-    the first of these. Both raise `Unavailable` without the engine.
+    A write returns once it is on its node's disk, and reaches the engine shortly afterwards. With
+    `durable=True`, a write first catches up with the engine, and returns once the engine has stored the
+    change. With `fresh=True`, a read first catches up with the engine. Both raise `Unavailable` if the engine
+    is unreachable.
 
     In a handler, a workflow step, a schedule, an actor or an `@idempotent` method, a write goes through the
-    engine, and is not repeated when the code runs again. In a transaction, it raises `InvalidArgument`.
+    engine, and is not repeated when the code runs again. In a transaction, a write raises `InvalidArgument`.
 
-    Not promised: a plain read may be stale, and a plain write is lost with its disk until the engine has it.
+    Without these options, a read may be stale, and a write is lost if its node's disk is lost before the
+    write reaches the engine.
     """
 
     def __init__(self, app: App, name: str, tp: type[M], *, ttl_s: float | None = None) -> None:
@@ -119,10 +126,11 @@ class EventualMap(_KeyOperations[M]):
                 yield Item(stored[len(base) :], self.kind.view(CrdtEntries.decode(encoded)), 0)
 
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[M], None]:
-        """Yield each change of the keys that start with `prefix`, beginning with the values that exist.
+        """Yield the existing values of the keys that start with `prefix`, and then each change to those keys.
 
-        `initial=False` leaves those out. A slow watcher skips states, but never a key's newest one. `version`
-        is always 0. Raises `Unavailable` if no node answers for several seconds.
+        `initial=False` skips the existing values. A slow watcher may miss intermediate states, but never a
+        key's newest state. `version` is always 0. Raises `Unavailable` if no node responds for several
+        seconds.
         """
         access, base = self._locate_prefix(prefix)
         async with aclosing(self._watch(access, base, prefix, initial=initial)) as changes:
@@ -133,12 +141,13 @@ class EventualMap(_KeyOperations[M]):
 class CausalMap(MergedMap[M]):
     """A map like `EventualMap`, whose operations can be ordered after earlier ones, on any node.
 
-    Each operation returns a token, which is a short string that is safe in URLs. An operation that gets the
-    token as `after` sees all that the earlier one has read or written, in all causal maps of the app. `after`
+    Each operation returns a token, which is a short URL-safe string. An operation that receives the token as
+    `after` sees everything that the earlier operation read or wrote, in all causal maps of the app. `after`
     may also be several tokens, and `""` requires nothing. A malformed token raises `InvalidArgument`.
 
-    A replica that is behind waits up to `wait_s` seconds, and then raises `NotHereYet` without any effect. A
-    read with `stale=True` returns older data instead. All other options are as for `EventualMap`.
+    If the replica is behind the token, the operation waits up to `wait_s` seconds, and then raises
+    `NotHereYet` without any effect. A read with `stale=True` returns the older data instead. All other
+    options work as for `EventualMap`.
     """
 
     def __init__(
@@ -166,7 +175,7 @@ class CausalMap(MergedMap[M]):
         return await self._seen(f"get {self.name}", read, needs, stored, needs.token)
 
     async def get_item(self, key: str) -> SeenItem[M]:
-        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+        """Like `get`, but return an `Item`, as all kinds of maps do. Its `version` is always 0."""
         value, token = await self.get(key)
         return SeenItem(key, value, 0, token=token)
 
@@ -179,7 +188,7 @@ class CausalMap(MergedMap[M]):
         durable: bool = False,
         once: bool = True,
     ) -> Seen[M]:
-        """Do as `EventualMap.update`, and return the new value and a token."""
+        """Like `EventualMap.update`, but return the new value and a token."""
         access, stored = self._locate_update(key, durable=durable, once=once)
         needs = Dependencies(after, wait_s=self.wait_s)
         entries = await self._write(access.after(needs), stored, fn, durable=durable, once=once)
@@ -188,11 +197,11 @@ class CausalMap(MergedMap[M]):
     async def put(
         self, key: str, value: object, *, after: str | Iterable[str] = "", durable: bool = False
     ) -> str:
-        """Do as `EventualMap.put`, and return a token."""
+        """Like `EventualMap.put`, but return a token."""
         return await self._replace(key, lambda draft: self.kind.assign(draft, value), after, durable=durable)
 
     async def delete(self, key: str, *, after: str | Iterable[str] = "", durable: bool = False) -> str:
-        """Do as `EventualMap.delete`, and return a token."""
+        """Like `EventualMap.delete`, but return a token."""
         return await self._replace(key, None, after, durable=durable)
 
     async def scan(
@@ -204,7 +213,7 @@ class CausalMap(MergedMap[M]):
         stale: bool = False,
         fresh: bool = False,
     ) -> AsyncGenerator[SeenItem[M], None]:
-        """Do as `EventualMap.scan`. Each item has a `token`."""
+        """Like `EventualMap.scan`, but each item also has a `token`."""
         access, base = self._locate_prefix(prefix, fresh=fresh, stale=stale)
         needs = Dependencies(after, wait_s=self.wait_s, stale=stale)
 
@@ -226,7 +235,7 @@ class CausalMap(MergedMap[M]):
     async def watch(
         self, prefix: str = "", *, after: str | Iterable[str] = "", initial: bool = True
     ) -> AsyncGenerator[SeenChange[M], None]:
-        """Do as `EventualMap.watch`. Each change has a `token`."""
+        """Like `EventualMap.watch`, but each change also has a `token`."""
         access, base = self._locate_prefix(prefix)
         needs = Dependencies(after, wait_s=self.wait_s)
         async with aclosing(self._watch(access.after(needs), base, prefix, initial=initial)) as changes:
@@ -242,7 +251,10 @@ class CausalMap(MergedMap[M]):
         return (await self._written(EMPTY, needs)).token
 
     async def _written(self, entries: CrdtEntries, needs: Dependencies) -> Seen[M]:
-        """Return the result of a write. A replay gets the same token, since it may have been passed on."""
+        """Return the result of a write.
+
+        A replay gets the same token, as it may already have been passed on.
+        """
 
         async def result() -> CrdtEntries:
             return entries
@@ -262,17 +274,17 @@ class CausalMap(MergedMap[M]):
 
 
 class LargeMap(_KeyOperations[M]):
-    """An eventual map that may be larger than a node, because no node has a copy of it.
+    """An eventual map that is not replicated on the nodes, so it may be larger than any of them.
 
-    Each operation goes to the engine of the setting `rows`, or else to the Store. It cannot be scanned or
-    watched, and its keys cannot expire. Raises `Unsupported` in an app with a payload codec.
+    Each operation goes to the engine in the setting `rows`, or by default to the Store. A large map cannot be
+    scanned or watched, and its keys cannot expire. Raises `Unsupported` in an app with a payload codec.
     """
 
     def __init__(self, app: App, name: str, tp: type[M]) -> None:
         app.use(LargeMapBlock)
         super().__init__(name, tp, consistency=LARGE)
         if app.payload_hook.is_active:
-            raise self._refusal(
+            raise self._unsupported(
                 "be used in an app with a payload codec: the engine has to compare the elements of its values"
             )
         declare_map(app, self, LargeMap)
@@ -284,13 +296,13 @@ class LargeMap(_KeyOperations[M]):
 
     def scan(self, *_: object, **__: object) -> NoReturn:
         """Raise `Unsupported`."""
-        raise self._refusal("be scanned")
+        raise self._unsupported("be scanned")
 
     def watch(self, *_: object, **__: object) -> NoReturn:
         """Raise `Unsupported`."""
-        raise self._refusal("be watched")
+        raise self._unsupported("be watched")
 
-    def _refusal(self, what: str) -> Unsupported:
+    def _unsupported(self, what: str) -> Unsupported:
         return Unsupported(
             f"the large map {self.name!r} cannot {what}", hint="use an EventualMap or a strong map for that"
         )

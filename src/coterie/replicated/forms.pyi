@@ -23,15 +23,15 @@ class BlockingLargeMap(_Form, Generic[_Mergeable]):
     def get(self, key: str, *, fresh: bool = False) -> _Mergeable:
         """Return a snapshot of the value of `key`."""
     def get_item(self, key: str) -> Item[_Mergeable]:
-        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+        """Like `get`, but return an `Item`, as all kinds of maps do. Its `version` is always 0."""
     def update(
         self, key: str, fn: Callable[[_Mergeable], object], *, durable: bool = False, once: bool = True
     ) -> _Mergeable:
-        """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
+        """Call `fn` with a draft of the value, store its edits as one change, and return the new value."""
     def put(self, key: str, value: object, *, durable: bool = False) -> None:
-        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
+        """Set `key` to `value`: elements for a set, a number for a counter, or a dict for a record."""
     def delete(self, key: str, *, durable: bool = False) -> None:
-        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+        """Remove the state of `key` that the node has seen. Concurrent changes survive."""
 
 class BlockingEventualMap(_Form, Generic[_Mergeable]):
     @property
@@ -41,19 +41,19 @@ class BlockingEventualMap(_Form, Generic[_Mergeable]):
     ) -> Generator[Item[_Mergeable]]:
         """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
     def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_Mergeable]]:
-        """Yield each change of the keys that start with `prefix`, beginning with the values that exist."""
+        """Yield the existing values of the keys that start with `prefix`, and then each change to those keys."""
     def get(self, key: str, *, fresh: bool = False) -> _Mergeable:
         """Return a snapshot of the value of `key`."""
     def get_item(self, key: str) -> Item[_Mergeable]:
-        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+        """Like `get`, but return an `Item`, as all kinds of maps do. Its `version` is always 0."""
     def update(
         self, key: str, fn: Callable[[_Mergeable], object], *, durable: bool = False, once: bool = True
     ) -> _Mergeable:
-        """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
+        """Call `fn` with a draft of the value, store its edits as one change, and return the new value."""
     def put(self, key: str, value: object, *, durable: bool = False) -> None:
-        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
+        """Set `key` to `value`: elements for a set, a number for a counter, or a dict for a record."""
     def delete(self, key: str, *, durable: bool = False) -> None:
-        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+        """Remove the state of `key` that the node has seen. Concurrent changes survive."""
 
 class BlockingCausalMap(_Form, Generic[_Mergeable]):
     @property
@@ -63,7 +63,7 @@ class BlockingCausalMap(_Form, Generic[_Mergeable]):
     ) -> Seen[_Mergeable]:
         """Return a snapshot of the value of `key`, and a token."""
     def get_item(self, key: str) -> SeenItem[_Mergeable]:
-        """Do as `get`, in the form that all kinds of maps share. `version` is always 0."""
+        """Like `get`, but return an `Item`, as all kinds of maps do. Its `version` is always 0."""
     def update(
         self,
         key: str,
@@ -73,11 +73,11 @@ class BlockingCausalMap(_Form, Generic[_Mergeable]):
         durable: bool = False,
         once: bool = True,
     ) -> Seen[_Mergeable]:
-        """Do as `EventualMap.update`, and return the new value and a token."""
+        """Like `EventualMap.update`, but return the new value and a token."""
     def put(self, key: str, value: object, *, after: str | Iterable[str] = "", durable: bool = False) -> str:
-        """Do as `EventualMap.put`, and return a token."""
+        """Like `EventualMap.put`, but return a token."""
     def delete(self, key: str, *, after: str | Iterable[str] = "", durable: bool = False) -> str:
-        """Do as `EventualMap.delete`, and return a token."""
+        """Like `EventualMap.delete`, but return a token."""
     def scan(
         self,
         prefix: str = "",
@@ -87,8 +87,8 @@ class BlockingCausalMap(_Form, Generic[_Mergeable]):
         stale: bool = False,
         fresh: bool = False,
     ) -> Generator[SeenItem[_Mergeable]]:
-        """Do as `EventualMap.scan`. Each item has a `token`."""
+        """Like `EventualMap.scan`, but each item also has a `token`."""
     def watch(
         self, prefix: str = "", *, after: str | Iterable[str] = "", initial: bool = True
     ) -> Generator[SeenChange[_Mergeable]]:
-        """Do as `EventualMap.watch`. Each change has a `token`."""
+        """Like `EventualMap.watch`, but each change also has a `token`."""

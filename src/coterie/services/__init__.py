@@ -1,4 +1,4 @@
-"""Services: classes whose public methods can be called from anywhere in the cluster, and over HTTP and gRPC.
+"""Services: classes whose public methods can be called across the cluster, and over HTTP and gRPC.
 
     @service(app)
     class Shop:
@@ -6,8 +6,13 @@
 
     shop = client(app, Shop)
 
-A call runs in process if the node hosts the service, and goes over the wire otherwise. `Dispatcher` answers
-calls, `ServiceBinding` makes them, and `resilience` has the policies that protect them.
+The class is the only interface definition. Clients, argument validation, the OpenAPI document and the
+protobuf schema are all derived from its type annotations, so they cannot drift apart. A call runs in process
+if the caller's node hosts the service, and goes over the wire otherwise.
+
+Start reading at `declarations`, which has `service` and `client`. `ServiceBinding` (in `binding`) sends
+calls, `CallDispatcher` (in `dispatch`) handles them, and `ServiceBlock` sets up both on a node. The
+`resilience` package has the timeouts, retries and circuit breakers that protect calls.
 """
 
 from .admission import limit, priority

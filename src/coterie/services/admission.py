@@ -1,7 +1,7 @@
-"""Limits of a node: how many calls to a service, and to a method, it answers at the same time.
+"""Admission control: how many calls to a service or a method one node handles concurrently.
 
-`@service(app, limit=...)` limits a service, `set_defaults` each service without a limit of its own, and
-`@limit` a method. A call must pass the limit of its method and that of its service.
+`@service(app, limit=...)` limits a service, `set_defaults` limits every service that has no limit of its own,
+and `@limit` limits a method. A call must pass both its method's limit and its service's limit.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]:
-    """Limit how many calls to a service's method one node answers at once.
+    """Limit how many calls to a service method one node handles concurrently.
 
-    Some further calls wait for a moment, as `queue` says, and all others are refused (`Overloaded`). The
-    limit of the service, if it has one, applies as well.
+    Excess calls wait briefly in a bounded queue, which `queue` configures. Calls that do not fit or wait too
+    long are rejected with `Overloaded`. The service's own limit, if it has one, also applies.
     """
     admission = admission_of("a method", at_once, queue)
 
@@ -35,7 +35,7 @@ def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]
 
 
 def priority(level: Priority) -> Callable[[F], F]:
-    """Set the priority of a service's method, from 0 (first) to 3, for calls that wait for a limit."""
+    """Set the priority, from 0 (highest) to 3, of a method's calls while they queue for a limit."""
     check_choice("a priority", level, (0, 1, 2, 3))
 
     def decorate(function: F) -> F:

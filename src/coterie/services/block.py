@@ -1,4 +1,4 @@
-"""Services as a node runs them: it hosts those of the app, and has a client for each."""
+"""The block that hosts an app's services on a node and connects the clients of those services."""
 
 from __future__ import annotations
 
@@ -65,11 +65,11 @@ __all__ = ["BREAKERS", "ServiceBlock"]
 
 BREAKERS = NodeRequest[None, list[tuple[str, str, str]]]("breakers")
 _STREAM_GRACE_S = 5.0
-"""How long a draining node lets streams run before it ends them."""
+"""How long a draining node lets open streams continue before it closes them."""
 
 
 class ServiceBlock(Extension):
-    """Makes the clients of services work and, on a node, runs the services."""
+    """Connects service clients in any process and, on a node, also hosts the app's services."""
 
     name = "services"
     order = 30
@@ -92,7 +92,7 @@ class ServiceBlock(Extension):
         )
         membership.on_change.append(self.directory.refresh)
         self.dispatcher: CallDispatcher | None = None
-        """Answers calls to this node; None in a process that only calls, and before the node is prepared."""
+        """Handles incoming calls. None in a client-only process, and until the node has been prepared."""
         self.replies: Replies = Replies(
             runtime.ports.store,
             f"{runtime.app.name}/reply/",
@@ -116,17 +116,17 @@ class ServiceBlock(Extension):
         runtime.bindings[PolicyEvents] = self._events
         runtime.bindings[Fallbacks] = Fallbacks(runtime.ports.clock, self._events.emit, runtime.failures)
         TROUBLE.answer(runtime, lambda _: self._events.trouble(RECENT_S))
-        BREAKERS.answer(runtime, lambda _: self._tripped())
+        BREAKERS.answer(runtime, lambda _: self._tripped_breakers())
 
     def send_with(self, service: ServiceSpec, send: Send) -> None:
-        """Let another block deliver the calls to a service. Call it before the blocks are opened."""
+        """Let another block deliver a service's outgoing calls. Call this before the blocks are opened."""
         self._senders[service] = send
 
     def receive_with(self, method: MethodSpec, receiver: Receiver) -> None:
-        """Let another block answer a method. Call it before the blocks are prepared."""
+        """Let another block handle a method's incoming calls. Call this before the blocks are prepared."""
         self._receivers[method.target] = receiver
 
-    def _tripped(self) -> list[tuple[str, str, str]]:
+    def _tripped_breakers(self) -> list[tuple[str, str, str]]:
         clients = (self.runtime.bindings[ServiceBinding, each] for each in self._clients())
         return [each for binding in clients for each in binding.tripped()]
 
@@ -199,7 +199,8 @@ class ServiceBlock(Extension):
             binding: ServiceBinding = ObservedBinding(spec, plans, operations=operations, **options)
         else:
             binding = ServiceBinding(spec, plans, **options)
-        if route is None:  # Another app's service may have the name of one that is hosted here.
+        # A foreign service may share its name with a local service, and must never be called in process.
+        if route is None:
             self._bindings.append(binding)
         return binding
 
@@ -258,7 +259,7 @@ class ServiceBlock(Extension):
 
     @property
     def pending(self) -> int:
-        """How many calls the node is answering."""
+        """The number of incoming calls that are in progress on this node."""
         return 0 if self.dispatcher is None else self.dispatcher.pending
 
     async def drain(self, timeout_s: float) -> None:
@@ -267,7 +268,7 @@ class ServiceBlock(Extension):
         if self.dispatcher is not None:
             grace_s = min(_STREAM_GRACE_S, timeout_s / 2)
             self._cutoff = asyncio.get_running_loop().call_later(grace_s, self.dispatcher.cutoff.end)
-        if self.runtime.node:  # The last calls may still store replies.
+        if self.runtime.node:  # Wait for the last calls, because they may still store replies.
             await self.runtime.block(WireBlock).drained.wait()
         await self.replies.drain(max(0.0, deadline - monotonic()))
 
@@ -288,7 +289,7 @@ class ServiceBlock(Extension):
         for client, plans in self._plans:
             for router in plans.parts(Router):
                 for address, reading in router.readings():
-                    # Another app's nodes have no names here.
+                    # Nodes of another app are not members of this cluster, so they are labeled by address.
                     if address in names or client.provider is not None:
                         yield (PEER_CALLS.name, client.service.name, names.get(address, address)), reading
 
@@ -308,7 +309,7 @@ class ServiceBlock(Extension):
 
 
 def _with_zone(balancer: Balancer | None, zone: str) -> Balancer | None:
-    """Return the balancer; set the zone of one that needs a zone and has none."""
+    """Return the balancer, with the node's zone filled in if it is a `Local` without a zone."""
     if isinstance(balancer, Local) and not balancer.zone:
         return msgspec.structs.replace(balancer, zone=zone)
     return balancer

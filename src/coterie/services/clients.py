@@ -1,4 +1,4 @@
-"""Typed clients: objects with the methods of a service, which call it on any node."""
+"""Typed clients: proxy objects that have a service's methods and send each call to a node."""
 
 from __future__ import annotations
 
@@ -53,16 +53,16 @@ _HOOK = "__coterie_quorum__"
 
 
 class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
-    """A client with a policy or a balancer of its own."""
+    """Describes a client that has its own policy or balancer, or that calls another app."""
 
     service: ServiceSpec
     policy: Policy | None = None
     balancer: Balancer | None = None
-    """Each node uses a copy of it."""
+    """The load balancer. Each node uses its own copy."""
     key: str | None = None
-    """The name of the parameter whose value is the key of a call, for the balancer."""
+    """The name of the parameter whose value the balancer receives as the routing key."""
     provider: Provider | None = None
-    """The other app that exports the service, if it is not this app's."""
+    """The other app that exports the service, or None if the service belongs to this app."""
 
     def __repr__(self) -> str:
         return f"<client of {self.service.name!r}>"
@@ -78,31 +78,31 @@ class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
 
 class ClientMethod(NamedTuple):
-    """What a method of a client calls."""
+    """Identifies the service method that a client's method calls."""
 
     spec: MethodSpec
     client: object
-    """The key under which a node keeps its binding."""
+    """The key under which a node stores the client's `ServiceBinding`."""
     leading: tuple[object, ...] = ()
-    """The arguments before those of the caller: the key of an actor."""
+    """Arguments that are inserted before the caller's arguments, such as an actor's key."""
 
     @property
     def name(self) -> str:
-        """What a workflow calls it as a step."""
+        """The step name that a workflow uses for this method."""
         return self.spec.target
 
     @property
     def result(self) -> Codec[Any]:
-        """How a workflow records its result."""
+        """The codec with which a workflow records the method's result."""
         return self.spec.result
 
     def bind(self) -> tuple[ServiceBinding, Call]:
-        """Return the binding on the running node, and the running call."""
+        """Return the client's binding on the current node, and the current call context."""
         return _binding(self.client)
 
 
 def client_method(method: object) -> ClientMethod:
-    """Return what `method` calls. Raises `InvalidConfiguration` where `called_by` returns None."""
+    """Return the target of a client's method, or raise `InvalidConfiguration` if `called_by` finds none."""
     if (found := called_by(method)) is None:
         raise InvalidConfiguration(
             f"a fallback needs a method of a client that neither streams nor asks a quorum, "
@@ -113,12 +113,12 @@ def client_method(method: object) -> ClientMethod:
 
 
 def called_by(method: object) -> ClientMethod | None:
-    """Return what `method` calls, or None unless it is a non-streaming method of a client."""
+    """Return the target of `method`, or None unless `method` is a non-streaming method of a client."""
     return found if isinstance(found := remote_method(method), ClientMethod) else None
 
 
 def with_key(client: object, name: str) -> Callable[..., Any]:
-    """Return a method that calls `name` of `client`, with the `key` of its own object as first argument."""
+    """Return a method that calls the method `name` of `client`, with `self.key` as first argument."""
     call = getattr(client, name)
 
     def send(self: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -132,10 +132,10 @@ def with_key(client: object, name: str) -> Callable[..., Any]:
 def make_client(
     spec: ServiceSpec, client: ClientSpec | None = None, presence: Presence = Synchronous.presence
 ) -> Any:
-    """Return an object with the public methods of the service, to be typed as the service's class.
+    """Return a proxy with the service's public methods. Callers cast the proxy to the service's class.
 
-    Its calls use the binding of `client` if that is given, else that of the service. The object has `quorum`
-    and `sync` as well, unless the service has a method of that name.
+    Calls use the binding of `client` if one is given, and otherwise the service's default binding. The proxy
+    also has `quorum` and `sync`, unless the service has a method of the same name.
     """
     methods = {
         name: (_streaming if method.streaming else _unary)(spec, method, client or spec)
@@ -143,30 +143,30 @@ def make_client(
     }
 
     plain = (name for name in spec.methods if is_plain(method_of(spec.cls, name)))
-    declared = {name: _as_declared(methods[name], presence) for name in plain}
+    declared = {name: _blocking_if_sync(methods[name], presence) for name in plain}
     methods = {name: on_a_loop(method) for name, method in methods.items()} | declared
 
     @functools.lru_cache(maxsize=32)
     def of_quorum(wanted: Quorum) -> Any:
         voting = {
-            name: _voting(spec, method, client or spec, wanted) for name, method in spec.methods.items()
+            name: _quorum_call(spec, method, client or spec, wanted) for name, method in spec.methods.items()
         }
-        return _object(spec, presence, voting)
+        return _new_proxy(spec, presence, voting)
 
     def quorum_of(self: object, agreeing: int, *, of: int) -> Any:
-        """Return a client that asks `of` nodes, and returns the first answer that `agreeing` give."""
+        """Return a client that calls `of` nodes and returns the first result shared by `agreeing`."""
         return of_quorum(Quorum(agreeing, of))
 
-    return _object(spec, presence, {"quorum": quorum_of, **methods, _HOOK: quorum_of})
+    return _new_proxy(spec, presence, {"quorum": quorum_of, **methods, _HOOK: quorum_of})
 
 
-def _object(spec: ServiceSpec, presence: Presence, methods: dict[str, Any]) -> Any:
+def _new_proxy(spec: ServiceSpec, presence: Presence, methods: dict[str, Any]) -> Any:
     sync = property(functools.partial(Blocking, presence=presence))
     return type(f"{spec.name}Client", (), {"__slots__": (), "__doc__": spec.doc, "sync": sync, **methods})()
 
 
-def _as_declared(call: Callable[..., Any], presence: Presence) -> Callable[..., Any]:
-    """Return the client's method for a plain `def`. In synchronous code it blocks, as its type says."""
+def _blocking_if_sync(call: Callable[..., Any], presence: Presence) -> Callable[..., Any]:
+    """Wrap the client method for a plain `def`, so that it blocks in synchronous code as its type says."""
 
     @functools.wraps(call)
     def plain(*args: Any, **kwargs: Any) -> Any:
@@ -176,12 +176,12 @@ def _as_declared(call: Callable[..., Any], presence: Presence) -> Callable[..., 
 
 
 def quorum(client: S, agreeing: int, *, of: int) -> S:
-    """Return a client, typed as `client`, whose calls go to `of` nodes at once.
+    """Return a client, typed as `client`, that sends each call to `of` nodes concurrently.
 
-    As soon as `agreeing` nodes give the same answer, by value, a call returns it, or raises it if it is a
-    declared error, and the other nodes are cancelled. Otherwise it raises `Conflict`, `Unavailable` or
-    `DeadlineExceeded`, with the answer of each node. There are no retries, and a method with an effect has it
-    on several nodes.
+    As soon as `agreeing` nodes give equal responses (compared by value), the call returns that result, or
+    raises it if it is a declared error, and the remaining requests are cancelled. If there is no such
+    agreement, the call raises `Conflict`, `Unavailable` or `DeadlineExceeded`, listing each node's response.
+    There are no retries, and a method with side effects has them on several nodes.
     """
     hook = getattr(client, _HOOK, None)
     if hook is None:
@@ -192,7 +192,7 @@ def quorum(client: S, agreeing: int, *, of: int) -> S:
     return voting
 
 
-def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum) -> Any:
+def _quorum_call(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum) -> Any:
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         wanted.check(method)
         binding, here = _binding(bound)
@@ -222,9 +222,9 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
 async def send_call(
     binding: ServiceBinding, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
 ) -> Any:
-    """Make a call, within a span if it is traced. It is not recorded.
+    """Send a call, within a span if tracing is on. The call is not recorded in a journal.
 
-    It counts as an effect of the running code, unless it was refused.
+    The call counts as a side effect of the calling code, unless it was rejected as not applied.
     """
     caller, was_refused = current(), False
     caller.changing += 1
@@ -262,7 +262,7 @@ def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
 
 
 def _binding(bound: object) -> tuple[ServiceBinding, Call]:
-    """Return the binding of a client on the running node, and the running call."""
+    """Return a client's binding on the current node, and the current call context."""
     here = current()
     return here.bindings[ServiceBinding, bound], here
 

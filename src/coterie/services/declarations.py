@@ -1,4 +1,4 @@
-"""How an app declares services, clients and rate limits."""
+"""The functions and classes with which an app declares services, clients and rate limits."""
 
 from __future__ import annotations
 
@@ -39,17 +39,19 @@ def service(
     allow: Who | None = None,
     export: str | Sequence[str] = (),
 ) -> Callable[[type[S]], type[S]]:
-    """Declare a service: each public `async def` method of the class can be called from anywhere.
+    """Declare a service, so that each public method of the class can be called from anywhere.
 
-    Every node makes one instance, without arguments. If the class is an async context manager, the node
-    enters it before it serves, and leaves it after it has drained. `policy` is for the calls of its
-    clients. `limit` is how many calls one node answers at once. Some
-    further calls wait for a moment, as `queue` says, and all others are refused (`Overloaded`). The limit
-    does not count streams, nor calls that the node makes to itself, since those are a part of calls that
-    it has admitted already.
+    Every node creates one instance of the class, without arguments. If the class is an async context manager,
+    the node enters it before serving calls, and exits it after draining.
 
-    `allow` says who may call the methods that have no `@allow`; by default, only the app itself.
-    With `export`, a version such as `"1.2"` or several, other apps may call it as its rules allow.
+    `policy` applies to the calls that the service's clients make. `limit` is the number of calls that one
+    node handles concurrently. Excess calls wait briefly in a bounded queue, which `queue` configures, and the
+    rest are rejected with `Overloaded`. Streams do not count towards the limit. Neither do calls that a node
+    makes to itself, because those are part of calls that the node has already admitted.
+
+    `allow` says who may call the methods that have no `@allow`; by default, only the app itself. `export`
+    takes a version such as `"1.2"`, or several versions, and opens the service to other apps as far as its
+    access rules allow.
     """
     _check_app(app, "service")
 
@@ -93,16 +95,18 @@ def client(
     at: str | Sequence[str] = (),
     identity: str = "",
 ) -> S:
-    """Return a client of a service, typed as the service. Its calls run on any node that has the service.
+    """Return a client, typed as the service's class, whose calls run on any node that hosts the service.
 
-    `policy` replaces those of the service and its methods. `balancer` chooses the node, even if the
-    caller's own hosts the service; it gets the value of the parameter called `key`.
+    `policy` replaces the policies of the service and its methods. `balancer` chooses the node for each call,
+    even if the caller's own node hosts the service. The balancer's routing key is the value of the parameter
+    that `key` names.
 
-    For a service that another app exports, give that `app` and the `version` that this code was written
-    for. If the apps share no engine, `at` has the addresses of its nodes, `HOST:PORT`. `identity` is a
-    pattern for their certificates; by default `spiffe://OUR-TRUST-DOMAIN/app/APP/node/*`.
+    To call a service that another app exports, pass that app's name as `app`, and the `version` that the
+    calling code was written for. If the two apps share no engine, `at` lists the addresses of the other app's
+    nodes as `HOST:PORT`. `identity` is a pattern that the certificates of those nodes must match; the default
+    is `spiffe://OUR-TRUST-DOMAIN/app/APP/node/*`.
 
-    For an actor, call `for_key(key)` on the client. It takes no option but `policy`.
+    For an actor, call `for_key(key)` on the client. An actor's client takes no option except `policy`.
     """
     _check_app(declaring, "client")
     catalog = services_of(declaring)
@@ -114,7 +118,8 @@ def client(
     provider = Provider(app, version, _as_tuple(at), identity) if app or version or at or identity else None
     known = catalog.find(cls)
     spec = known or describe(cls)
-    if known is None or policy or balancer or provider:  # A plain client of a known service declares nothing.
+    # A client without options, for a service that is already known, needs no new declaration.
+    if known is None or policy or balancer or provider:
         declaring.use(ServiceBlock)
     if provider is None:
         catalog.clients[spec.name] = spec
@@ -140,10 +145,10 @@ def set_defaults(
     limit: int | None = None,
     queue: QueueConfig | None = None,
 ) -> None:
-    """Set what applies to the services and clients of `app` that have no option of their own.
+    """Set defaults for the services and clients of `app` that do not set these options themselves.
 
-    `policy` is that of all clients. `limit` is how many calls one node answers at once for each service, and
-    `queue` says how further ones wait.
+    `policy` is the default policy of all clients. `limit` is the number of calls to each service that one
+    node handles concurrently, and `queue` configures how excess calls wait.
     """
     app.use(ServiceBlock)
     catalog = services_of(app)
@@ -155,8 +160,8 @@ def set_defaults(
 def on_policy(app: App) -> Callable[[L], L]:
     """Call the decorated function with each `PolicyEvent` of the clients of `app`, on every node.
 
-    The listener runs in the middle of a call, so it must be quick; what it raises is logged. Each attempt
-    is an event as well, so calls cost a little more once there is a listener.
+    The listener runs in the middle of a call, so it must be quick. Any exception that it raises is logged.
+    Every attempt is also an event, so calls become slightly more expensive once a listener is registered.
     """
     _check_app(app, "on_policy")
 
@@ -169,7 +174,7 @@ def on_policy(app: App) -> Callable[[L], L]:
 
 
 class Instances(ServiceInstances):
-    """The nodes that offer a service, given its class or its name: see `now` and `watch`."""
+    """Service discovery: the nodes that host a service, given its class or name. See `now` and `watch`."""
 
     def __init__(self, app: App, service: type[Any] | str) -> None:
         if ServiceBlock not in app.extensions:
@@ -181,10 +186,10 @@ class Instances(ServiceInstances):
 
 
 class RateLimit(SharedRate):
-    """A rate limit of the whole cluster: `rate` units per `per` seconds for each key.
+    """A cluster-wide rate limit that allows `rate` units per `per` seconds for each key.
 
-    `burst` units may be taken at once. `when_unsure` says what happens while the engine does not answer:
-    `open` lets everything through, and `closed` nothing.
+    Up to `burst` units may be taken in a single burst. `when_unsure` decides what happens while the engine is
+    unreachable: `open` allows every request, and `closed` rejects every request.
     """
 
     def __init__(
@@ -221,7 +226,7 @@ def _as_tuple(given: Any) -> tuple[str, ...]:
 
 
 def check_class(cls: type[Any], what: str) -> None:
-    """Raise `InvalidConfiguration` unless a node can make an instance of the class without arguments."""
+    """Raise `InvalidConfiguration` unless a node can instantiate the class without arguments."""
     if inspect.isabstract(cls):
         missing = ", ".join(sorted(cls.__abstractmethods__))
         raise InvalidConfiguration(f"the {what} {cls.__name__} is abstract: it lacks {missing}")

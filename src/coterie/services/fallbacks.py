@@ -1,6 +1,6 @@
-"""Fallbacks: what a call returns while its service is unavailable or overloaded, or does not answer in time.
+"""Fallbacks supply a call's result while its service is unavailable, overloaded or too slow.
 
-`except` cannot do that within an execution, where an outage ends the attempt (rule 2).
+A plain `except` cannot do this within an execution, because there an outage ends the whole attempt.
 """
 
 from __future__ import annotations
@@ -53,31 +53,35 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _MAX_BYTES = 16 * 1024 * 1024
-"""How much memory a node spends on last good answers."""
-_SHARE = 0.8
-"""The share of its caller's remaining time that a call gets. The rest is for the fallback and the caller."""
+"""The most memory that a node uses to cache results for `last_good`."""
+_DEADLINE_FRACTION = 0.8
+"""The fraction of the caller's remaining time that a call gets. The rest is for the fallback and caller."""
 _ENTRY_BYTES = 500
-"""About how much an answer takes beside its encoded value."""
+"""The approximate memory overhead of a cache entry, in addition to its encoded value."""
 
 
 def fallback(
     method: Callable[P, Coroutine[Any, Any, R]], /
 ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
-    """Declare the decorated function as the fallback of a client's method. The result calls that method.
+    """Declare the decorated function as the fallback of a client's method.
 
         @fallback(prices.quote)
         async def quote(item: str) -> int:
             return LIST_PRICES[item]
 
-    The function answers in place of `Unavailable`, `Overloaded` or `DeadlineExceeded`, once the policy has
-    given up. If the call may have had an effect, the error is raised as usual. A method that is
-    `@idempotent(by_nature=True)` falls back even then; within an execution, only if it has not written to
-    Coterie. Such a method gets only 80 % of the caller's remaining time. `method` may come from `last_good`.
+    The decorator returns a callable that first calls `method`. If the policy gives up with `Unavailable`,
+    `Overloaded` or `DeadlineExceeded`, the decorated function supplies the result instead. `method` may be
+    the result of `last_good`.
 
-    For another API, `method` is a function with `@guard.wrap(...)`. There, a network error counts as an
-    outage, and `idempotent=True` allows a fallback even if the call may have had an effect.
+    If the failed call may have had an effect, the error is raised as usual. A method that is
+    `@idempotent(by_nature=True)` falls back even in that case (within an execution, only if the method has
+    not written to Coterie). Such a method gets only 80 % of the caller's remaining time, which leaves time
+    for the fallback.
 
-    Raises `InvalidConfiguration` unless the function takes the parameters of the method.
+    For an external API, `method` is a function decorated with `@guard.wrap(...)`. A network error then counts
+    as an outage, and `idempotent=True` allows a fallback even if the call may have had an effect.
+
+    Raises `InvalidConfiguration` unless the decorated function accepts the parameters of `method`.
     """
     declared = _declared(method)
 
@@ -98,13 +102,14 @@ def fallback(
 def last_good(
     method: Callable[P, Coroutine[Any, Any, R]], /, *, max_age_s: float
 ) -> Callable[P, Coroutine[Any, Any, R]]:
-    """Return what calls a client's method, and falls back on its last answer, if that is young enough.
+    """Wrap a client's method so that it falls back on its last result, if at most `max_age_s` old.
 
-    It applies when `fallback` does. Each node remembers the answers that it got through `last_good`, by
-    arguments and principal, up to 16 MiB in all. Any error but an outage makes it forget that answer.
+    The cached result is used in the same situations as a `fallback`. Each node caches the results that it
+    received through `last_good`, keyed by arguments and principal, up to 16 MiB in total. Any error other
+    than an outage evicts the cached result for that call.
 
-    Raises `InvalidConfiguration` unless the method is `@idempotent(by_nature=True)` or `@reentrant`, or
-    is a function with `@guard.wrap(idempotent=True)`.
+    Raises `InvalidConfiguration` unless the method is `@idempotent(by_nature=True)` or `@reentrant`, or is a
+    function with `@guard.wrap(idempotent=True)`.
     """
     declared = _declared(method)
     Range(above=0, most=366 * DAY_S, unit="seconds").number("max_age_s", max_age_s)
@@ -117,12 +122,12 @@ def last_good(
 
 
 def falls_back(method: object) -> bool:
-    """Return whether `method` has come from `fallback` or `last_good`."""
-    return isinstance(getattr(method, "__self__", None), _OfMethod | _OfFunction)
+    """Return whether `method` was returned by `fallback` or `last_good`."""
+    return isinstance(getattr(method, "__self__", None), _MethodFallback | _FunctionFallback)
 
 
 class Fallbacks:
-    """The last good answers of one node. Those that have not been renewed for longest give way first."""
+    """One node's cache of results for `last_good`. The least recently refreshed entry is evicted first."""
 
     def __init__(self, clock: Clock, listener: Listener, failures: Failures) -> None:
         self.time: Callable[[], float] = clock.boottime
@@ -132,7 +137,7 @@ class Fallbacks:
         self._bytes = 0
 
     def note_answer(self, name: str) -> None:
-        """Count a call that has not needed its fallback."""
+        """Count a call that succeeded without its fallback."""
         self._meters[name].ended(0.0)
 
     def note_fallback(self, name: str, why: str) -> None:
@@ -142,12 +147,12 @@ class Fallbacks:
         self._meters[name].ended(0.0)
 
     def recall(self, key: Hashable, max_age_s: float) -> bytes | None:
-        """Return the answer for `key`, if there is one that is young enough."""
+        """Return the cached result for `key`, or None if there is none that is at most `max_age_s` old."""
         found = self._answers.get(key)
         return found[1] if found is not None and self.time() - found[0] <= max_age_s else None
 
     def remember(self, key: Hashable, answer: bytes, asked_at: float) -> None:
-        """Keep the answer to a call that began at `asked_at`."""
+        """Cache the result of a call that started at `asked_at`."""
         self.forget(key)
         self._answers[key] = asked_at, answer
         self._bytes += len(answer) + _ENTRY_BYTES
@@ -155,13 +160,13 @@ class Fallbacks:
             self.forget(next(iter(self._answers)))
 
     def forget(self, key: Hashable) -> None:
-        """Drop the answer for `key`, if there is one."""
+        """Evict the cached result for `key`, if there is one."""
         if (found := self._answers.pop(key, None)) is not None:
             self._bytes -= len(found[1]) + _ENTRY_BYTES
 
 
-class _OfMethod(msgspec.Struct, frozen=True, eq=False):
-    """A method of a client, and what it falls back on: first its last good answer, then the function."""
+class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
+    """A client's method with its fallbacks: first the last good result, then the fallback function."""
 
     target: ClientMethod
     max_age_s: float = 0.0
@@ -190,9 +195,10 @@ class _OfMethod(msgspec.Struct, frozen=True, eq=False):
             here.bindings[Fallbacks].note_fallback(spec.target, result.error.message)
         if result.last_good is not None:
             return spec.decode_result(result.last_good)
-        if self.function is None:  # An earlier version of the program had one.
+        # The earlier attempt ran a version of the application that had a fallback function.
+        if self.function is None:
             raise InvalidConfiguration(f"an earlier attempt has used a fallback function for {spec.target}")
-        # A replay runs the function again, for the sake of its steps, but the first value counts.
+        # A replay calls the function again so that its steps replay too, but the first recorded value wins.
         value = spec.result.encode(await self.function(*args, **kwargs))
         name = f"the fallback of {spec.target}"
         return spec.decode_result(await recorded(name, partial(_given, value), bytes))
@@ -200,11 +206,11 @@ class _OfMethod(msgspec.Struct, frozen=True, eq=False):
     async def _send(
         self, binding: ServiceBinding, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
     ) -> Any:
-        """Return the result of the call, or a `Standby` if it may fall back."""
+        """Return the call's result, or a `Standby` if the call failed and may fall back."""
         spec, answers = self.target.spec, here.bindings[Fallbacks]
         key, asked_at = self._key(args, kwargs, here), answers.time()
         if spec.is_harmless and (self.function or answers.recall(key, self.max_age_s) is not None):
-            here = replace(here, deadline=_earlier(here.deadline))
+            here = replace(here, deadline=_shortened(here.deadline))
         try:
             result = await send_call(binding, spec, args, kwargs, here)
         except Exception as error:
@@ -219,7 +225,7 @@ class _OfMethod(msgspec.Struct, frozen=True, eq=False):
         return result
 
     def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call) -> Hashable:
-        """Return what the answer to a call is remembered by, or None if it is not."""
+        """Return the cache key for a call's result, or None if the result is not cached."""
         if not self.max_age_s:
             return None
         spec = self.target.spec
@@ -239,17 +245,17 @@ class _OfMethod(msgspec.Struct, frozen=True, eq=False):
         return Standby(last, error) if is_safe and (last is not None or self.function is not None) else None
 
 
-describe_with(_OfMethod.call, lambda declared: declared.target)
+describe_with(_MethodFallback.call, lambda declared: declared.target)
 
 
-class _OfFunction(msgspec.Struct, frozen=True, eq=False):
-    """The same for a function under a `Guard`. It needs no node. Like the function, it is not recorded."""
+class _FunctionFallback(msgspec.Struct, frozen=True, eq=False):
+    """A function under a `Guard`, with its fallbacks. It needs no node, and its calls are not journaled."""
 
     target: Callable[..., Awaitable[Any]]
     name: str
     is_harmless: bool
     also: tuple[type[Exception], ...]
-    """Further errors that are outages."""
+    """Additional exception types that count as outages."""
     without_a_node: Fallbacks
     max_age_s: float = 0.0
     function: Callable[..., Awaitable[Any]] | None = None
@@ -267,7 +273,7 @@ class _OfFunction(msgspec.Struct, frozen=True, eq=False):
             key = self.target, here and here.principal, digest_of(given)
         last = answers.recall(key, self.max_age_s)
         can_fall_back = last is not None or self.function is not None
-        entered = enter(_earlier(here.deadline)) if here and can_fall_back and self.is_harmless else None
+        entered = enter(_shortened(here.deadline)) if here and can_fall_back and self.is_harmless else None
         try:
             result = await self.target(*args, **kwargs)
         except Exception as error:
@@ -290,20 +296,20 @@ class _OfFunction(msgspec.Struct, frozen=True, eq=False):
         return result_codec(self.target).decode(last or b"")
 
 
-def _declared(method: Any) -> _OfMethod | _OfFunction:
-    if isinstance(owner := getattr(method, "__self__", None), _OfMethod | _OfFunction):
+def _declared(method: Any) -> _MethodFallback | _FunctionFallback:
+    if isinstance(owner := getattr(method, "__self__", None), _MethodFallback | _FunctionFallback):
         return owner
     if isinstance(method, FunctionType) and method in GUARDED:
         clock = SystemClock()
         answers = Fallbacks(clock, lambda _: None, Failures(clock.monotonic))
-        return _OfFunction(method, method.__name__, *GUARDED[method], answers)
-    return _OfMethod(client_method(method))
+        return _FunctionFallback(method, method.__name__, *GUARDED[method], answers)
+    return _MethodFallback(client_method(method))
 
 
-def _earlier(deadline: float | None) -> float | None:
-    """Return the deadline of a call that has to leave time for its fallback."""
+def _shortened(deadline: float | None) -> float | None:
+    """Return a shortened deadline for a call, which leaves time for the call's fallback."""
     now = asyncio.get_running_loop().time()
-    return None if deadline is None else now + (deadline - now) * _SHARE
+    return None if deadline is None else now + (deadline - now) * _DEADLINE_FRACTION
 
 
 async def _given(value: bytes) -> bytes:

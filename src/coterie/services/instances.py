@@ -1,4 +1,4 @@
-"""The nodes that offer a service, now and after each change."""
+"""Service discovery: list the nodes that host a service, and watch that list for changes."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ __all__ = ["Instance", "ServiceInstances"]
 
 
 class Instance(msgspec.Struct, frozen=True):
-    """A node that takes calls to a service."""
+    """A node that accepts calls to a service."""
 
     id: str
-    """New at each start of the node."""
+    """The node's id, which changes every time the node starts."""
     node: str
     address: str
-    """Where other nodes call it."""
+    """The address at which other nodes call this node."""
     http: str = ""
-    """The base URL of its HTTP gateway, or empty."""
+    """The base URL of the node's HTTP gateway, or an empty string."""
 
 
 class ServiceInstances:
-    """The nodes that take calls to one service, as far as this node knows. See `Instances`.
+    """The local node's view of the nodes that accept calls to one service. See `Instances`.
 
-    While the Store does not answer, nothing changes here.
+    The view does not change while the Store is unreachable.
     """
 
     def __init__(self, service: str) -> None:
@@ -43,7 +43,7 @@ class ServiceInstances:
         return [Instance(member.id, member.name, member.address, member.http) for member in members]
 
     async def watch(self) -> AsyncGenerator[Sequence[Instance], None]:
-        """Yield the instances now, and again after each change. Endless; it may skip states."""
+        """Yield the current instances, then again after each change, forever. States may be skipped."""
         last: Sequence[Instance] | None = None
         while True:
             found = self.now()

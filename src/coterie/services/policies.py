@@ -1,4 +1,4 @@
-"""The decorators that say how a method may be called, and the choice of its policy."""
+"""The decorators that say how a service method may be called, and the rule that selects its policy."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ def idempotent(function: F) -> F: ...
 @overload
 def idempotent(*, by_nature: bool = False, repeatable: bool = False) -> Callable[[F], F]: ...
 def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: bool = False) -> Any:
-    """Declare that a service's method can be called again without harm, so that its policy may retry it.
+    """Declare that a service method is safe to call again, so that its policy may retry it.
 
-    Each call has an idempotency key, a random one unless the caller sets it (`idempotency_key`). All calls
-    with the same key have one effect and get the first reply, which is kept in the Store.
+    Each call has an idempotency key, which is random unless the caller sets it with `idempotency_key`. All
+    calls with the same key take effect once and receive the first call's reply, which is retained in the
+    Store.
 
     A method that only reads, or that sets a value, is idempotent `by_nature`: it is simply called again, and
-    no reply is kept. One that is `repeatable` keeps its reply, but no journal: if it is interrupted, it runs
-    again from the top, with all its effects.
+    no reply is stored. A `repeatable` method stores its reply but has no journal: if it is interrupted, it
+    runs again from the top and repeats all of its side effects.
     """
 
     def mark(function: F) -> F:
@@ -41,12 +42,14 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
 
 
 def cacheable(*, max_age_s: int) -> Callable[[F], F]:
-    """Let a method answer `GET /Service/method?name=value`, and HTTP caches keep its result for `max_age_s`.
+    """Serve a method at `GET /Service/method?name=value`, and let HTTP caches store it for `max_age_s`.
 
-    Within a GET, the method and all that it calls may only read. Caches may share the answer only if the
-    request has no credential. Coterie itself keeps nothing: each call that reaches it is run.
+    During a GET request, the method and everything that it calls may only read. Shared caches may store the
+    response only if the request has no credential. Coterie itself caches nothing: every request that reaches
+    a node runs the method.
 
-    The method must take only scalars, and must neither be a stream nor keep its replies (`@idempotent`).
+    The method must take only scalar arguments. It must not be a stream, and must not store its replies
+    (`@idempotent`).
     """
     Range(1, 365 * DAY_S).whole("max_age_s of @cacheable", max_age_s)
 
@@ -58,7 +61,7 @@ def cacheable(*, max_age_s: int) -> Callable[[F], F]:
 
 
 def policy(policy: Policy) -> Callable[[F], F]:
-    """Give a service's method a policy of its own."""
+    """Give a service method its own policy."""
     if not isinstance(policy, Policy):
         raise InvalidConfiguration(
             f"@policy takes a Policy, not {policy!r}", hint="write it as @policy(Policy(timeout_s=2.0))"
@@ -72,5 +75,5 @@ def policy(policy: Policy) -> Callable[[F], F]:
 
 
 def policy_of(spec: ServiceSpec, method: MethodSpec, *, client: Policy | None, app: Policy | None) -> Policy:
-    """Return the policy for calls of `method`. The nearest one applies as a whole."""
+    """Return the most specific policy for calls to `method`. Policies are never merged."""
     return client or method.policy or spec.policy or app or _DEFAULT

@@ -1,7 +1,7 @@
-"""Quorum calls: one call to several nodes at once, and the first answer that enough of them give.
+"""Quorum calls send one call to several nodes concurrently, and return the result that enough agree on.
 
 This is a quorum read as in Gifford, "Weighted Voting for Replicated Data" (SOSP 1979), but without versions.
-It is for methods that return what their own node has, such as a replica.
+It is meant for methods that return node-local data, such as the contents of a replica.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from .spec import MethodSpec
 __all__ = ["Quorum", "Replicated", "ask_quorum"]
 
 _MAX_NODES = 64
-_SHOWN = 80
-"""How many characters of each answer an error message has."""
+_MAX_SHOWN_CHARS = 80
+"""The most characters of each node's response that an error message includes."""
 
 
 class Quorum(msgspec.Struct, frozen=True):
-    """How many nodes are asked, and how many of them must give the same answer."""
+    """How many nodes are called (`of`), and how many must give the same response (`agreeing`)."""
 
     agreeing: int
     of: int
@@ -60,25 +60,26 @@ class Quorum(msgspec.Struct, frozen=True):
 
 
 class Replicated:
-    """A base class for services that lets type checkers know `client.quorum(2, of=3)`.
+    """A base class for services that makes `client.quorum(2, of=3)` known to type checkers.
 
-    At run time every client has that method. `coterie.quorum(client, 2, of=3)` is typed for any service.
+    At run time, every client has that method. The function `coterie.services.quorum(client, 2, of=3)` is
+    typed for any service, without this base class.
     """
 
     if TYPE_CHECKING:
 
         def quorum(self, agreeing: int, *, of: int) -> Self:
-            """Return a client that asks `of` nodes, and returns the first answer that `agreeing` give."""
+            """Return a client that calls `of` nodes and returns the first result shared by `agreeing`."""
             raise NotImplementedError
 
 
 class _Vote(NamedTuple):
-    """The answer of one node, or the error that prevented it. Equal answers have equal keys."""
+    """One node's response, or the error that prevented a response. Equal responses have equal keys."""
 
     key: object = None
     value: Any = None
     error: Exception | None = None
-    """The answer, if it is a declared error; or the reason why there is no answer."""
+    """The declared error that the node responded with, or the reason why the node did not respond."""
 
     @property
     def answered(self) -> bool:
@@ -90,17 +91,18 @@ class _Vote(NamedTuple):
         else:
             text = f"{'answered' if self.answered else 'gave no answer:'} {type(self.error).__name__}: "
             text += self.error.message if isinstance(self.error, CoterieError) else str(self.error)
-        return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."
+        return text if len(text) <= _MAX_SHOWN_CHARS else text[: _MAX_SHOWN_CHARS - 3] + "..."
 
 
 async def ask_quorum(remote: Remote, call: PendingCall, quorum: Quorum) -> Any:
-    """Ask `quorum.of` nodes, each once; return or raise the first answer that `quorum.agreeing` of them give.
+    """Call `quorum.of` nodes once each; return or raise the first response that `quorum.agreeing` share.
 
-    The nodes that have not answered by then are cancelled. Otherwise raises, with the answer of each node:
+    Requests that are still in flight at that point are cancelled. Without such an agreement, this raises an
+    error that lists each node's response:
 
-    - `Conflict` when enough nodes answered, but not alike;
-    - `DeadlineExceeded` when too few answered in time;
-    - `Unavailable` when too few could be reached. If there are fewer nodes than `quorum.of`, none is asked.
+    - `Conflict` if enough nodes responded, but their responses differ;
+    - `DeadlineExceeded` if too few responded in time;
+    - `Unavailable` if too few could be reached. If there are fewer nodes than `quorum.of`, none is called.
     """
     peers = await remote.several(call, quorum.of)
     tasks = {
@@ -113,7 +115,7 @@ async def ask_quorum(remote: Remote, call: PendingCall, quorum: Quorum) -> Any:
     try:
         while running and max(count.values(), default=0) + len(running) >= quorum.agreeing:
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-            # The sets that `asyncio.wait` returns have no order, so a simulation could not repeat them.
+            # `asyncio.wait` returns unordered sets, which would make a simulation nondeterministic.
             done = [task for task in running if task.done()]
             running = [task for task in running if not task.done()]
             for task in done:
@@ -125,7 +127,7 @@ async def ask_quorum(remote: Remote, call: PendingCall, quorum: Quorum) -> Any:
                     return _decided(vote)
     finally:
         await cancel_and_wait(running)
-    raise _undecided(call.plan.method, quorum, votes, peers)
+    raise _no_quorum_error(call.plan.method, quorum, votes, peers)
 
 
 async def _vote(remote: Remote, call: PendingCall, peer: Peer) -> _Vote:
@@ -148,7 +150,7 @@ def _decided(vote: _Vote) -> Any:
     return vote.value
 
 
-def _undecided(
+def _no_quorum_error(
     method: MethodSpec, quorum: Quorum, votes: dict[str, _Vote], peers: list[Peer]
 ) -> CoterieError:
     said = "; ".join(f"{peer.address} {votes.get(peer.address, 'was cancelled')}" for peer in peers)
@@ -158,7 +160,7 @@ def _undecided(
         error is not None and outcome_of(error) is Outcome.NOT_APPLIED for error in errors
     )
     outcome = Outcome.NOT_APPLIED if certain else Outcome.UNKNOWN
-    if len(peers) - len(errors) >= quorum.agreeing:  # There were enough answers.
+    if len(peers) - len(errors) >= quorum.agreeing:  # Enough nodes responded, but they disagree.
         return Conflict(message, outcome=outcome)
     if any(isinstance(error, DeadlineExceeded) for error in errors):
         return DeadlineExceeded(message, outcome=outcome)

@@ -1,4 +1,4 @@
-"""The settings of services on a node."""
+"""The node settings that configure services."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["ServiceSettings"]
 
 @dataclass(frozen=True, kw_only=True)
 class ServiceSettings(Settings):
-    """The table `[services]` of coterie.toml."""
+    """The `[services]` table of coterie.toml."""
 
     table: ClassVar[str] = "services"
 
@@ -33,7 +33,7 @@ class ServiceSettings(Settings):
         "", "The identities of other apps, which reach only exported services.", "PATTERNS", for_clients=True
     )
     workflows: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """The workflows and tasks at `/workflows/NAME`, each with the signals, updates and queries to serve."""
+    """The workflows and tasks served at `/workflows/NAME`, each with its signals, updates and queries."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -1,11 +1,15 @@
-"""Tools for testing a program.
+"""Tools for testing an application that uses Coterie.
 
-`Cluster` runs several nodes of an app within a test, `run_workflow` runs a workflow whose node dies, and
-`replay_workflows` replays recorded runs against new code. `Simulation` declares what `coterie sim` tries.
-The package `simulation` runs whole programs under faults in virtual time, and `history` judges what clients
-saw.
+`Cluster` runs several nodes of an app inside a test. `run_workflow` runs a workflow with a crash at each of
+its writes, and `replay_workflows` replays recorded runs against new code. `Simulation` declares the workloads
+and invariants for `coterie sim`. Start with `cluster`.
 
-Programs import this package in production for `Simulation`, so it must not load the simulator or pytest.
+The `simulation` package runs whole applications under injected faults in virtual time. `history` checks
+recorded operations against consistency models, `review` implements `coterie check`, and `postgres` starts a
+temporary PostgreSQL server.
+
+Applications import this package in production in order to declare a `Simulation`, so importing it must not
+load the simulator or pytest.
 """
 
 from .cluster import Cluster

@@ -1,4 +1,4 @@
-"""Several nodes of an app in one process."""
+"""A test cluster that runs several nodes of an app in one process."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _POLL_S = 0.005
 
 
 class _LinkedLog:
-    """A Log that cannot be reached while `is_cut` says so."""
+    """A Log that is unreachable while `is_cut()` returns true."""
 
     def __init__(self, log: Log, is_cut: Callable[[], bool]) -> None:
         self.guarantees = log.guarantees
@@ -58,7 +58,7 @@ class _LinkedLog:
 
 
 async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]]:
-    # A search by status could miss a run that changes its status meanwhile, so this reads all heads.
+    # Read all run heads, because a search by status could miss a run whose status changes meanwhile.
     runs, found = task.runs(), []
     entries = await read_all(runs.store, f"{runs.keys.heads}{task.base}/")
     heads = [read_head(each.value) for each in entries if each.key.endswith("/")]
@@ -70,21 +70,21 @@ async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]
 
 
 class Cluster:
-    """Runs `nodes` nodes of `app` in this process; within the `async with` the app's handles work.
+    """Runs `nodes` nodes of `app` in this process. The app's handles work inside the `async with` block.
 
         async with Cluster(app, nodes=3) as cluster:
             await shop.buy(order)
             await cluster.kill(0)
 
-    The nodes share one memory engine and one network. Calls go through the wire as on real machines,
-    except those that a node makes to services that it hosts itself. The handles work as on the first
-    node that was not killed, also in the endpoints of a web program that uses `app.asgi().middleware`.
+    The nodes share one engine and one in-memory network. Calls go through the wire as they do between real
+    machines, except for a node's calls to services that it hosts itself. The handles act on the first node
+    that is still running, including in the endpoints of a web application that uses `app.asgi().middleware`.
 
-    `engine` is the URL of the engine that the nodes share, or `"sqlite"` for one in a temporary folder. By
-    default it is the memory of the process, unless the app needs writes that outlive more than that.
+    `engine` is the URL of the shared engine, or `"sqlite"` for a database in a temporary folder. The default
+    is the memory engine, or SQLite if the app requires durable writes.
 
-    `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback.
-    With `workers=0`, tasks with `process=True` run on threads, where mocks and debuggers reach them.
+    `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback. With
+    `workers=0`, tasks with `process=True` run on threads, where mocks and debuggers can reach them.
     """
 
     def __init__(
@@ -100,8 +100,10 @@ class Cluster:
         self.app = app
         self.nodes: list[Node] = []
         self.network: MemoryNetwork = MemoryNetwork()
-        """The links between the nodes, to cut and heal by the names of the nodes. In an app with eventual or
-        causal maps, each node also has a link to `"log"`, the engine's Log."""
+        """The links between the nodes, which a test can cut and heal by node name.
+
+        In an app with eventual or causal maps, each node also has a link to `"log"`, the engine's Log.
+        """
         if nodes < 1:
             raise InvalidConfiguration(f"a cluster has at least one node, not {nodes}")
         self._count = nodes
@@ -116,7 +118,7 @@ class Cluster:
         self._engine: Engine | None = None
         self._resources: AsyncExitStack = AsyncExitStack()
         self._call: Call = Call("cluster", Bindings())
-        """The context of the code within the `async with`. `_lead` keeps it pointed at a living node."""
+        """The call context inside the `async with` block. `_lead` keeps it pointed at a running node."""
 
     async def __aenter__(self) -> Self:
         self.app.presence.tested.append(self._call)
@@ -146,14 +148,14 @@ class Cluster:
         return on_own_loop(self, self.app.presence)
 
     async def run_until_idle(self, timeout_s: float = 30.0) -> None:
-        """Wait until no run is under way or due, and all events and rows of outboxes are dealt with.
+        """Wait until no run is in progress or due, and all events and outbox rows have been processed.
 
-        Runs that have ended, are parked, or wait for a signal or a later time do not count. Raises
-        `DeadlineExceeded`, which says what is left, after `timeout_s`: a task that fails is retried for about
-        a minute, unless its `retry` says otherwise.
+        Runs that have finished, are parked, or are waiting for a signal or a later time do not count. After
+        `timeout_s`, raises `DeadlineExceeded` with a list of the remaining work. Note that a failing task is
+        retried for about a minute, unless its `retry` says otherwise.
         """
         until, quiet = self._clock.monotonic() + timeout_s, 0
-        while quiet < 2:  # Work may move from one place to another while they are looked at.
+        while quiet < 2:  # Require two idle checks, because work may move between blocks during a check.
             with self.on(self.nodes[0]):
                 left = await self._unfinished(Block)
             if left and self._clock.monotonic() > until:
@@ -162,13 +164,13 @@ class Cluster:
             await asyncio.sleep(_POLL_S)
 
     async def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
-        """Return the arguments, by name, of each run of a task or a workflow, the oldest run first.
+        """Return the arguments of each run of a task or workflow, as dicts by parameter name, oldest first.
 
             assert await cluster.started(welcome) == [{"address": "ada@example.org"}]
 
-        This includes runs that are delayed, have ended, or were started with `db.start`, but not the inputs
-        of `map`. It waits until the outboxes are delivered, and raises `DeadlineExceeded` if that takes more
-        than `timeout_s`. It does not wait for the runs.
+        This includes runs that are delayed, have finished, or were started with `db.start`, but not the
+        inputs of `map`. It waits until the outboxes are delivered, and raises `DeadlineExceeded` if that
+        takes more than `timeout_s`. It does not wait for the runs to finish.
         """
         until = self._clock.monotonic() + timeout_s
         with self.on(self.nodes[0]):
@@ -179,7 +181,7 @@ class Cluster:
             return await _arguments_of_runs(task)
 
     async def _unfinished(self, kind: type[Block]) -> list[str]:
-        """Return the work that the blocks of this kind have left, as the first node sees it."""
+        """Return the unfinished work of the blocks of type `kind`, as the first node sees it."""
         blocks = [block for block in self.nodes[0].runtime.blocks if isinstance(block, kind)]
         return [work for block in blocks for work in await block.unfinished()]
 
@@ -206,7 +208,7 @@ class Cluster:
             self.nodes.clear()
 
     async def add(self, *, zone: str = "", weight: float | None = None, queues: str = "") -> Node:
-        """Start one more node and return it. The parameters are the settings of these names."""
+        """Start one more node and return it. The parameters are the node settings of the same names."""
         self._started += 1
         name, data = f"{self.app.name}-{self._started}", NodeConfig().data
         if self._works_offline:  # Each node has a disk of its own.
@@ -217,7 +219,7 @@ class Cluster:
         return await self._start(replace(config, workers=self._workers, extensions=extensions))
 
     async def restart(self, node: Node) -> Node:
-        """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
+        """Restart a killed or stopped node with the same name and disk. Return the new `Node`."""
         if node in self._edges:
             return await self._start_edge(node.config)
         return await self._start(
@@ -225,7 +227,10 @@ class Cluster:
         )
 
     async def add_edge(self, name: str, sync: str) -> Node:
-        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`. Use its handles with `on`."""
+        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`.
+
+        Use `on` to run code on the edge.
+        """
         if not self._edge_maps:
             raise InvalidConfiguration("this cluster serves no edges", hint='Cluster(app, edge_maps="hours")')
         urls = ",".join(node.http_address.replace("http", "ws", 1) for node in self.nodes)
@@ -237,14 +242,15 @@ class Cluster:
 
     async def _start_edge(self, config: NodeConfig) -> Node:
         node = Node(self.app, config)
-        await asyncio.create_task(node.start())  # In a task, since it makes its own node the current one.
+        # Use a separate task, because `Node.start` makes its node the current one.
+        await asyncio.create_task(node.start())
         self._edges.append(node)
         return node
 
     @staticmethod
     @contextmanager
     def on(node: Node) -> Generator[None, None, None]:
-        """Let the app's handles lead to `node` within the `with`."""
+        """Make the app's handles act on `node` inside the `with` block."""
         token = CURRENT.set(node.call)
         try:
             yield
@@ -252,7 +258,7 @@ class Cluster:
             CURRENT.reset(token)
 
     async def stop(self, index: int) -> Node:
-        """End a node as SIGTERM would: it drains, and leaves the cluster."""
+        """Stop a node as SIGTERM would: it drains and leaves the cluster."""
         node = self.nodes.pop(index)
         self._lead()
         await node.drain()
@@ -277,7 +283,8 @@ class Cluster:
         )
         config = replace(config, listen="memory:0", lease_s=self._lease_s)
         node = Node(self.app, config, ports=ports)
-        token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
+        # Save the context, because `Node.start` makes its node the current one.
+        token = CURRENT.set(self._call)
         try:
             await node.start()
         except BaseException:
@@ -294,7 +301,7 @@ class Cluster:
         return store
 
     async def kill(self, index: int) -> Node:
-        """End a node as a crash would: its calls are lost, and its lease ends only in its own time."""
+        """Kill a node as a crash would: its in-flight calls are lost, and its lease is left to expire."""
         node = self.nodes.pop(index)
         self.network.kill(node.name)
         await node.crash()
@@ -302,9 +309,9 @@ class Cluster:
         return node
 
     def _lead(self) -> None:
-        """Let the handles lead to the first node. A dead node must not answer, even in this process."""
+        """Point the app's handles at the first node. A dead node must not respond, even in this process."""
         if self.nodes:
             first = self.nodes[0]
             bindings = first.call.bindings.copy()
-            bindings[Node, self.app] = first  # So `app.asgi()` starts no node of its own.
+            bindings[Node, self.app] = first  # This keeps `app.asgi()` from starting a node of its own.
             self._call.node, self._call.bindings = first.name, bindings

@@ -1,6 +1,6 @@
-"""What an app says about itself for `coterie sim`: who uses it, and what must hold while they do.
+"""The declarations with which an app describes its workloads and invariants for `coterie sim`.
 
-Nothing of it runs in a normal run of the app.
+None of the declared functions runs outside the simulator.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ S = TypeVar("S", bound=Callable[[str], object])
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
-    """A client of the app: `function` runs again and again, on `clients` hosts, each by itself.
+    """A simulated client of the app: `function` runs in a loop, independently on each of `clients` hosts.
 
-    `pause_s` is the mean of the pause between two runs, in seconds.
+    `pause_s` is the mean pause between two runs, in seconds.
     """
 
     name: str
@@ -44,7 +44,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Promise(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that must hold: `function` returns false, or asserts, when it does not.
+    """A condition that must hold. `function` returns false or fails an `assert` if it does not.
 
     For `Simulation.eventually`, `within_s` is how long after the last fault it may take to become true.
     """
@@ -55,54 +55,56 @@ class Promise(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutsideSystem(msgspec.Struct, frozen=True, kw_only=True):
-    """The stand-in for a system that the program reaches by HTTP. `make` returns its ASGI app."""
+    """A stand-in for an external system that the application calls over HTTP. `make` returns its ASGI app."""
 
     make: Callable[[], ASGIApp]
     ports: tuple[int, ...]
 
 
 class SimulationDeclarations:
-    """All that `Simulation` has declared for one app. It is `app.state(Declared)`."""
+    """The declarations of `Simulation` for one app, stored as `app.state(SimulationDeclarations)`."""
 
     def __init__(self) -> None:
         self.workloads: list[Workload] = []
         self.invariants: list[Promise] = []
-        """What `always` declares."""
+        """The conditions declared with `always`."""
         self.goals: list[Promise] = []
-        """What `eventually` declares."""
+        """The conditions declared with `eventually`."""
         self.stand_ins: dict[str, OutsideSystem] = {}
-        """What `outside` declares, by the name of the host."""
+        """The stand-ins declared with `outside`, by host name."""
         self.webhook_sender: Callable[[partial[object]], None] | None = None
-        """The simulator sets it on the hosts of stand-ins."""
+        """The function behind `send_webhook`. The simulator sets it on the hosts that run stand-ins."""
         self.occasions: list[Promise] = []
-        """What `sometimes` declares."""
+        """The conditions declared with `sometimes`."""
         self.expected_errors: list[type[Exception]] = []
         self.schema: Callable[[str], object] | None = None
-        """What `simulated_database` declares."""
+        """The function declared with `simulated_database`."""
 
 
 class Simulation:
-    """Declares how `coterie sim` tries `app`: its clients, its promises and the systems around it.
+    """Declares how `coterie sim` tests `app`: its clients, its promises and the external systems it calls.
 
         sim = Simulation(app)
 
         @sim.workload(clients=3)
         async def customer() -> None: ...
 
-    The declarations belong to the app, so each module of a program may make its own `Simulation(app)`.
-    None of them has an effect in a normal run.
+    A promise is a condition that must hold; see `always` and `eventually`. The declarations belong to the
+    app, so each module of an application may create its own `Simulation(app)`. They have no effect outside
+    the simulator.
     """
 
     def __init__(self, app: Declarations) -> None:
         self._declared = app.state(SimulationDeclarations)
 
     def simulated_database(self, function: S) -> S:
-        """Declare what creates the program's tables and first rows for `coterie sim`.
+        """Declare the function that creates the application's tables and initial rows for `coterie sim`.
 
-        The function, `async` or not, gets the URL of an empty database. The program's own connections lead
-        there too, whatever their address. Coterie adds its own tables. Django's default is `migrate`.
+        The function, `async` or not, receives the URL of an empty database. The application's own connections
+        are redirected to that database, whatever their address. Coterie adds its own tables. With Django, the
+        default is to run `migrate`.
         """
-        if _required(function) != 1:
+        if _required_arguments(function) != 1:
             raise InvalidConfiguration(
                 f"{_name(function)!r} of Simulation.simulated_database "
                 "must be a function of one argument, the URL"
@@ -120,12 +122,14 @@ class Simulation:
     @overload
     def workload(self, *, clients: int = 1, pause_s: float = 1.0) -> Callable[[W], W]: ...
     def workload(self, function: W | None = None, *, clients: int = 1, pause_s: float = 1.0) -> Any:
-        """Declare a client of the app for `coterie sim`; it has no effect in a normal run.
+        """Declare a client of the app for `coterie sim`. This has no effect outside the simulator.
 
-        In each universe the function, `async` or not, runs on hosts of its own, `clients` of them, again and
-        again with a pause of about `pause_s` seconds, for as long as faults happen. It may take the client's
-        number. An error of Coterie, of a fault, or one that the app declares, only ends that run of it. Any
-        other exception, such as a failed `assert`, is a broken promise.
+        In each universe, the function, `async` or not, runs on `clients` hosts of its own. Each host calls it
+        repeatedly, with pauses of about `pause_s` seconds, for as long as faults are injected. The function
+        may take the client's number as an argument.
+
+        A Coterie error, an error caused by a fault, or an error that the app declares only ends the current
+        call. Any other exception, such as a failed `assert`, fails the universe.
         """
 
         def declare(function: W) -> W:
@@ -135,11 +139,11 @@ class Simulation:
         return declare if function is None else declare(function)
 
     def always(self, function: F) -> F:
-        """Declare what must hold whenever nothing is under way; for `coterie sim`, like `workload`.
+        """Declare an invariant for `coterie sim`, which must hold whenever no operation is in progress.
 
-        The function, `async` or not, runs on a client, takes no arguments, and says that the promise is
-        broken by returning false or by an `assert`. It must not write. It is called between operations
-        while faults happen, and at the end.
+        The function, `async` or not, runs on a client and takes no arguments. It reports a violation by
+        returning false or failing an `assert`, and must not write. It is called between operations while
+        faults are injected, and again at the end.
         """
         self._declared.invariants.append(_promise("always", function))
         return function
@@ -149,7 +153,10 @@ class Simulation:
     @overload
     def eventually(self, *, within_s: float = 30.0) -> Callable[[F], F]: ...
     def eventually(self, function: F | None = None, *, within_s: float = 30.0) -> Any:
-        """Declare what must become true within `within_s` after the last fault; otherwise as `always`."""
+        """Declare a condition that must become true within `within_s` seconds after the last fault.
+
+        Write the function as for `always`.
+        """
 
         def declare(function: F) -> F:
             self._declared.goals.append(_promise("eventually", function, within_s=within_s))
@@ -158,18 +165,18 @@ class Simulation:
         return declare if function is None else declare(function)
 
     def sometimes(self, function: F) -> F:
-        """Declare what must be true at least once in all the universes, or they have tried too little.
+        """Declare a condition that must be true in at least one universe, to show that a case was exercised.
 
-        It is written as for `always`, and is looked at every few seconds and at the end.
+        Write the function as for `always`. It is checked every few seconds and at the end.
         """
         self._declared.occasions.append(_promise("sometimes", function))
         return function
 
     def expected_error(self, cls: E) -> E:
-        """Tell `coterie sim` that this exception is no bug, wherever it is raised.
+        """Tell `coterie sim` that this exception class does not indicate a bug, wherever it is raised.
 
-        It may be a class of a library. Unlike `app.error`, this changes nothing in a normal run: a step that
-        raises it is still retried.
+        The class may come from a library. Unlike `app.error`, this changes nothing outside the simulator: a
+        step that raises the exception is still retried.
         """
         given: object = cls
         if not (isinstance(given, type) and issubclass(given, Exception)):
@@ -180,11 +187,12 @@ class Simulation:
         return cls
 
     def outside(self, host: str) -> Callable[[A], A]:
-        """Declare a stand-in for the HTTP server `host`, as `name` or `name:port`; for `coterie sim`.
+        """Declare a stand-in for the HTTP server `host`, given as `name` or `name:port`, for `coterie sim`.
 
-        Decorate an ASGI app, or a function without arguments that returns one. In each universe it answers
-        the program's `http` and `https` requests to that name, on a host that is never killed. Requests get
-        refused or delayed, and answers get lost. Promises see its global variables as it has changed them.
+        Decorate an ASGI app, or a function without arguments that returns one. In each universe, the stand-in
+        serves the application's `http` and `https` requests to that name, on a host that is never killed. The
+        simulator refuses or delays some requests, and drops some responses. Promises can read the stand-in's
+        global variables, and see its changes to them.
         """
         found = re.fullmatch(r"(?!localhost\b)([a-z][a-z0-9.-]*)(?::(\d{1,5}))?", host.lower())
         if found is None or found[1] in self._declared.stand_ins:
@@ -195,11 +203,11 @@ class Simulation:
 
         def declare(served: A) -> A:
             given: Any = served
-            if not callable(given) or (inspect.iscoroutinefunction(given) and not _required(given)):
+            if not callable(given) or (inspect.iscoroutinefunction(given) and not _required_arguments(given)):
                 raise InvalidConfiguration(
                     f"the stand-in for {host} must be an ASGI app, or a `def` that returns one"
                 )
-            make = (lambda: given) if _required(served) else given
+            make = (lambda: given) if _required_arguments(served) else given
             self._declared.stand_ins[found[1]] = OutsideSystem(
                 make=make, ports=(int(found[2]),) if found[2] else (80, 443)
             )
@@ -208,10 +216,11 @@ class Simulation:
         return declare
 
     def send_webhook(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
-        """In a stand-in: call `function`, `async` or not, in the background, as a provider sends a webhook.
+        """Send a webhook from a stand-in, by calling `function`, `async` or not, in the background.
 
-        It may be called before the stand-in's answer arrives, or late, or twice. It is called again while it
-        raises an error that a workload may meet. Raises `NotRunning` outside of a stand-in.
+        As with a real provider, the call may happen before the stand-in's response arrives, or late, or
+        twice. It is retried as long as it raises an error that is also tolerated in a workload. Raises
+        `NotRunning` outside a stand-in.
         """
         if self._declared.webhook_sender is None:
             raise NotRunning(
@@ -229,7 +238,7 @@ def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
         raise InvalidConfiguration(f"the workload {name!r} is a generator", hint="leave out its `yield`")
     Range(1, 100).whole(f"clients of the workload {name!r}", clients)
     Range(0, 3600).number(f"pause_s of the workload {name!r}", pause_s)
-    required = _required(function)
+    required = _required_arguments(function)
     if required > 1:
         raise InvalidConfiguration(
             f"the workload {name!r} takes {required} arguments",
@@ -242,7 +251,7 @@ def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
 def _promise(kind: str, function: Any, *, within_s: float = 0.0) -> Promise:
     """Return `function` as a promise; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
-    if not callable(function) or _required(function):
+    if not callable(function) or _required_arguments(function):
         raise InvalidConfiguration(f"{name!r} of Simulation.{kind} must be a function without arguments")
     Range(0, 3600).number(f"within_s of {name!r} in Simulation.{kind}", within_s)
     return Promise(name=name, function=function, within_s=within_s)
@@ -252,7 +261,7 @@ def _name(function: Any) -> str:
     return getattr(function, "__name__", repr(function))
 
 
-def _required(function: Callable[..., Any]) -> int:
+def _required_arguments(function: Callable[..., Any]) -> int:
     found = signature_of(function).parameters.values()
     return sum(
         each.default is each.empty and each.kind not in {each.VAR_POSITIONAL, each.VAR_KEYWORD}

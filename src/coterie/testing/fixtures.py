@@ -20,7 +20,7 @@ __all__ = ["cluster_fixture"]
 
 
 def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options: Any) -> Any:
-    """Return a fixture that runs a new, empty `Cluster` of `app` for each test.
+    """Return a pytest fixture that runs a new, empty `Cluster` of `app` for each test.
 
         cluster = cluster_fixture(app)               # in conftest.py
 
@@ -31,8 +31,8 @@ def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options:
             shop.sync.buy(order)
             cluster.run_until_idle()
 
-    `options` are those of `Cluster`. For a plain `def` test, the nodes run in the background, and the methods
-    of the cluster block. An `async` test needs pytest-asyncio; or, with `anyio=True`, the plugin of anyio.
+    `options` are passed to `Cluster`. For a plain `def` test, the nodes run in the background, and the
+    cluster's methods block. An `async` test needs pytest-asyncio or, with `anyio=True`, anyio's plugin.
     """
 
     def in_the_background(request: Any) -> Generator[Any, None, None]:
@@ -46,7 +46,7 @@ def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options:
         if inspect.iscoroutinefunction(request.function):
             async with new:
                 yield new
-        else:  # This loop stands still during the test.
+        else:  # This event loop does not run during a plain test, so the cluster needs its own.
             stack, context = ExitStack(), Context()
             yield await aside(context.run, stack.enter_context, new.sync)
             await aside(context.run, stack.close)

@@ -13,19 +13,19 @@ class BlockingCluster(_Form):
     @property
     def nodes(self) -> list[Node]: ...
     def run_until_idle(self, timeout_s: float = 30.0) -> None:
-        """Wait until no run is under way or due, and all events and rows of outboxes are dealt with."""
+        """Wait until no run is in progress or due, and all events and outbox rows have been processed."""
     def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
-        """Return the arguments, by name, of each run of a task or a workflow, the oldest run first."""
+        """Return the arguments of each run of a task or workflow, as dicts by parameter name, oldest first."""
     def add(self, *, zone: str = "", weight: float | None = None, queues: str = "") -> Node:
-        """Start one more node and return it. The parameters are the settings of these names."""
+        """Start one more node and return it. The parameters are the node settings of the same names."""
     def restart(self, node: Node) -> Node:
-        """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
+        """Restart a killed or stopped node with the same name and disk. Return the new `Node`."""
     def add_edge(self, name: str, sync: str) -> Node:
-        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`. Use its handles with `on`."""
+        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`."""
     @staticmethod
     def on(node: Node) -> AbstractContextManager[None]:
-        """Let the app's handles lead to `node` within the `with`."""
+        """Make the app's handles act on `node` inside the `with` block."""
     def stop(self, index: int) -> Node:
-        """End a node as SIGTERM would: it drains, and leaves the cluster."""
+        """Stop a node as SIGTERM would: it drains and leaves the cluster."""
     def kill(self, index: int) -> Node:
-        """End a node as a crash would: its calls are lost, and its lease ends only in its own time."""
+        """Kill a node as a crash would: its in-flight calls are lost, and its lease is left to expire."""

@@ -1,6 +1,6 @@
-"""Recorded runs of workflows: as a file that people can read, and played against the code of today.
+"""Exports workflow runs to a readable JSON file, and replays them against the current code.
 
-`coterie workflows export` writes such files; `replay_workflows` is for tests.
+`coterie workflows export` writes these files, and tests replay them with `replay_workflows`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from coterie.errors import InvalidArgument, Outcome
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
 
 _FORMAT = 2
-"""The version of the files' format."""
+"""The version of the file format."""
 _PACKED = "$msgpack"
-"""The only key of an object that stands for a value that JSON cannot hold."""
+"""The only key of a JSON object that wraps a value that JSON cannot represent."""
 
 
 class RecordedError(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The error that a step or a run has ended with."""
+    """The error with which a step or a run failed."""
 
     code: str
     message: str
@@ -40,7 +40,7 @@ class RecordedError(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class ReplayedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A step, a sleep, a wait or an undo."""
+    """A recorded step, sleep, wait or undo."""
 
     position: str
     name: str
@@ -50,16 +50,16 @@ class ReplayedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     result: Any = msgspec.UNSET
     error: RecordedError | None = None
     number: int = 0
-    """The body got the records in the order of their numbers."""
+    """The sequence number, which gives the order in which the workflow body received the records."""
     interrupted: bool = False
     until: float = 0.0
-    """When a wait times out, if it has not ended yet."""
+    """For a wait that is still pending, the time at which it times out."""
     delay_s: float = 0.0
-    """The delay that the body has asked for, if it is a timer."""
+    """For a timer, the delay that the workflow body requested."""
 
 
 class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A run with all that its body got."""
+    """A recorded run, with the arguments and step results that its body received."""
 
     run: str
     workflow: str
@@ -69,11 +69,11 @@ class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     arguments: Any
     steps: tuple[ReplayedStep, ...]
     error: RecordedError | None = None
-    """Why it is being undone, or was."""
+    """The error that caused the run to be undone."""
 
 
 class RecordedRuns(msgspec.Struct, frozen=True, kw_only=True):
-    """What a file holds."""
+    """The contents of a file of recorded runs."""
 
     coterie_runs: int = _FORMAT
     """The version of the format."""
@@ -81,12 +81,12 @@ class RecordedRuns(msgspec.Struct, frozen=True, kw_only=True):
     runs: tuple[RecordedRun, ...]
 
     def to_json(self) -> str:
-        """Return the text of the file: the same for the same runs."""
+        """Return the file's content as JSON. The same runs always give the same output."""
         return msgspec.json.format(msgspec.json.encode(self), indent=2).decode()
 
 
 async def record_run(runs: Runs, path: str) -> RecordedRun:
-    """Return what there is to replay of a run; raise `NotFound` if there is none."""
+    """Return the data needed to replay a run; raise `NotFound` if the run does not exist."""
     head, records = await read_run(runs, path)
     return RecordedRun(
         run=path,
@@ -119,7 +119,7 @@ def _step(position: str, record: StepRecord) -> ReplayedStep:
 def _error(cause: Cause | None) -> RecordedError | None:
     if cause is None:
         return None
-    # The traceback is left out: a replay does not need it, and it has the paths of a server.
+    # Omit the traceback: a replay does not need it, and it reveals file paths on the server.
     return RecordedError(**{name: getattr(cause, name) for name in RecordedError.__struct_fields__})
 
 
@@ -128,7 +128,7 @@ def _cause(error: RecordedError | None) -> Cause | None:
 
 
 def _readable(encoded: bytes) -> Any:
-    """Return a value in MessagePack as JSON, if it comes back from there as it is."""
+    """Convert a MessagePack value to JSON data if it round-trips exactly, and otherwise wrap it in Base64."""
     try:
         value = msgspec.msgpack.decode(encoded)
         back = msgspec.json.decode(msgspec.json.encode(value))
@@ -140,7 +140,7 @@ def _readable(encoded: bytes) -> Any:
 
 
 def _encoded(value: Any) -> bytes:
-    """Return the value that `_readable` was given."""
+    """Reverse `_readable`: return the value as MessagePack."""
     if value is msgspec.UNSET:
         return b""
     if isinstance(value, dict) and _PACKED in value:
@@ -149,7 +149,7 @@ def _encoded(value: Any) -> bytes:
 
 
 def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
-    """Return the runs in a file; raise `InvalidArgument` if it has none, or not of this app."""
+    """Return the runs in a file; raise `InvalidArgument` if it has no runs or belongs to another app."""
     try:
         found = msgspec.json.decode(Path(file).read_bytes(), type=RecordedRuns)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -168,7 +168,7 @@ def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
 
 
 async def replay_run(app: App, run: RecordedRun) -> str:
-    """Play the body of a run as far as it was recorded; return why the code does not fit, or nothing."""
+    """Replay a run's body as far as it was recorded. Return why the code diverges, or "" if it does not."""
     id_ = run.run.partition("/")[2]
     records = {
         step.position: StepRecord(
@@ -203,13 +203,14 @@ async def replay_run(app: App, run: RecordedRun) -> str:
 
 
 async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:
-    """Play recorded runs against the workflows of `app`, as far as they were recorded. No step is done.
+    """Replay recorded runs against the workflows of `app`, without executing any step.
 
         async def test_open_runs_survive_this_version() -> None:
             await replay_workflows(app, "tests/runs.json")
 
-    `coterie workflows export` writes the files. Raises `AssertionError`, which names each run that could not
-    continue with this code, its step, and what was recorded.
+    `coterie workflows export` writes the files. Each run is replayed as far as it was recorded. Raises
+    `AssertionError`, which names each run that could not continue with this code, the step at which it
+    diverged, and what was recorded there.
     """
     problems = [
         f"{run.run}: {problem}"

@@ -1,4 +1,4 @@
-"""`run_workflow`: a run of a workflow, repeated with a crash at each of its writes. Sleeps take no time."""
+"""Tests a workflow by repeating its run with a crash at each write. Sleeps take no time."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
 _ID = "trial"
-_FOR_EVER_S = 90 * 366 * 86400.0
-"""A wait that is longer has no limit."""
+_FOREVER_S = 90 * 366 * 86400.0
+"""A wait that is longer than this is treated as having no timeout."""
 
 
 async def run_workflow(
@@ -48,12 +48,12 @@ async def run_workflow(
 ) -> R:
     """Run a workflow on an empty engine, and return its result or raise its error.
 
-    Then, unless `crash_at` is empty, repeat the run with a crash before and after each of its writes, and let
-    a new node finish it. Raises `AssertionError` if such a run has a different result, or leaves different
-    values in the app's maps. Pass `compare_maps=False` if they may differ, for example because an undo leaves
-    a trace.
+    Unless `crash_at` is empty, the run is then repeated with a crash before and after each of its writes, and
+    a new node finishes it each time. Raises `AssertionError` if such a run has a different result, or leaves
+    different values in the app's maps. Pass `compare_maps=False` if the maps may differ, for example because
+    an undo does not restore them exactly.
 
-    `prepare` runs before each run, and `check` after it. Each run receives the `signals` when it starts:
+    `prepare` is called before each run, and `check` after it. Each run receives the `signals` when it starts:
     `signals=[(approved, True)]`. Sleeps take no time.
     """
     if not isinstance(workflow, Workflow):
@@ -78,7 +78,7 @@ async def run_workflow(
 
 
 class _Outcome(msgspec.Struct):
-    """What must be the same whenever the node dies."""
+    """The outcome of a run, which must be the same wherever the node crashes."""
 
     ended: str
     maps: dict[str, Any]
@@ -101,8 +101,8 @@ class _JumpingClock(SystemClock):
         await asyncio.sleep(0)
 
 
-class _MortalStore:
-    """The Store of a node that dies before or after its write number `last`."""
+class _CrashingStore:
+    """A Store wrapper that simulates a crash of its node just before or after write number `last`."""
 
     def __init__(self, inner: Store, prefixes: tuple[str, ...], last: int, *, before: bool) -> None:
         self._inner = inner
@@ -135,7 +135,7 @@ class _MortalStore:
 
 
 class _Trial(Cluster):
-    """One run, on a node that may die, and on another one after that."""
+    """One run of the workflow, on a node that may crash and then on its replacement."""
 
     def __init__(
         self, app: App, workflow: Workflow[..., Any], args: tuple[Any, ...], number: int, *, before: bool
@@ -148,19 +148,19 @@ class _Trial(Cluster):
         self._last = number
         self._before = before
         self._clock: _JumpingClock = _JumpingClock()
-        self._mortal: _MortalStore | None = None
+        self._crashing_store: _CrashingStore | None = None
 
     def _store_of(self, name: str, store: Store) -> Store:
-        if self._mortal is not None:
+        if self._crashing_store is not None:
             return store
         prefixes = (f"{self.app.name}/run", f"{self.app.name}/two-phase/")
-        self._mortal = _MortalStore(store, prefixes, self._last, before=self._before)
-        return self._mortal
+        self._crashing_store = _CrashingStore(store, prefixes, self._last, before=self._before)
+        return self._crashing_store
 
     @property
     def writes(self) -> int:
         """How many writes the first node has made for its workflows."""
-        return 0 if self._mortal is None else self._mortal.writes
+        return 0 if self._crashing_store is None else self._crashing_store.writes
 
     async def play(
         self,
@@ -168,14 +168,14 @@ class _Trial(Cluster):
         check: Callable[[], Awaitable[object]] | None,
         signals: Sequence[tuple[Signal[Any], Any]],
     ) -> _Outcome:
-        """Run the workflow to its end, and return what came of it."""
+        """Run the workflow to completion, and return its outcome."""
         async with self:
             if prepare is not None:
                 await prepare()
             running = asyncio.create_task(self._run())
-            jumping = asyncio.create_task(self._hurry(signals))
-            assert self._mortal is not None  # noqa: S101 - the node has a store
-            dying = asyncio.create_task(self._mortal.dead.wait())
+            jumping = asyncio.create_task(self._fast_forward(signals))
+            assert self._crashing_store is not None  # noqa: S101 - the node has a store
+            dying = asyncio.create_task(self._crashing_store.dead.wait())
             await asyncio.wait({running, dying, jumping}, return_when=asyncio.FIRST_COMPLETED)
             if dying.done():
                 await cancel_and_wait([running])
@@ -195,10 +195,10 @@ class _Trial(Cluster):
             return _Outcome(ended, await self._maps())
 
     async def _run(self) -> Any:
-        """Start the run unless it has started, and return its result."""
+        """Start the run unless it already exists, and return its result."""
         workflow = self._workflow
         start = workflow.to_start(self._args, {}, RunOptions(id=_ID, queue=workflow.queue), None, _ID)
-        # Each trial has an empty engine. So the id is new, and `step_key()` is the same in all of them.
+        # Each trial has an empty engine, so the id is new and `step_key()` is the same in all trials.
         await workflow.runs().start(msgspec.structs.replace(start, is_unique=True))
         return await workflow.handle(_ID).result()
 
@@ -210,8 +210,8 @@ class _Trial(Cluster):
             if member.id == dead.id:
                 await membership.membership.evict(member)
 
-    async def _hurry(self, signals: Sequence[tuple[Signal[Any], Any]]) -> NoReturn:
-        """Give the run its signals, and move the clocks to the time for which it waits."""
+    async def _fast_forward(self, signals: Sequence[tuple[Signal[Any], Any]]) -> NoReturn:
+        """Send the run its signals, and advance the clock whenever a run is waiting for a later time."""
         path, unsent = self._workflow.handle(_ID).path, list(signals)
         while True:
             await asyncio.sleep(0.002)
@@ -219,21 +219,21 @@ class _Trial(Cluster):
                 continue
             runner = cast("Runner", self.nodes[0].call.bindings[Runs])
             try:
-                await runner.read(path)  # Nobody can send it a signal before it is there.
+                await runner.read(path)  # The run cannot receive a signal until it exists.
                 due = await find_runs(runner, Filter(statuses=(Status.DUE,)), limit=1)
             except CoterieError:
                 continue
             if unsent:
                 signal, value = unsent.pop(0)
-                with suppress(Conflict):  # The run has ended without it.
-                    await self._outside(runner).signal(
+                with suppress(Conflict):  # The run has already finished without this signal.
+                    await self._uncounted_runs(runner).signal(
                         path, signal.message(signal.request(value) if isinstance(signal, Update) else value)
                     )
                 continue
             # A run that waits for a child is not due, but the child may be.
             for waiting in due:
                 left_s = waiting.due - self._clock.time()
-                if left_s <= _FOR_EVER_S:
+                if left_s <= _FOREVER_S:
                     self._clock.ahead_s += max(0.0, left_s)
                     runner.wake()
                 elif waiting.path == path:
@@ -242,8 +242,8 @@ class _Trial(Cluster):
                         hint="run_workflow(..., signals=[(signal, value)]) does",
                     )
 
-    def _outside(self, runner: Runner) -> Runs:
-        """Return the runs on the plain Store, where no write counts towards the death of the node."""
+    def _uncounted_runs(self, runner: Runner) -> Runs:
+        """Return a copy of `runner` on the unwrapped Store, whose writes do not count towards the crash."""
         assert self._engine is not None  # noqa: S101 - the cluster runs
         assert self._engine.store is not None  # noqa: S101 - it has started
         outside = copy.copy(runner)

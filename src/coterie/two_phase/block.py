@@ -1,4 +1,4 @@
-"""How a node or a connection commits transactions over several databases."""
+"""The block that lets a node or a client connection commit transactions across several databases."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from .coordinator import Coordinator, variable_of
 __all__ = ["TwoPhaseBlock", "Urls"]
 
 _IN_DOUBT_S = 60.0
-"""The doctor reports a transaction that has not ended after this long."""
+"""The doctor reports a transaction that is still unfinished after this many seconds."""
 
 _CHECKS = DoctorChecks(
     in_doubt=DoctorCheck(
@@ -46,11 +46,11 @@ _CHECKS = DoctorChecks(
 
 
 class Urls(dict[str, str]):
-    """The URL of each database of an app, by name. It is empty if the environment has it."""
+    """The URL of each of an app's databases, by name. An empty URL is read from the environment."""
 
 
 class TwoPhaseBlock(Extension):
-    """Connects to the app's other databases. On a node, it also ends the transactions that others left."""
+    """Connects to the app's other databases. On a node, it also resolves abandoned transactions."""
 
     name = "two-phase"
     order = 15
@@ -60,7 +60,7 @@ class TwoPhaseBlock(Extension):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.participants: dict[str, Participant] = {}
-        """By the names of the databases. Each connects when it is first used."""
+        """The participants, keyed by database name. Each one connects when it is first used."""
         self.coordinator: Coordinator = Coordinator(runtime, self.participants)
 
     @classmethod
@@ -81,7 +81,7 @@ class TwoPhaseBlock(Extension):
         for name, given in runtime.app.state(Urls).items():
             if url := given or os.environ.get(variable_of(name)):
                 self.participants[name] = self._participant(name, url)
-            elif runtime.serves:  # A process that only calls may never use the database.
+            elif runtime.serves:  # A client-only process may never use the database, so it needs no URL.
                 raise InvalidConfiguration(
                     f"the database {name!r} has no URL",
                     hint=f"set {variable_of(name)}, or give the URL to Database(app, name, url)",

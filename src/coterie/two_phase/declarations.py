@@ -1,4 +1,4 @@
-"""`Database`: how an app declares another database."""
+"""Declares an external database that can take part in the app's transactions."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ __all__ = ["Database"]
 class Database:
     """An SQL database that transactions can change together with the app's own state.
 
-    It must be PostgreSQL: either the engine's own database, or one with `max_prepared_transactions` above 0.
-    Without a `url`, nodes read it from the environment variable `COTERIE_DATABASE_<NAME>`, which keeps the
-    password out of the program.
+    The database must be PostgreSQL: either the engine's own database, or one with `max_prepared_transactions`
+    above 0. Without a `url`, nodes read the URL from the environment variable `COTERIE_DATABASE_<NAME>`,
+    which keeps the password out of the source code.
     """
 
     def __init__(self, app: App, name: str, url: str = "") -> None:
@@ -31,14 +31,14 @@ class Database:
 
     @property
     def variable(self) -> str:
-        """The environment variable with its URL, if the program does not name one."""
+        """The environment variable that supplies the database's URL if the declaration has none."""
         return variable_of(self.name)
 
     async def connection(self, txn: Transaction) -> SqlConnection:
-        """Return a connection whose transaction commits together with `txn`: either both do, or neither.
+        """Return a connection whose transaction commits atomically with `txn`: both commit, or neither.
 
-        Do not commit or roll back yourself. If `txn` has to run again, the SQL transaction is rolled back
-        first. Raises `InvalidArgument` if `txn` is only a part of a task, a step, a handler or an idempotent
-        method: it has to be a whole step, or run outside of any.
+        Do not commit or roll back the connection yourself. If `txn` has to run again, the SQL transaction is
+        rolled back first. Raises `InvalidArgument` if `txn` is only a part of a task, a step, a handler or an
+        idempotent method: the transaction must be a whole step, or run outside all of these.
         """
         return await txn.enlist(Branches).connection(self.name, txn.draft)

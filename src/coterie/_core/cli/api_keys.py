@@ -1,4 +1,4 @@
-"""`coterie security api-keys` and `coterie security login`: the credentials of programs and of people."""
+"""`coterie security api-keys` and `coterie security login`: credentials for programs and for users."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from .output import pick, print_json, print_rows
 __all__ = ["Roles", "checked_roles", "create", "list_keys", "login", "revoke"]
 
 
-Roles = Annotated[tuple[str, ...], Cli("--role", help="A role that its credential carries. Repeatable.")]
+Roles = Annotated[tuple[str, ...], Cli("--role", help="A role that the credential carries. May be repeated.")]
 _KeyId = Annotated[str, Cli(parse=lambda text: text.removeprefix("ck_")[:16])]
-"""Somebody may give the whole key, which must stay out of the log."""
+"""A key's id. If a user passes the whole key, it is cut down to the id so that the secret is not logged."""
 _Sessions = Annotated[bool, Cli(help="Work on browser sessions instead of API keys.")]
 
 
 def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
-    """Return `names`; raise `InvalidArgument` unless the app has such roles."""
+    """Return `names`. Raises `InvalidArgument` unless the app has all of these roles."""
     known = app.authorizer.roles
     if unknown := set(names).difference(known):
         raise InvalidArgument(f"there is no role {min(unknown)!r}", hint=f"there are: {', '.join(known)}")
@@ -44,10 +44,10 @@ def create(
     roles: Roles = (),
     days: Annotated[int, Meta(ge=1, le=3660)] = 90,
 ) -> None:
-    """Print a new key for the principal service:NAME. It cannot be shown again.
+    """Print a new key for the principal service:NAME. The key cannot be shown again.
 
     Options:
-        --days: Its lifetime.
+        --days: The lifetime of the key.
 
     Examples:
         coterie security api-keys create shop:app billing --role clerk --days 30
@@ -59,7 +59,7 @@ def create(
 
 @command("security api-keys list")
 def list_keys(program: CliProgram, *, sessions: _Sessions = False) -> None:
-    """List the keys. Times are UTC; the last use may be an hour behind.
+    """List the keys. Times are UTC. The time of last use may be up to an hour out of date.
 
     Examples:
         coterie security api-keys shop:app
@@ -93,13 +93,13 @@ def revoke(program: CliProgram, id: _KeyId, *, sessions: _Sessions = False) -> N
 
 @command("security login", acts=True)
 def login(program: CliProgram, name: str, *, roles: Roles = (), url: str = "") -> None:
-    """Print a link that logs a browser in as user:NAME. It works once, within ten minutes.
+    """Print a link that logs a browser in as user:NAME. The link works once, within ten minutes.
 
-    Nodes accept it if coterie.toml has login = true in [gateway]. The user may see the gateway's pages.
-    The console needs --role coterie-observer to look, or --role coterie-operator to act.
+    Nodes accept the link if coterie.toml has login = true in [gateway]. The user may see the gateway's pages.
+    Viewing the console needs --role coterie-observer, and acting in it needs --role coterie-operator.
 
     Options:
-        --url: Where browsers reach the gateway; by default, the address of a node.
+        --url: The URL at which browsers reach the gateway. Defaults to the address of a node.
 
     Examples:
         coterie security login shop:app ada

@@ -1,4 +1,4 @@
-"""Logs one line for each command that is an operator's action."""
+"""Writes a line to the audit log for each command that is an operator action."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ _SHOWN = {
     *("name", "method", "key", "prefix", "run", "paths", "id", "ids", "group", "roles", "number", "node"),
     *("levels", "lifetime_s", "file", "path", "tick"),
 }
-"""The arguments that a line shows. Values and URLs are left out, since they may hold secrets."""
+"""The arguments that an audit line shows. Values and URLs are omitted, because they may hold secrets."""
 
 
 @contextmanager
 def audited(
     words: str, app: str, arguments: Mapping[str, Any], log_format: str, also: Collection[str] = ()
 ) -> Iterator[None]:
-    """Log the command `words` with its outcome when the block ends. It shows the arguments `also`."""
+    """Log the command `words` and its outcome when the block exits. `also` names extra arguments to show."""
     failure: BaseException | None = None
     try:
         yield
@@ -50,13 +50,13 @@ def _text(value: object) -> str:
 def _operator() -> str:
     try:
         user = pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:  # As in many containers.
+    except KeyError:  # The user has no passwd entry, as in many containers.
         user = str(os.getuid())
     return f"operator:{user}@{os.uname().nodename}"
 
 
 def _logger(log_format: str) -> logging.Logger:
-    """Return a logger with the program's handlers except those for standard output, or else for stderr."""
+    """Return a logger with the application's handlers, except for stdout handlers. Falls back to stderr."""
     logger = logging.Logger(AUDIT_LOGGER.name)
     for source in (AUDIT_LOGGER, logging.getLogger("coterie"), logging.root):
         logger.handlers += [

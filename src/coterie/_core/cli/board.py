@@ -1,4 +1,4 @@
-"""What `coterie up` shows: a live table on a terminal, lines elsewhere, JSON lines on request."""
+"""The output of `coterie up`: a live table on a terminal, plain lines elsewhere, or JSON lines."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _COLORS = {"ready": "green", "dead": "red", "given up": "red", "draining": "yell
 
 
 class Board:
-    """Tells a person or a machine what happens to the nodes; raises `OSError` once nobody reads it."""
+    """Displays what happens to the nodes. Its methods raise `OSError` once the output has no reader."""
 
     def __init__(self, title: str, children: Sequence[NodeProcess], *, as_json: bool) -> None:
         self._children = children
@@ -37,7 +37,7 @@ class Board:
             self._live.start()
 
     def show(self, child: NodeProcess, event: str, **facts: Any) -> None:
-        """Tell that `event` happened to a node."""
+        """Report that `event` happened to the node `child`."""
         if self._as_json:
             echo(json_line({"event": event.replace(" ", "_"), "node": child.name, "pid": child.pid, **facts}))
         elif self._live is not None:
@@ -52,8 +52,8 @@ class Board:
             self.tell("console", f"console: {self._children[0].url}/console/")
 
     def note(self, child: NodeProcess, text: str) -> None:
-        """Pass on what the program printed."""
-        # Log lines name their node, and JSON has to stay JSON.
+        """Forward a line that the application printed on the node `child`."""
+        # Do not prefix log lines: they already name their node, and JSON logs must stay valid JSON.
         named = re.match(rf'\S+Z {re.escape(child.name)} |{{"time":"', click.unstyle(text))
         prefix = "" if named else f"{child.name}: "
         if self._as_json:
@@ -66,7 +66,7 @@ class Board:
             echo(prefix + text)
 
     def tell(self, event: str, text: str, **facts: Any) -> None:
-        """Tell a person `text`, or a machine that `event` happened. It concerns no single node."""
+        """Report an event that concerns no single node: as `text`, or as `event` and `facts` in JSON."""
         if self._as_json:
             echo(json_line({"event": event, **facts}))
         elif self._live is not None:
@@ -75,7 +75,7 @@ class Board:
             echo(text)
 
     def close(self) -> None:
-        """Leave the last state on the screen."""
+        """Stop the live table, leaving its final state on the screen."""
         if self._live is not None:
             self._live.update(self._table(running=False))
             self._live.stop()

@@ -17,7 +17,7 @@ __all__ = ["list_settings"]
 def list_settings(program: CliProgram) -> None:
     """Show each setting of a node of TARGET and where it came from.
 
-    First the command line counts, then the environment, then coterie.toml, then the default.
+    The order of precedence is the command line, the environment, coterie.toml, and then the default.
 
     Examples:
         coterie config examples/shop.py --json
@@ -30,7 +30,7 @@ def list_settings(program: CliProgram) -> None:
             value = config.engine_url(app.name)
         rows.append((option.name, masked(option, value), setting.source, option.environment))
     rows += [(f"gateway.{name}", value, CONFIG_FILE, "") for name, value in sorted(config.gateway.items())]
-    for part in config.extensions:  # The settings that only the file can give.
+    for part in config.extensions:  # Add the settings that can be given only in coterie.toml.
         names = [each.name for each in dataclasses.fields(part) if each.name not in options_of(type(part))]
         given = [name for name in names if getattr(part, name) != getattr(type(part)(), name)]
         rows += [(f"{part.table}.{name}", getattr(part, name), CONFIG_FILE, "") for name in given]

@@ -25,15 +25,15 @@ def copy(
 ) -> None:
     """Copy the data of TARGET to the empty engine at URL, and verify the copy.
 
-    Stop the nodes first, and all other programs that use the app. Open runs, sleeps, schedules, maps and
-    events are copied, and the source stays as it is. No node starts on the new engine until the copy is
+    First stop the nodes and all other programs that use the app. Unfinished runs, sleeps, schedules, maps and
+    events are copied, and the source is not changed. No node can start on the new engine until the copy is
     complete. If the command is interrupted, run it again.
 
-    Other users of the machine can see command lines. Put URLs with a password into the environment:
+    Other users of the machine can see command lines, so pass URLs that contain a password in the environment:
     COTERIE_ENGINE for the source, and COTERIE_COPY_TO for URL.
 
     Options:
-        --events-to URL: Another engine for the events. Without it, they stay in --events if that is set.
+        --events-to URL: A separate engine for the events. By default they stay in --events, if that is set.
 
     Examples:
         coterie data copy examples/shop.py postgresql://host/shop

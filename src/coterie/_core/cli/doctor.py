@@ -1,4 +1,4 @@
-"""`coterie doctor`: what is wrong now, and what helps."""
+"""`coterie doctor`: reports current problems and how to fix them."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ def diagnose(
     fail_on: Literal["warning", "critical"] = "warning",
     via: Via = "",
 ) -> None:
-    """Say what is wrong now, most urgent first, with a command that helps.
+    """Report current problems, most urgent first, each with a command that helps.
 
-    It asks every node of TARGET and reads the engine. The exit code is 1 if something needs you.
+    Queries every node of TARGET and reads the engine. The exit code is 1 if a problem needs your attention.
 
     Options:
         --ignore CHECK: Leave out this check.
@@ -65,7 +65,7 @@ def diagnose(
         found = with_nodes(program.app, program.config, via, partial(_examine, via))
     except OUTAGES as error:
         found = Diagnosis.of(Facts(time.time(), [], {}, unreachable=error.message))
-    findings = list(_wanted(found.findings, ignore, shlex.quote(program.target)))
+    findings = list(_findings_to_show(found.findings, ignore, shlex.quote(program.target)))
     if program.json:
         print_json(msgspec.structs.replace(found, findings=findings))
     else:
@@ -74,10 +74,13 @@ def diagnose(
         sys.exit(1)
 
 
-def _wanted(findings: Iterable[Finding], ignore: tuple[str, ...], target: str) -> Iterator[Finding]:
-    """Yield the findings with their whole commands. The symptoms of one that is ignored take its place."""
+def _findings_to_show(findings: Iterable[Finding], ignore: tuple[str, ...], target: str) -> Iterator[Finding]:
+    """Yield the findings with TARGET filled into their commands.
+
+    Replace an ignored finding by its symptoms.
+    """
     for each in findings:
-        symptoms = tuple(_wanted(each.symptoms, ignore, target))
+        symptoms = tuple(_findings_to_show(each.symptoms, ignore, target))
         if each.check in ignore:
             yield from symptoms
         else:
@@ -89,7 +92,8 @@ async def _examine(via: str, runtime: Runtime, outage: CoterieError | None) -> D
     TIMEOUT_S.set(6.0)  # Long enough for the nodes to finish their probes.
     if outage is not None:
         return Diagnosis.of(await _ask_nodes(runtime, outage.message))
-    if not members_of(runtime):  # They may run, and have lost the engine and with it their leases.
+    # Nodes may be running but unlisted, because they lost the engine and so their leases expired.
+    if not members_of(runtime):
         with suppress(CoterieError):
             async with connect_without_engine(App(runtime.app.name), runtime.config, via) as connection:
                 facts = await _ask_nodes(connection.runtime)

@@ -1,4 +1,4 @@
-"""`coterie logs errors` and `coterie logs level`: what the nodes have logged, and what they are to log."""
+"""`coterie logs errors` and `coterie logs level`: show the nodes' errors, and change their log levels."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def recent_errors(
 ) -> None:
     """Show the errors and missed deadlines of all nodes, grouped by type and line of code.
 
-    ID is that of a group, or of a recent request or trace. Nodes keep errors in memory, until they restart.
+    ID is the id of a group, or of a recent request or trace. Nodes keep their errors in memory, so a restart
+    discards them.
 
     Options:
         --since: Only groups that occurred within this time.
@@ -84,9 +85,9 @@ def _show(group: ErrorGroup) -> None:
 
 @command("logs level")
 def log_level(program: CliProgram, levels: str = "", *, for_s: For = 900, node: str = "") -> None:
-    """Show the log levels of the running nodes, or change them to LEVELS for a while.
+    """Show the log levels of the running nodes, or temporarily change them to LEVELS.
 
-    The configured levels return when the time is up, when a node restarts, or with the LEVELS `reset`.
+    The configured levels are restored when the time is up, when a node restarts, or when LEVELS is `reset`.
     Times are UTC.
 
     Options:

@@ -1,7 +1,7 @@
 """Finds the extensions whose commands and options a command line may use.
 
-They are those of the program. If the command line does not plainly name one, as in `coterie NAME --help`,
-the entry points of the group `coterie.extensions` stand in for it.
+Normally these are the extensions that the application uses. If the command line does not clearly name an
+application, as in `coterie NAME --help`, the entry points in the group `coterie.extensions` are used instead.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from .target import is_surely_target, named_program
 __all__ = ["WORDS", "installed_commands", "installed_extensions", "load_program", "program_extensions"]
 
 WORDS = "coterie.words"
-"""Where the root command keeps the whole command line in `ctx.meta`."""
+"""The key in `ctx.meta` under which the root command stores the whole command line."""
 _LOADED = "coterie.loaded"
 
 
 def load_program(target: str) -> App:
-    """Return the app that `target` names. A command line imports it only once, even if that fails.
+    """Import and return the app that `target` names. A command imports it only once, even if that fails.
 
-    Raises `InvalidConfiguration` for a wrong target, and `ProgramError` if the program fails to load.
+    Raises `InvalidConfiguration` for an invalid target, and `ProgramError` if the application fails to load.
     """
     context = click.get_current_context(silent=True)
     failures: dict[str, CoterieError] = context.meta.setdefault(_LOADED, {}) if context else {}
@@ -55,14 +55,14 @@ def load_program(target: str) -> App:
 
 
 def program_extensions(context: click.Context) -> tuple[type[Extension], ...] | None:
-    """Return the extensions of the program that the command line is about, or None if that is not known."""
+    """Return the extensions of the application that the command line names, or None if that is unknown."""
     words: list[str] = context.meta.get(WORDS, [])
     target = ""
     try:
         target = context.obj or next(filter(is_surely_target, words), None) or named_program() or ""
-        # With --reload, the program may be broken for now, and only the nodes may import it.
+        # With --reload, the application may be temporarily broken, so only the nodes may import it.
         return load_program(target).extensions if target and "--reload" not in words else None
-    except CoterieError as error:  # The command reports it, if it needs the program.
+    except CoterieError as error:  # Save the error. The command reports it if it needs the application.
         context.meta.setdefault(_LOADED, {})[target] = error
         return None
 
@@ -74,12 +74,12 @@ def installed_extensions() -> tuple[type[Extension], ...]:
 
 
 def installed_commands() -> dict[str, Callable[[], click.Command | None]]:
-    """Return what loads each command that a package adds for all programs, by its words."""
+    """Return a loader for each command that an installed package adds for all apps, by command name."""
     return {point.name: partial(_load, point) for point in entry_points(group="coterie.commands")}
 
 
 def _load(point: EntryPoint) -> Any:
-    """Return what an entry point names, or None if its package or one that it needs was removed."""
+    """Load an entry point. Return None if its package or one of its dependencies is not installed."""
     try:
         return point.load()
     except ModuleNotFoundError:

@@ -1,10 +1,11 @@
-"""Makes commands of functions: arguments and options from the signature, help from the docstring.
+"""Turns functions into commands: arguments and options from the signature, help from the docstring.
 
-`gateway/admin/registry.py` says how such a function is written. A command comes about in one of three ways:
+`gateway/admin/registry.py` explains how to write such a function. There are three ways to define a command:
 
-- `generate(endpoint)` does all that the registry's entry says, and prints its table or its sentence.
-- `@view(function)` does the same, but draws the result itself.
-- `@command(words)` is for what only a terminal can do, or what takes several queries.
+- `generate(endpoint)` builds the whole command from a registry entry, and prints the entry's table or
+  message.
+- `@view(function)` does the same, but the decorated function prints the result.
+- `@command(words)` is for commands that only make sense on a terminal, or that combine several queries.
 """
 
 from __future__ import annotations
@@ -67,10 +68,10 @@ _Decorator = Callable[[Any], Any]
 File = Annotated[Path, click.Path(dir_okay=False, path_type=Path)]
 """A path that is not a folder."""
 Length = Annotated[float, Cli("--time", time=("1s", "24h"))]
-"""How long a test lasts."""
+"""The duration of a test, as the option `--time`."""
 Via = Annotated[
     str,
-    Cli(metavar="HOST:PORT", help="If the engine is away, ask the node that listens here for the others."),
+    Cli(metavar="HOST:PORT", help="If the engine is unreachable, find the nodes through this node."),
 ]
 
 _SECTION = re.compile(r"^(Options|Examples):\n", re.MULTILINE)
@@ -87,12 +88,12 @@ _TYPES: dict[object, click.ParamType[Any]] = {
 
 @dataclass(frozen=True)
 class Terminal:
-    """Whoever gave a command: a person, or a machine that asked for `--json`."""
+    """The output of a command: text for a human, or JSON if `--json` was given."""
 
     json: bool
 
     def report(self, text: str, **facts: object) -> None:
-        """Print `text` for a person, unless it is empty, or `facts` for a machine."""
+        """Print `facts` as JSON with `--json`. Otherwise print `text`, unless it is empty."""
         if self.json:
             print_json(facts)
         elif text:
@@ -101,7 +102,7 @@ class Terminal:
 
 @dataclass(frozen=True)
 class CliProgram(Terminal):
-    """A terminal, with the program that was named there as TARGET."""
+    """A `Terminal` together with the loaded application that the command line named as TARGET."""
 
     target: str
     app: App
@@ -113,9 +114,10 @@ class CliProgram(Terminal):
         return with_runtime(self.app, self.config, body, empty=empty)
 
     def ask(self, body: Callable[[Runtime], Awaitable[T]], *, via: str | None = None) -> T:
-        """Do as `run`, but raise `Unavailable` if no node runs.
+        """Like `run`, but raise `Unavailable` if no node is running.
 
-        With `via`, even an empty one, `body` only asks the nodes, and so runs while the engine is away too.
+        Pass `via`, even as an empty string, if `body` only queries the nodes. The command then also works
+        while the engine is unreachable.
         """
 
         async def if_any(runtime: Runtime, outage: CoterieError | None = None) -> T:
@@ -129,12 +131,12 @@ class CliProgram(Terminal):
 
 
 class Generated(CommandWithExamples):
-    """A command that was made of a function."""
+    """A click command that was generated from a function."""
 
     def __init__(self, name: str, **settings: Any) -> None:
         super().__init__(name.rpartition(" ")[2], **settings)
         self.words = name
-        """All that follows `coterie`, such as `locks release`."""
+        """The full name of the command after `coterie`, such as `locks release`."""
 
 
 def command(
@@ -143,11 +145,12 @@ def command(
     *,
     acts: bool = False,
 ) -> Callable[[Callable[..., None]], Generated]:
-    """Make a command of a function, and add the `shared` options.
+    """Turn a function into a command, and add the `shared` options.
 
-    If its first parameter is a `CliProgram`, the command takes a TARGET and loads it with the shared options.
-    Otherwise that is a `Terminal`, and the function gets them by name. A command that `acts` is an
-    operator's action, and gets a line in the audit log.
+    If the function's first parameter is a `CliProgram`, the command takes a TARGET and loads it with the
+    shared options. Otherwise the first parameter is a `Terminal`, and the function receives the shared
+    options as keyword arguments. With `acts`, the command is an operator action and is recorded in the audit
+    log.
     """
     return lambda function: _build(words, function, function, shared, acts=acts)
 
@@ -155,9 +158,10 @@ def command(
 def view(
     function: Callable[..., Awaitable[T]], *, empty: Callable[[T], bool] | None = None
 ) -> Callable[[Callable[[T, SimpleNamespace], None]], Generated]:
-    """Generate the command of a query or an action, with a function that shows its result to a person.
+    """Generate the command for a query or action, and use the decorated function to print its result.
 
-    That function also gets the arguments, and `target`. For `empty`, see `with_runtime`.
+    The decorated function receives the result, and a namespace with the command's arguments and `target`. It
+    is not called with `--json`. For `empty`, see `with_runtime`.
     """
     return lambda show: generate(endpoint_of(function), show, empty)
 
@@ -167,13 +171,13 @@ def generate(
     show: Callable[[Any, SimpleNamespace], None] | None = None,
     empty: Callable[[Any], bool] | None = None,
 ) -> Generated:
-    """Return the command of a query or an action."""
+    """Generate the command for an admin query or action."""
 
     def run(program: CliProgram, *, yes: bool = False, force: bool = False, **arguments: Any) -> None:
         given, question = SimpleNamespace(target=program.target, **arguments), endpoint.question
         if endpoint.danger and not force:
             raise InvalidArgument(endpoint.danger.format_map(arguments), hint="if you are sure, add --force")
-        # Nothing is connected while a person thinks.
+        # The connection is closed while the user answers the prompt.
         if question and not yes and (asked := program.run(lambda runtime: question(runtime, given))):
             confirm(program, asked)
         PROGRESS.set(_progress())
@@ -195,7 +199,7 @@ def generate(
     if endpoint.question:
         consent.append(click.Option(["--yes"], is_flag=True, help="Do not ask for confirmation."))
     if endpoint.danger:
-        consent.append(click.Option(["--force"], is_flag=True, help="Do it in spite of the danger."))
+        consent.append(click.Option(["--force"], is_flag=True, help="Proceed despite the risk."))
     return _build(
         endpoint.words,
         endpoint.function,
@@ -207,7 +211,7 @@ def generate(
 
 
 def print_result(table: Columns, result: Any) -> None:
-    """Print a result as the registry describes it, and name the nodes that are missing from it."""
+    """Print a result as the table that `table` describes, and name the nodes that did not respond."""
     rows = getattr(result, table.of) if table.of else result
     print_rows((pick(row, table.columns) for row in rows), table.empty)
     if silent := getattr(result, "silent", None):
@@ -215,19 +219,22 @@ def print_result(table: Columns, result: Any) -> None:
 
 
 def confirm(program: CliProgram, consequence: str) -> None:
-    """Return if a person accepts `consequence`. A script gets an error that names it."""
+    """Ask the user to confirm `consequence`, and abort if they decline.
+
+    Without a terminal, or with `--json`, raise an `InvalidArgument` that states the consequence.
+    """
     if program.json or not sys.stdin.isatty():
         raise InvalidArgument(f"this needs confirmation: {consequence}", hint="add --yes")
     click.confirm(visible(f"{consequence[0].upper()}{consequence[1:]}. Continue?"), abort=True)
 
 
 def comma_separated(text: str) -> tuple[str, ...]:
-    """Return the names in an option such as `kill,pause`. The word `none` adds none."""
+    """Split an option value such as `kill,pause` into names. The word `none` is skipped."""
     return tuple(name for name in map(str.strip, text.split(",")) if name not in {"", "none"})
 
 
 def _progress() -> Callable[[str], None]:
-    """Return a function that prints what it is told, but only every few seconds."""
+    """Return a function that prints progress messages, but at most one every few seconds."""
     told_s = time.monotonic()
 
     def tell(text: str) -> None:
@@ -271,7 +278,8 @@ def _build(
         ):
             try:
                 run(program, **arguments)
-            except LookupError:  # `Runtime.block` raises it if the extension of the command does not run.
+            # `Runtime.block` raises this error if the command's extension is not running.
+            except LookupError:
                 unused = set(installed_extensions()) - set(program.app.extensions)
                 if not any(declaration.__module__ in each.commands for each in unused):
                     raise
@@ -282,14 +290,14 @@ def _build(
     examples = options.epilog(*map(str.strip, sections.get("Examples", "").splitlines()))
     params = [click.Argument(["target"]), *own] if loads else own
     if params and params[0].name == "target":
-        params[0].type = click.Path(readable=False)  # A shell then completes the names of files.
+        params[0].type = click.Path(readable=False)  # This makes the shell complete file names.
     for add in reversed(shared):
         add(callback)
     return click.command(words, cls=Generated, params=params, help=text, epilog=examples)(callback)
 
 
 def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Parameter:
-    """Return an argument or an option for click."""
+    """Convert a function parameter into a click argument or option."""
     cli, (tp, notes) = parameter.cli, _unwrapped(parameter.type)
     many = get_origin(tp) in {tuple, dict} and not cli.parse
     default = parameter.default if cli.default is None else cli.default
@@ -332,7 +340,7 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
 
 
 def _unwrapped(tp: Any) -> tuple[Any, list[object]]:
-    """Return a type without `Annotated` and `| None`, and what it was annotated with."""
+    """Strip `Annotated` and `| None` from a type. Return the bare type and the `Annotated` metadata."""
     notes: list[object] = []
     while get_origin(tp) in {Annotated, Union, UnionType}:
         tp, *more = (each for each in get_args(tp) if each is not NoneType)
@@ -346,7 +354,7 @@ def _type(tp: Any, notes: list[object], most: float | None) -> click.ParamType[A
     if get_origin(tp) is Literal:
         return click.Choice(get_args(tp))
     if issubclass(tp, Enum):
-        return _Members(tp)
+        return _EnumChoice(tp)
     bounds = next((each for each in notes if isinstance(each, msgspec.Meta)), msgspec.Meta())
     least, most = bounds.gt if bounds.ge is None else bounds.ge, most or bounds.le
     if least is None:
@@ -356,7 +364,7 @@ def _type(tp: Any, notes: list[object], most: float | None) -> click.ParamType[A
 
 
 class _FloatRange(click.FloatRange):
-    """Unlike click's range, this refuses nan."""
+    """A `click.FloatRange` that also rejects nan."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if math.isnan(number := super().convert(value, param, ctx)):
@@ -364,15 +372,15 @@ class _FloatRange(click.FloatRange):
         return number
 
 
-class _Members(click.Choice[Enum]):
-    """The members of an enum, written as their values."""
+class _EnumChoice(click.Choice[Enum]):
+    """A choice among the members of an enum, which are written as their values."""
 
     def normalize_choice(self, choice: object, ctx: click.Context | None) -> str:
         return str(choice.value if isinstance(choice, Enum) else choice)
 
 
 def _time_text(time_s: float) -> str:
-    """Return seconds as an option takes them, in the largest unit that fits: 15m."""
+    """Format seconds as an option value, in the largest unit that divides them evenly, such as `15m`."""
     for unit, size_s in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
         if time_s % size_s == 0:
             return f"{time_s / size_s:g}{unit}"

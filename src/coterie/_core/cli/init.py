@@ -1,4 +1,4 @@
-"""`coterie init`: writes a small project to begin with."""
+"""`coterie init`: writes a small starter project."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ _NEXT = """\
 def command(terminal: Terminal, folder: Path = Path(), *, name: str = "app") -> None:
     """Write a small project into FOLDER: a program with one task, its settings and a test.
 
-    If one of these files exists, nothing is written.
+    If any of these files already exists, nothing is written.
 
     Options:
         --name NAME: The name of the app. Its data is stored under this name.

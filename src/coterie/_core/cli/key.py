@@ -1,4 +1,4 @@
-"""`coterie security cluster-key`: makes a cluster key."""
+"""`coterie security cluster-key`: generates a cluster key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`coterie locks`: who holds what, who waits for whom, and for how long."""
+"""`coterie locks`: lists the holders and waiters of locks, and releases a lock by force."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["list_locks", "release"]
 
 @view(locks, empty=lambda found: not found.locks)
 def list_locks(found: Locks, _: SimpleNamespace) -> None:
-    """Print a row for each claim, and name the deadlocks."""
+    """Print a row for each holder and waiter, and then any deadlocks."""
     rows = []
     for lock in found.locks:
         claims = [*lock.holders, *lock.waiters]
@@ -35,7 +35,7 @@ def list_locks(found: Locks, _: SimpleNamespace) -> None:
 
 @view(release_lock)
 def release(taken: list[Holder], given: SimpleNamespace) -> None:
-    """Say who lost the lock, and warn that they may not know yet."""
+    """Print the holders that lost the lock, and warn that they may not have noticed yet."""
     for each in taken:
         echo(f"The {given.kind} {given.name!r} was taken from {each} (token {each.token}).")
     echo(

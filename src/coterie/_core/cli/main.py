@@ -1,4 +1,4 @@
-"""The `coterie` command: finds the subcommand, and turns errors into sentences and exit codes."""
+"""The `coterie` command: finds the subcommand, and turns errors into messages and exit codes."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ EXIT_CODES = {
     130: "interrupted by Ctrl-C",
 }
 
-_NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
-"""Errors of writing, which do not name the file."""
+_OUT_OF_SPACE = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+"""The errors of a write that ran out of space. Their `OSError` has no file name."""
 
 
 _MODULES = ("init", "run", "up")
 """The commands that have a module of their own. Each is imported when it is used."""
-_LOOK = ("doctor", "status", "logs")
+_INSPECTION_COMMANDS = ("doctor", "status", "logs")
 
 
 def _operators(extensions: tuple[type[Extension], ...]) -> dict[str, click.Command]:
@@ -51,12 +51,12 @@ class _Root(Group):
         return [name for names in self._sections(ctx).values() for name in names]
 
     def _sections(self, ctx: click.Context) -> dict[str, list[str]]:
-        """Return the names of the commands by section. Only the program's own extensions count."""
+        """Return the command names by help section. Only extensions that the application uses are listed."""
         own = _operators(())
         return {
             "Develop": [*_MODULES, *(name for name in installed_commands() if " " not in name)],
-            "Look": [*_LOOK],
-            "Manage": [name for name in sorted(own) if name not in _LOOK],
+            "Look": [*_INSPECTION_COMMANDS],
+            "Manage": [name for name in sorted(own) if name not in _INSPECTION_COMMANDS],
             "Extensions": sorted(_operators(program_extensions(ctx) or ()).keys() - own.keys()),
         }
 
@@ -68,7 +68,7 @@ class _Root(Group):
             return load()
         extensions = program_extensions(ctx)
         if extensions is None and all(word.startswith("-") for word in ctx.meta.get(WORDS, ())[1:]):
-            extensions = ()  # Help without a program shows only the core.
+            extensions = ()  # Without an application, the help shows only the core's commands.
         found = None if extensions is None else _operators(extensions).get(cmd_name)
         return found or _operators(installed_extensions()).get(cmd_name)
 
@@ -100,12 +100,12 @@ _EXAMPLES = """Examples:
 )
 @click.version_option(package_name="coterie", message="coterie %(version)s")
 def _cli() -> None:
-    """Run and look at distributed programs.
+    """Run and inspect distributed programs.
 
-    TARGET is module:attribute or path/to/file.py:attribute; `:app` may be left out. So may all of TARGET,
-    if coterie.toml has a line such as program = "shop.py".
+    TARGET is module:attribute or path/to/file.py:attribute, and `:app` may be omitted. You can omit TARGET
+    entirely if coterie.toml has a line such as program = "shop.py".
 
-    The extensions that a program uses add commands and options. To see them, write `coterie --help TARGET`.
+    The extensions that a program uses add commands and options. To see them, run `coterie --help TARGET`.
     """
 
 
@@ -147,8 +147,8 @@ def run_group(group: click.Group, name: str, words: list[str], target: str = "")
 
 
 def _file_error(error: Exception) -> CoterieError | None:
-    """Return the error of a command that met with a file or folder it cannot use, such as a full disk."""
-    if not isinstance(error, OSError) or (error.filename is None and error.errno not in _NO_ROOM):
+    """Convert an `OSError` about a file, a folder or a full disk to a `CoterieError`. Otherwise None."""
+    if not isinstance(error, OSError) or (error.filename is None and error.errno not in _OUT_OF_SPACE):
         return None
     return CoterieError(
         f"{error.filename or 'a file'} cannot be used: {error.strerror}",
@@ -161,4 +161,5 @@ def _exit_code(error: CoterieError) -> int:
     if isinstance(error, ProgramError):
         return 2 if error.outcome is Outcome.NOT_APPLIED else 1
     refused = isinstance(error, InvalidConfiguration | InvalidArgument)
-    return 2 if refused and error.outcome is Outcome.NOT_APPLIED else 1  # A reply may be too large, too.
+    # Check the outcome too: `TooLarge` can also refer to a reply, after the work was done.
+    return 2 if refused and error.outcome is Outcome.NOT_APPLIED else 1

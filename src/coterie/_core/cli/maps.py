@@ -59,17 +59,17 @@ def _plain(tp: object, value: object) -> object:
 
 @view(put_entry)
 def put(version: int, _: SimpleNamespace) -> None:
-    """Print only the version, which a script can give to --expect. Only strong maps have one."""
+    """Print only the new version, which a script can pass to --expect. Only strong maps have versions."""
     if version:
         print_json(version)
 
 
 @command("maps scan")
 def scan(program: CliProgram, name: str, *, prefix: _Prefix = "", limit: _Limit = None) -> None:
-    """List the entries of the map NAME in the order of their keys; with --json one object a line.
+    """List the entries of the map NAME in key order. With --json, print one object per line.
 
     Options:
-        --limit: At most so many entries.
+        --limit: List at most this many entries.
 
     Examples:
         coterie maps scan examples/shop.py stock
@@ -100,8 +100,8 @@ def watch(
     """Print the entries of the map NAME, and then each change until Ctrl-C.
 
     Options:
-        --new: Leave out the entries that exist already.
-        --limit: Stop after so many lines.
+        --new: Leave out the entries that already exist.
+        --limit: Stop after this many lines.
 
     Examples:
         coterie maps watch shop.py carts

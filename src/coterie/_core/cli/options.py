@@ -52,29 +52,29 @@ __all__ = [
 ]
 
 COPY_VARIABLE = "COTERIE_COPY_TO"
-"""Names the target of `coterie data copy`, so that no password is in the command line."""
+"""The environment variable for the destination of `coterie data copy`. It keeps passwords out of argv."""
 
 _CONNECT_S = 15.0
-"""How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
+"""How long a command tries to connect and list the nodes. The engine may be electing a leader meanwhile."""
 
 
-_ADDED = "coterie.options"
-"""Where `ctx.meta` has the options that extensions add to a command."""
+_EXTENSION_OPTIONS = "coterie.options"
+"""The key prefix in `ctx.meta` for the options that extensions add to a command."""
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
-as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="Print JSON, for machines.")
+as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="Print JSON, for scripts.")
 
 
 def _with_settings(function: F, settings: Iterable[Option]) -> F:
-    """Add an option for each setting. They pass text on, so that `resolve` checks all places alike."""
+    """Add an option for each setting. Values stay strings, so `resolve` validates every source alike."""
     for each in reversed(list(settings)):
-        function = click.option(each.flag, **_traits(each))(function)
+        function = click.option(each.flag, **_kwargs(each))(function)
     return function
 
 
-def _traits(option: Option) -> dict[str, Any]:
+def _kwargs(option: Option) -> dict[str, Any]:
     repeated = {"multiple": True, "callback": _joined} if option.repeated else {}
     return {"metavar": _metavar(option), "help": _help(option), **repeated}
 
@@ -84,7 +84,7 @@ def _help(option: Option) -> str:
         r"`(\w+)`", lambda word: OPTIONS[word[1]].flag if word[1] in OPTIONS else word[0], option.help
     )
     if option.secret:
-        return f"{text} Better: {option.environment}."
+        return f"{text} Prefer {option.environment}."
     if option.repeated:
         return f"{text} May be repeated."
     return f"{text} Default: {str(option.default).removesuffix('.0')}." if option.default else text
@@ -103,12 +103,12 @@ def _metavar(option: Option) -> str:
 
 
 def engine_options(function: F) -> F:
-    """Add the options that say where the cluster lives."""
+    """Add the options that a client needs to connect to the cluster."""
     return _with_settings(function, (each for each in OPTIONS.values() if each.for_clients))
 
 
 def node_options(function: F) -> F:
-    """Add the options of a command that runs nodes, except for their name."""
+    """Add the options of a command that runs nodes, except for the node's name."""
     return _with_settings(function, (each for each in OPTIONS.values() if each.name != "name"))
 
 
@@ -118,37 +118,39 @@ def name_option(function: F) -> F:
 
 
 def epilog(*examples: str) -> str:
-    """Return the examples as a part of a command's help."""
+    """Format `examples` as the epilog of a command's help."""
     return "Examples:\n" + "\n".join(f"  {example}" for example in examples)
 
 
 class CommandWithExamples(click.Command):
-    """A command whose examples are shown as they were written, neither indented nor wrapped.
+    """A command whose examples are shown verbatim, without indenting or wrapping.
 
-    Its TARGET may be left out if the program is named in a file, and must be if `ctx.obj` names it.
+    TARGET may be omitted if a configuration file names the application, and must be omitted if `ctx.obj`
+    names it.
     """
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *ctx.meta.get(f"{_ADDED} {id(self)}", ())]
+        return [*super().get_params(ctx), *ctx.meta.get(f"{_EXTENSION_OPTIONS} {id(self)}", ())]
 
     def _options_of_extensions(self, ctx: click.Context, args: list[str]) -> list[click.Option]:
-        """Return the options for the settings of extensions. They are looked for only if `args` need them."""
+        """Return the options for the settings of extensions. They are loaded only if `args` need them."""
         flags = {flag for each in self.params for flag in (*each.opts, *each.secondary_opts)}
         unknown = {word.partition("=")[0] for word in args if word.startswith("-")} - flags
         if not unknown or OPTIONS["cluster_key"].flag not in flags:
             return []
         found = all_options(program_extensions(ctx) or ())
         if not unknown <= {"-h", "--help", *(each.flag for each in found.values())}:
-            for extension in installed_extensions():  # `resolve` explains that the program does not use it.
+            # Accept the option, so that `resolve` can explain that the app does not use its extension.
+            for extension in installed_extensions():
                 found = all_options([extension]) | found
         runs_nodes = OPTIONS["listen"].flag in flags
         options = (each for each in found.values() if each.name not in OPTIONS)
         return [
-            click.Option([each.flag], **_traits(each)) for each in options if runs_nodes or each.for_clients
+            click.Option([each.flag], **_kwargs(each)) for each in options if runs_nodes or each.for_clients
         ]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[f"{_ADDED} {id(self)}"] = self._options_of_extensions(ctx, args)
+        ctx.meta[f"{_EXTENSION_OPTIONS} {id(self)}"] = self._options_of_extensions(ctx, args)
         arguments = [each for each in self.params if isinstance(each, click.Argument)]
         if arguments and arguments[0].name == "target" and not ctx.resilient_parsing:
             found, extra, order = self.make_parser(ctx).parse_args(list(args))
@@ -184,17 +186,17 @@ class Group(click.Group, CommandWithExamples):
 
 
 class ListGroup(Group):
-    """A group whose command `list` may be left out: `coterie locks TARGET`."""
+    """A group whose default command is `list`, as in `coterie locks TARGET`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, ["list", *args] if self._lists(ctx, args) else args)
+        return super().parse_args(ctx, ["list", *args] if self._defaults_to_list(ctx, args) else args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         if incomplete.startswith("-"):
             return self.commands["list"].shell_complete(ctx, incomplete)
         return super().shell_complete(ctx, incomplete)
 
-    def _lists(self, ctx: click.Context, args: list[str]) -> bool:
+    def _defaults_to_list(self, ctx: click.Context, args: list[str]) -> bool:
         if not args:
             return not ctx.resilient_parsing and bool(ctx.obj or named_program())
         if args[0] in {*self.commands, "-h", "--help"}:
@@ -205,10 +207,10 @@ class ListGroup(Group):
 
 
 def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Setting]]:
-    """Return the app, its configuration, and each setting's source.
+    """Return the app, its configuration, and the source of each setting.
 
-    Raises `InvalidConfiguration` for what is wrong with these, `ProgramError` when the program fails
-    while it is loaded.
+    Raises `InvalidConfiguration` if the target or a setting is invalid, and `ProgramError` if the application
+    fails to load.
     """
     app = load_program(target)
     config, settings = resolve(options, os.environ, extensions=app.extensions)
@@ -216,7 +218,7 @@ def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Se
 
 
 def note_exposed(settings: list[Setting]) -> None:
-    """Warn about credentials on the command line of a node: it stays in the process list."""
+    """Warn about credentials on a node's command line, which stays visible in the process list."""
     for setting in settings:
         option, text = setting.option, str(setting.value)
         if setting.source.startswith("command line") and (option.secret or mask_url(text) != text):
@@ -224,11 +226,12 @@ def note_exposed(settings: list[Setting]) -> None:
 
 
 def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
-    """Warn about environment variables that look like settings and are none."""
+    """Warn about `COTERIE_*` environment variables that are not settings."""
     keys = (key for each in all_options(app.extensions).values() for key in (each.name, each.file_key) if key)
     known = [COPY_VARIABLE, *(f"COTERIE_{key.upper()}" for key in keys)]
     known += [name for each in app.extensions for name in each.variables(app)]
-    endings = [name.removeprefix("COTERIE_") for name in known]  # With the prefix, all would be similar.
+    # Compare without the prefix, which would make all names look similar.
+    endings = [name.removeprefix("COTERIE_") for name in known]
     for name in sorted(os.environ):
         if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):
             if near := most_similar(name.removeprefix("COTERIE_"), endings):
@@ -238,18 +241,18 @@ def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
 
 
 def place_of(app: App, config: NodeConfig) -> str:
-    """Return the URL of the engine that keeps the app's state, without its secrets."""
+    """Return the URL of the engine that stores the app's state, with secrets removed."""
     return mask_url(config.store or config.engine_url(app.name))
 
 
 async def _note_if_empty(store: Store, app: App, config: NodeConfig) -> None:
-    """Say where a command has looked if nothing at all is stored there: it may be the wrong place."""
+    """Print a note if the Store holds no data at all, because the command may be using the wrong engine."""
     if all(each.key == format_key(app.name) for each in (await store.scan("", limit=2)).entries):
         note(f"nothing is stored on {place_of(app, config)}; is it the right engine, or the right folder?")
 
 
 def no_node(app: App, config: NodeConfig, target: str) -> Unavailable:
-    """Return the error of a command that finds nobody where it looks: the place may be the wrong one."""
+    """Return the error for a command that finds no running node, possibly because the engine is wrong."""
     return Unavailable(
         f"no node of {app.name} runs on {place_of(app, config)}",
         hint=f"coterie run {target}, or name the engine of the nodes that run: --engine or COTERIE_ENGINE",
@@ -258,9 +261,9 @@ def no_node(app: App, config: NodeConfig, target: str) -> Unavailable:
 
 
 def read_json(text: str, what: str, hint: str) -> str:
-    """Return JSON `text`, or standard input for `-`; raise `InvalidArgument` when it is not JSON.
+    """Return `text`, or standard input if `text` is `-`. Raises `InvalidArgument` unless it is JSON.
 
-    Whether it has the right type is left to the caller.
+    The caller must check that the JSON value has the right type.
     """
     if text == "-":
         text = sys.stdin.read().removeprefix("\ufeff")  # Some editors begin a file with a byte order mark.
@@ -273,7 +276,10 @@ def read_json(text: str, what: str, hint: str) -> str:
 
 
 def seconds(text: str, least: str, most: str) -> float:
-    """Return the seconds that an option such as 60s, 5m or 1h stands for; raise `click.BadParameter`."""
+    """Parse a duration such as 60s, 5m or 1h into seconds.
+
+    Raises `click.BadParameter` unless it is a valid duration between `least` and `most`.
+    """
     if not _parse_time(least) <= _parse_time(text) <= _parse_time(most):
         raise click.BadParameter(f"{text!r} is no time from {least} to {most}; write it as 60s, 5m or 1h")
     return _parse_time(text)
@@ -292,7 +298,7 @@ def _parse_time(text: str) -> float:
 async def connected(
     app: App, config: NodeConfig, *, timeout_s: float | None = None
 ) -> AsyncIterator[Connection]:
-    """Do as `connect`, but give up if the engine does not answer: somebody waits for the command to end."""
+    """Like `connect`, but time out if the engine does not respond, because a user is waiting."""
     async with AsyncExitStack() as stack:
         try:
             async with asyncio.timeout(_CONNECT_S):
@@ -314,9 +320,9 @@ def with_runtime(
     *,
     empty: Callable[[T], bool] | None = None,
 ) -> T:
-    """Connect to the app's engine and return the result of `body`. No node has to run.
+    """Connect to the app's engine and return the result of `body`. No node has to be running.
 
-    If the result is `empty` and so is the engine, a note says where the command has looked.
+    If `empty(result)` is true and the engine holds no data either, print a note that names the engine.
     """
 
     async def run() -> T:
@@ -332,7 +338,10 @@ def with_runtime(
 def with_nodes(
     app: App, config: NodeConfig, via: str, body: Callable[[Runtime, CoterieError | None], Awaitable[T]]
 ) -> T:
-    """Do as `with_runtime`, or else connect only to the nodes: then `body` gets the engine's error too."""
+    """Like `with_runtime`, but connect directly to the nodes if the engine is unavailable.
+
+    In that case, `body` receives the engine's error as its second argument, which is otherwise None.
+    """
 
     async def run() -> T:
         async with AsyncExitStack() as stack:
@@ -353,11 +362,12 @@ def with_nodes(
 
 
 def run_async(main: Coroutine[Any, Any, T]) -> T:
-    """Run `main` on uvloop where it is present."""
+    """Run the coroutine `main` to completion, on uvloop if it is installed."""
     try:
         import uvloop
     except ModuleNotFoundError:
-        new_loop = None  # Running `main` here would chain this error to every traceback of the program.
+        # Running `main` inside this handler would chain the import error to every application traceback.
+        new_loop = None
     else:
         new_loop = uvloop.new_event_loop
     with asyncio.Runner(loop_factory=new_loop) as runner:

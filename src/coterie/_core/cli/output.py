@@ -1,4 +1,4 @@
-"""What people and machines read: tables and colour on a terminal, plain text elsewhere, JSON on request."""
+"""Command output: tables and colour on a terminal, plain text elsewhere, and JSON on request."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ __all__ = [
 ]
 
 Cell: TypeAlias = tuple[str, str] | str
-"""A text, perhaps with its style."""
+"""A table cell: a string, or a pair of a string and its rich style."""
 OutputRow: TypeAlias = Mapping[str, object]
-"""The values of a row by the names of their columns: see `print_rows`."""
+"""The values of a table row, by column name. See `print_rows`."""
 
 _STATES = {
     "green": {"done", "holds", "on", "ready", "serving", "up"},
@@ -61,14 +61,14 @@ _STATES = {
     "red": {"active", "cancelled", "crashed", "failed", "unreachable"},
     "dim": {"over", "stopped"},
 }
-"""The style of a state, by its first word."""
+"""Maps each style to the states that are shown in it. A state is matched by its first word."""
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _FOLDABLE = 4
-"""Tables of more columns are unreadable when their cells are folded."""
+"""Tables with more columns than this are unreadable when their cells wrap."""
 
 
 def on_terminal() -> bool:
-    """Return whether a person looks, and wants more than plain text (no-color.org)."""
+    """Return whether standard output is a terminal and NO_COLOR (no-color.org) is not set."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
@@ -78,29 +78,30 @@ def console() -> Console:
 
 
 def echo(text: str, *, err: bool = False) -> None:
-    """Print a line, at once: with its styles on a terminal, unless NO_COLOR (no-color.org) is set."""
+    """Print a line and flush. Styles are kept only on a terminal, and if NO_COLOR is not set."""
     click.echo(text, err=err, color=False if os.environ.get("NO_COLOR") else None)
 
 
 def print_styled(text: str, style: str = "") -> None:
-    """Print a line as it is, neither wrapped nor read as markup, in a style of rich."""
+    """Print a line in a rich style, without wrapping it or interpreting markup."""
     console().print(text, style=style or None, markup=False, soft_wrap=True)
 
 
 def note(text: str) -> None:
-    """Tell a person something beside the result, on standard error."""
+    """Print a note for the user on standard error, apart from the command's result."""
     echo(click.style("note:  ", fg="yellow") + visible(text), err=True)
 
 
 def advise(text: str, *, err: bool = False) -> None:
-    """Tell a person what to try next."""
+    """Print a suggestion for what to try next."""
     echo(click.style("try:   ", fg="cyan") + _visible_lines(text), err=err)
 
 
 def visible(text: str) -> str:
-    """Return `text` with control characters as escapes.
+    """Return `text` with its control characters escaped.
 
-    Keys, names and messages may come from anybody who can call the program, and a terminal would obey them.
+    Keys, names and messages can come from any client of the application, and a terminal would interpret
+    control sequences in them.
     """
     return _CONTROL.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
@@ -119,29 +120,29 @@ def _plain(value: object) -> object:
 
 
 def prints_unicode() -> bool:
-    """Return whether standard output takes all characters."""
+    """Return whether standard output is encoded in UTF-8."""
     return codecs.lookup(sys.stdout.encoding or "ascii").name == "utf-8"
 
 
 def tolerate_console() -> None:
-    """Have characters that the console's encoding lacks printed as escapes, instead of an error."""
+    """Make stdout and stderr escape characters that their encoding lacks, instead of raising an error."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
 
 
 def forget_reader() -> None:
-    """Discard standard output from now on: whoever read it is gone."""
+    """Redirect standard output to the null device, because its reader has gone away."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def print_json(value: Any) -> None:
-    """Print `value` as one line of JSON, at once."""
+    """Print `value` as one line of JSON, and flush."""
     _print(json_line(value))
 
 
 def print_line(encoded: bytes) -> None:
-    """Print JSON that is encoded already, indented on a terminal, at once."""
+    """Print JSON that is already encoded, and flush. On a terminal, the JSON is indented."""
     text = encoded.decode()
     if sys.stdout.isatty() and text[:1] in "[{":
         text = json.dumps(json.loads(text), ensure_ascii=not prints_unicode(), indent=2)
@@ -159,20 +160,21 @@ def _print(text: str) -> None:
         forget_reader()
         raise click.exceptions.Exit(0) from None
     except OSError:
-        forget_reader()  # A full disk for instance. Python would try again when it ends.
+        forget_reader()  # For instance a full disk. Python would otherwise try to flush again at exit.
         raise
 
 
 def pick(value: object, names: str) -> dict[str, object]:
-    """Return attributes of `value` as a row. Their `names` have spaces between them."""
+    """Return attributes of `value` as a table row. `names` is a space-separated list of attribute names."""
     return {name: getattr(value, name) for name in names.split()}
 
 
 def print_rows(rows: Iterable[OutputRow], empty: str = "") -> None:
-    """Print values as a table for people, or the sentence `empty` if there are no rows.
+    """Print rows as a human-readable table, or print the message `empty` if there are no rows.
 
-    The name of a column says how to read its numbers: `took_s` is a duration and `calls_per_s` a rate. Any
-    other float is a time, in seconds since 1970. States have their colours, and a `Cell` stays as it is.
+    A column's name decides how its numbers are formatted: `took_s` is a duration and `calls_per_s` is a rate.
+    Any other float is a timestamp, in seconds since 1970. States are coloured, and a `Cell` is printed as it
+    is.
     """
     listed = list(rows)
     if not listed:
@@ -209,10 +211,11 @@ def _cell(column: str, value: object) -> Cell:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -> None:
-    """Print a table. A cell is its text, or the text and its style.
+    """Print a table. Each cell is a string, or a pair of a string and its style.
 
-    Without a terminal nothing is cut off or wrapped: whoever reads a file or a pipe wants all of it.
-    A table of many columns that a terminal is too narrow for is printed with a block for each row.
+    Without a terminal, nothing is truncated or wrapped, because a file or a pipe should get the complete
+    data. If a table has many columns and is too wide for the terminal, each row is printed as a block of
+    lines.
     """
     given = [[(cell, "") if isinstance(cell, str) else cell for cell in row] for row in rows]
     cells = [[(visible(text), style) for text, style in row] for row in given]
@@ -231,7 +234,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -> None:
         return
     table = Table(*columns, box=box.SIMPLE_HEAD, pad_edge=False)
     for row in cells:
-        # As Text, since in a plain string rich would take [brackets] for its markup.
+        # Use Text, because rich would interpret [brackets] in a plain string as markup.
         table.add_row(*(Text(text, style=style, overflow="fold") for text, style in row))
     screen.print(table)
 
@@ -248,13 +251,13 @@ def _print_plain(lines: list[list[str]]) -> None:
 
 
 class DeclaredFailure(CoterieError):
-    """An exception of the program, which it declared with `@app.error`."""
+    """An application exception that was declared with `@app.error`."""
 
     name = ""
 
 
 def usage_error(error: click.ClickException) -> InvalidArgument:
-    """Return what click finds wrong with a command as an error that looks like all others."""
+    """Convert a click usage error into an `InvalidArgument`, so that it is printed like any other error."""
     context = error.ctx if isinstance(error, click.UsageError) else None
     path = context.command_path if context is not None else "coterie"
     message = " ".join(error.format_message().split()).rstrip(".")
@@ -268,10 +271,10 @@ def usage_error(error: click.ClickException) -> InvalidArgument:
 
 
 def fail(error: CoterieError, *, as_json: bool) -> None:
-    """Print an error: what was wrong, and what to do about it.
+    """Print an error: what went wrong, and what to do about it.
 
-    For machines it is an object with `error` on standard output, where they read; for people it goes
-    to standard error.
+    With `as_json`, print an object with the key `error` on standard output, where scripts read results.
+    Otherwise print text on standard error.
     """
     if as_json:
         print_json({"error": _error_facts(error)})
@@ -295,7 +298,7 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
 
 
 def _error_facts(error: CoterieError) -> dict[str, Any]:
-    """Return an error as machines read it."""
+    """Return the fields of an error for JSON output."""
     facts: dict[str, Any] = {
         "code": error.name if isinstance(error, DeclaredFailure) else error.code,
         "message": error.message,

@@ -1,4 +1,4 @@
-"""Errors of the user's program: its own traceback, without the frames that only led to it."""
+"""Reports errors in the user's application, with Coterie's leading frames stripped from the traceback."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from ..errors import CoterieError, Outcome
 
 __all__ = ["ProgramError", "program_error"]
 
-# Frames of these lead from the command to the program. What the program itself calls is kept.
+# Frames in these folders lead from the command to the application. They are stripped only from the start of a
+# traceback, so calls that the application itself makes are kept.
 _OURS = (Path(__file__).resolve().parents[2], Path(click.__file__).resolve().parent)
 _PYTHON = Path(os.__file__).resolve().parent
 
 
 class ProgramError(CoterieError):
-    """The program raised something that it does not declare. `trace` is its own part of the traceback."""
+    """The application raised an undeclared exception. `trace` is the application's part of the traceback."""
 
     code = "program_error"
 
@@ -31,20 +32,21 @@ class ProgramError(CoterieError):
 
 
 def program_error(error: Exception, what: str, *, loading: bool = False) -> ProgramError | None:
-    """Return what tells a person of `error`, or None if it does not come from the program.
+    """Convert `error` to a `ProgramError`, or return None if it does not come from the application.
 
-    `what` says who failed. While `loading` nothing can have happened yet.
+    `what` starts the message and says what failed. If `loading` is true, the application cannot have had an
+    effect yet, so the outcome is `NOT_APPLIED`.
     """
     trace = traceback.TracebackException.from_exception(error)
     for part in _chain(trace):
         frames = list(part.stack)
-        while frames and _leads_there(frames[0].filename):
+        while frames and _is_framework_frame(frames[0].filename):
             del frames[0]
         part.stack = traceback.StackSummary.from_list(frames)
     if not trace.stack and not isinstance(error, SyntaxError):
         return None
     if not trace.stack:
-        # A syntax error says by itself where it is; there is nothing that called it.
+        # A syntax error carries its own location, and has no calling frames to show.
         trace.stack = None  # type: ignore[assignment]
     name = type(error).__name__
     hint = None
@@ -58,7 +60,7 @@ def program_error(error: Exception, what: str, *, loading: bool = False) -> Prog
     )
 
 
-def _leads_there(filename: str) -> bool:
+def _is_framework_frame(filename: str) -> bool:
     if filename.startswith("<") or filename.endswith(".pyx"):
         return True  # The frozen import system, and uvloop.
     path = Path(filename).resolve()

@@ -1,6 +1,6 @@
-"""`coterie run --reload`: a parent process that replaces its node whenever the program changes.
+"""`coterie run --reload`: a parent process that restarts its node whenever the application changes.
 
-The parent does not load the program, so an error in an edited file ends only the node.
+The parent does not import the application, so an error in an edited file stops only the node.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 _TICK_MS = 200
 _GRACE_S = 20.0
-"""How long a node may take to end after its time to drain, before it is killed."""
+"""How long a node may take to exit after its drain timeout, before it is killed."""
 
 
 def run_reloading(
@@ -46,7 +46,7 @@ def run_reloading(
     def stop(*_: object) -> None:
         nonlocal is_stopping
         if is_stopping and node is not None:
-            node.terminate()  # The node is draining already, so this tells it to hurry.
+            node.terminate()  # The node is already draining, so this second signal cuts the drain short.
         is_stopping = True
 
     def report(text: str, **facts: object) -> None:
@@ -63,7 +63,8 @@ def run_reloading(
                 break
             if files or node is None:
                 forget_bytecode(files)
-                # In its own session, the node gets no Ctrl-C. The pipe ends it even if the parent is killed.
+                # A separate session keeps Ctrl-C from reaching the node. The stdin pipe closes, and so stops
+                # the node, even if the parent is killed.
                 node = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603
                 is_waiting = False
             elif node.poll() is not None and not is_waiting:
@@ -82,7 +83,8 @@ def _changes(folder: str) -> Iterator[list[str]]:
         raise InvalidConfiguration(
             "--reload needs the package watchfiles", hint="pip install 'coterie[reload]'"
         ) from None
-    logging.getLogger("watchfiles").setLevel(logging.WARNING)  # It would log each write to the database.
+    # watchfiles would otherwise log every write to the database file.
+    logging.getLogger("watchfiles").setLevel(logging.WARNING)
     # With a filter, watchfiles would yield nothing for as long as other files keep changing.
     for changes in watchfiles.watch(
         folder,
@@ -96,7 +98,7 @@ def _changes(folder: str) -> Iterator[list[str]]:
 
 
 def _drain(node: subprocess.Popen[bytes], patience_s: float) -> None:
-    """Close the node's input, which drains it, and kill it if it has not ended in time."""
+    """Close the node's stdin, which makes it drain, and kill the node if it does not exit in time."""
     with node:
         if node.stdin is not None:
             node.stdin.close()

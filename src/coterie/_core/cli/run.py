@@ -1,4 +1,4 @@
-"""`coterie run`: one node, until it is told to stop."""
+"""`coterie run`: runs one node until it is told to stop."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from .reloading import STOP_SIGNALS, run_reloading
 __all__ = ["command", "serve"]
 
 _GC_THRESHOLD = 10_000
-"""With Python's default, the garbage collector scans each run several times, and takes 5 % of a busy node."""
+"""With Python's default threshold, the GC scans each run several times and takes 5 % of a busy node."""
 
 
 @generator.command("run", (name_option, node_options, as_json))
@@ -51,12 +51,13 @@ def command(
 ) -> None:
     """Run one node of the app TARGET.
 
-    SIGTERM or Ctrl-C drains it: it finishes what it accepted, then leaves. A second one hurries.
+    SIGTERM or Ctrl-C drains the node: it finishes the work that it has accepted, and then exits. A second
+    signal cuts the drain short.
 
     Options:
         --reload: Restart the node whenever a Python file of the program changes. For development.
-        --until-eof: Stop when standard input ends, as with its parent process.
-        --console: Serve the console without a login. Never behind a proxy.
+        --until-eof: Stop when standard input closes, such as when the parent process exits.
+        --console: Serve the console without a login. Never use this behind a proxy.
 
     Examples:
         coterie run examples/shop.py
@@ -67,14 +68,15 @@ def command(
     if reload:
         run_reloading(terminal, target, options, until_eof=until_eof, console=console)
         return
-    gc.set_threshold(_GC_THRESHOLD)  # Before the program is imported, so that it can choose another.
+    # Set this before the application is imported, so that the application can override it.
+    gc.set_threshold(_GC_THRESHOLD)
     app, config, settings = load(target, options)
     note_exposed(settings)
     note_unknown_variables(app, only_misspelt=True)
     if console:
         config = dataclasses.replace(config, gateway={"console": True, **config.gateway})
     configure(config.log_level, config.log_format, config.name, own_process=True)
-    gc.freeze()  # What the program has imported will never be garbage.
+    gc.freeze()  # The objects that the application's imports have created will never be garbage.
     run_async(serve(app, config, until_eof=until_eof, as_json=terminal.json))
 
 
@@ -94,8 +96,9 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
         _watch_input(loop, drain.set)
     left = 0
     try:
-        # A drain waits for the start: a client that knows the address may have been accepted already.
-        if not await _unless(hurry, node.start()):
+        # A drain waits for startup to finish, because the node may already have accepted a call from a client
+        # that knows its address.
+        if not await _run_until_set(hurry, node.start()):
             return
         if not drain.is_set():
             addresses = {
@@ -106,9 +109,9 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
             }
             _report(node, "ready", as_json=as_json, **addresses, engine=place_of(app, config))
             _notify_systemd()
-        await _unless(drain, node.wait_failed())
+        await _run_until_set(drain, node.wait_failed())
         _report(node, "draining", as_json=as_json, pending=node.pending)
-        await _unless(hurry, node.drain(config.drain_s))
+        await _run_until_set(hurry, node.drain(config.drain_s))
         left = node.pending
     finally:
         await node.close()
@@ -117,14 +120,14 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
         raise node.runtime.left_behind
 
 
-async def _unless(hurry: asyncio.Event, work: Awaitable[object]) -> bool:
-    """Await `work`, but cancel it once `hurry` is set, and return whether it was done."""
+async def _run_until_set(hurry: asyncio.Event, work: Awaitable[object]) -> bool:
+    """Await `work`, but cancel it as soon as `hurry` is set. Return whether `work` finished."""
     working = asyncio.ensure_future(work)
     hurried = asyncio.create_task(hurry.wait())
     try:
         await asyncio.wait({working, hurried}, return_when=asyncio.FIRST_COMPLETED)
         if working.done():
-            await working  # Raises what it raised.
+            await working  # Propagate its exception, if any.
             return True
         return False
     finally:
@@ -142,7 +145,7 @@ def _notify_systemd() -> None:
 
 
 def _watch_input(loop: asyncio.AbstractEventLoop, ended: Callable[[], None]) -> None:
-    """Call `ended` when standard input ends. A pipe's other end closes even when its holder is killed."""
+    """Call `ended` when standard input reaches EOF. A pipe reaches EOF even if its writer is killed."""
 
     def read() -> None:
         try:
@@ -169,13 +172,13 @@ def _report(node: Node, event: str, *, as_json: bool, **facts: Any) -> None:
         if as_json:
             echo(json_line({"event": event, "node": node.name, "id": node.id, "pid": os.getpid(), **facts}))
         else:
-            echo(_sentence(node, event, facts))
+            echo(_event_message(node, event, facts))
     except OSError:
-        # Whoever read this is gone, perhaps killed. What was accepted is finished all the same.
+        # The reader of the output is gone, perhaps killed. The node still finishes the work it accepted.
         forget_reader()
 
 
-def _sentence(node: Node, event: str, facts: dict[str, Any]) -> str:
+def _event_message(node: Node, event: str, facts: dict[str, Any]) -> str:
     if event == "ready":
         name = click.style(node.name, bold=True)
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"

@@ -1,4 +1,4 @@
-"""`coterie schedules`: what is scheduled, when it is due, who runs it now, and how its ticks ended."""
+"""`coterie schedules`: lists schedules with their next tick, current node and history, and backfills."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ __all__ = ["backfill", "list_schedules"]
 def list_schedules(
     program: CliProgram, name: str | None = None, *, history: Annotated[int, Meta(ge=1)] | None = None
 ) -> None:
-    """Show what TARGET runs by `@app.every` and `@app.cron`: when, who runs it now, and how it went.
+    """Show the `@app.every` and `@app.cron` schedules of TARGET: next tick, current node, last result.
 
-    With NAME, or with --history, it lists ticks, the newest last. The latest 50 of each are kept, and those
-    under way or parked; ticks in a row that nobody was there for are one entry. No node need run: this reads
-    the store. Times are UTC, by the clocks of the nodes. Of the schedules that code has added, it lists the
-    first 100 of each workflow. Their names are WORKFLOW:ID.
+    With NAME or --history, list ticks, the newest last. Each schedule retains its latest 50 ticks, plus any
+    that are in progress or parked. Consecutive ticks that no node was available for form one entry.
+
+    No node has to be running, because this command reads the store. Times are UTC, by the nodes' clocks.
+    Schedules that code has added are named WORKFLOW:ID, and only the first 100 of each workflow are listed.
 
     Options:
         --history N: The last N ticks. With NAME, the default is all.
@@ -56,13 +57,13 @@ def list_schedules(
 
 @command("schedules backfill", acts=True)
 def backfill(program: CliProgram, name: str, *, since: datetime, until: datetime) -> None:
-    """Start the runs of the task or workflow NAME for all past ticks that have none.
+    """Start a run of the task or workflow NAME for each past tick that has no run.
 
-    Runs that ended more than a week ago are forgotten, so they start again.
+    Runs that finished more than a week ago have been discarded, so their ticks run again.
 
     Options:
-        --since: From this time on, in UTC.
-        --until: To before this time, in UTC.
+        --since: The start of the period, in UTC (inclusive).
+        --until: The end of the period, in UTC (exclusive).
 
     Examples:
         coterie schedules backfill shop:app report --since 2026-12-01 --until 2026-12-08

@@ -1,4 +1,4 @@
-"""The Python files of a program, which `--reload` watches."""
+"""Finds and polls the application's Python files, for `--reload`."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from .program import ProgramError
 
 __all__ = ["Sources", "folder_of", "forget_bytecode", "is_source"]
 
-_PAUSE_S = 0.3
+_POLL_INTERVAL_S = 0.3
 _FOREIGN = ("__pycache__", "node_modules", "site-packages")
 
 
 def folder_of(target: str) -> str:
-    """Return the folder from which the program is imported."""
+    """Return the folder from which the application is imported."""
     file, script = Path(target.partition(":")[0]), Path(sys.argv[0])
     if file.is_file():
         return module_of(file)[1]
@@ -31,7 +31,7 @@ def folder_of(target: str) -> str:
 
 
 def is_source(path: Path) -> bool:
-    """Return whether a path below the program's folder names one of its own Python files."""
+    """Return whether `path`, relative to the application's folder, is one of its own Python files."""
     return path.suffix == ".py" and not any(map(_is_foreign, path.parts))
 
 
@@ -40,47 +40,50 @@ def _is_foreign(name: str) -> bool:
 
 
 def forget_bytecode(files: list[str]) -> None:
-    """Delete cached bytecode, since Python would miss a change in the same second that keeps the size."""
+    """Delete the cached bytecode of `files`. Python would miss a same-size edit within the same second."""
     for file in files:
         with suppress(OSError):
             Path(cache_from_source(file)).unlink()
 
 
 class Sources:
-    """The files in and below the folder from which TARGET is imported. It polls, which works everywhere."""
+    """Watches the Python files under the folder from which TARGET is imported.
+
+    It polls the file system, because polling works everywhere.
+    """
 
     def __init__(self, target: str) -> None:
         self.folder: str = folder_of(target)
-        self.pause_s: float = _PAUSE_S
-        """How long to wait between two looks, so that a large folder takes at most a tenth of a core."""
-        self._seen = self._look()
+        self.pause_s: float = _POLL_INTERVAL_S
+        """How long to wait between polls, so that a large folder uses at most a tenth of a CPU core."""
+        self._seen = self._scan()
 
     def changed(self) -> list[str]:
-        """Return the files that were changed, added or removed since the last look."""
-        before, self._seen = self._seen, self._look()
+        """Return the files that were changed, added or removed since the last poll."""
+        before, self._seen = self._seen, self._scan()
         files = sorted({file for file, *_ in before ^ self._seen})
         forget_bytecode(files)
         return files
 
-    def _look(self) -> set[tuple[str, int, int]]:
+    def _scan(self) -> set[tuple[str, int, int]]:
         began, found = time.thread_time(), set()
         for folder, folders, names in os.walk(self.folder):
             folders[:] = [name for name in folders if not _is_foreign(name)]
             for file in (Path(folder, name) for name in names if name.endswith(".py") and name[0] != "."):
-                with suppress(OSError):  # An editor is replacing it.
+                with suppress(OSError):  # An editor may be replacing the file.
                     status = file.stat()
                     found.add((str(file), status.st_mtime_ns, status.st_size))
-        self.pause_s = max(_PAUSE_S, 10 * (time.thread_time() - began))
+        self.pause_s = max(_POLL_INTERVAL_S, 10 * (time.thread_time() - began))
         return found
 
     @contextmanager
     def waiting_out_errors(self, terminal: Terminal) -> Iterator[None]:
-        """If the program cannot be loaded, show why, and run this command again once a file has changed."""
+        """If the application fails to load, print the error, wait for a file to change, and re-execute."""
         try:
             yield
         except (ProgramError, InvalidConfiguration) as error:
             if not isinstance(error, ProgramError) and not hasattr(error, "__notes__"):
-                raise  # It names no line of the program, so the command or a setting is wrong.
+                raise  # The error points to no line of the application, so the command or a setting is wrong.
             fail(error, as_json=terminal.json)
             terminal.report(f"waiting for a change in {self.folder}", event="waiting")
             while not self.changed():

@@ -1,4 +1,4 @@
-"""`coterie status`: which nodes run, and how they are."""
+"""`coterie status`: shows the running nodes and their health."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from .output import OutputRow, advise, echo, print_json, print_rows, span
 __all__ = ["block_lines", "show_status"]
 
 _IN_TABLE = frozenset({"membership", "detection"})
-"""The blocks whose facts have columns of their own."""
+"""The blocks whose status is already shown in columns of the table."""
 
 
 @command("status")
 def show_status(program: CliProgram) -> None:
-    """Show which nodes run: where they are, what they do, whether they answer.
+    """Show the running nodes: their addresses, their activity, and whether they respond.
 
     Examples:
         coterie status examples/shop.py
@@ -60,7 +60,7 @@ def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> OutputRow:
 
 
 def block_lines(statuses: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield a line for each engine, block and node that says something which the table does not show."""
+    """Yield lines for the warnings and status of engines, blocks and nodes that the table does not show."""
     engines = {name: facts for each in statuses if each.facts for name, facts in each.facts.engines.items()}
     yield from (
         f"warning: {name}: {facts['warning']}" for name, facts in engines.items() if "warning" in facts
@@ -79,7 +79,11 @@ def block_lines(statuses: Sequence[NodeStatus]) -> Iterator[str]:
 
 
 def _suspicion(status: NodeStatus, statuses: Sequence[NodeStatus]) -> tuple[str, str]:
-    """Return what the others think of a node, and how surprising its silence is, if at all."""
+    """Return the table cell that shows how many other nodes suspect this node of having failed.
+
+    The cell also shows the highest φ (how unusual the node's silence is) if that is at least 1, and the
+    node's own health score if that is not 0.
+    """
     told = [other.facts.detection for other in statuses if other.facts is not None and other is not status]
     others = [detection for detection in told if detection is not None]
     id_ = status.member.id

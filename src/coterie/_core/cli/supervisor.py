@@ -1,4 +1,4 @@
-"""Node processes as their parent sees them: started, watched, and started again when they die."""
+"""Supervises node processes from their parent: starts them, watches them, and restarts them if they die."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ __all__ = ["NodeProcess", "ProcessSupervisor", "Restarts", "node_arguments"]
 
 _MAX_LINE = 64 * 1024
 _LAST_LINES_S = 1.0
-"""How long the output of a dead node is read, if a program that it has started holds that open."""
-_WRONG = 2
-"""The exit code of a node whose configuration or program is wrong."""
+"""How long to keep reading a dead node's output if one of its subprocesses holds the pipe open."""
+_EXIT_INVALID_CONFIGURATION = 2
+"""The exit code of a node whose configuration or application is invalid."""
 
 
 class Restarts:
-    """Decides whether a node that died is started again, and when. Pure: times are given.
+    """Decides whether and when a node that died is restarted. Pure: the caller passes in the time.
 
-    The wait doubles with each death, so that a node that cannot run does not keep the machine busy.
-    It is given up when it has died `limit` times within `within_s`, and at once when it says that its
-    configuration is wrong before it was ever ready: that does not fix itself.
+    The backoff doubles with each death, so that a node that cannot run does not keep the machine busy. A node
+    is given up once it has died `limit` times within `within_s`. It is given up immediately if it reports an
+    invalid configuration before it was ever ready, because a restart would not fix that.
     """
 
     def __init__(
@@ -42,8 +42,8 @@ class Restarts:
         self._deaths: deque[float] = deque(maxlen=limit)
 
     def died(self, now: float, *, code: int, was_ready: bool) -> float | None:
-        """Return after how many seconds to start it again, or None to give it up."""
-        if code == _WRONG and not was_ready:
+        """Record a death. Return the seconds to wait before a restart, or None to give up on the node."""
+        if code == _EXIT_INVALID_CONFIGURATION and not was_ready:
             return None
         self._deaths.append(now)
         recent = sum(now - at <= self._within_s for at in self._deaths)
@@ -54,7 +54,7 @@ class Restarts:
 
 @dataclass(kw_only=True)
 class NodeProcess:
-    """One node process, as far as its parent knows."""
+    """The state of one node process, as seen by its parent."""
 
     name: str
     arguments: Sequence[str]
@@ -66,7 +66,7 @@ class NodeProcess:
     starts: int = 0
     was_ready: bool = False
     problem: str = ""
-    """Why it died, as far as it said so."""
+    """Why the process died: its own error message, or else its exit code or signal."""
     process: asyncio.subprocess.Process | None = None
 
     @property
@@ -74,26 +74,27 @@ class NodeProcess:
         return self.process is not None and self.process.returncode is None
 
     def send(self, number: int) -> None:
+        """Send the signal `number` to the process, if it is running."""
         if self.running and self.process is not None:
-            with suppress(ProcessLookupError):  # It ended this very moment.
+            with suppress(ProcessLookupError):  # The process may have just exited.
                 self.process.send_signal(number)
 
 
 _HURRY = 2
-"""The second request to stop tells the nodes to hurry."""
+"""The second stop request tells the nodes to cut their drain short."""
 
 Show = Callable[..., None]
-"""`show(child, event, **facts)`: something happened to a node."""
+"""A callback `show(child, event, **facts)` that reports an event of a node."""
 Note = Callable[[NodeProcess, str], None]
-"""`note(child, text)`: the program printed a line."""
+"""A callback `note(child, text)` that reports a line which the application printed."""
 
 
 class ProcessSupervisor:
-    """Keeps `children` running until `stop`.
+    """Keeps the node processes in `children` running until `stop` is called.
 
-    One that has not ended when its `drain_s` and another `grace_s` are over is killed: it may be stopped, or
-    its event loop blocked, and would never end. A supervisor that `reloads` keeps running when all have been
-    given up, since the next `reload` may mend them.
+    A node that has not exited after `drain_s` plus `grace_s` is killed, because it may be suspended or have a
+    blocked event loop, and would then never exit. With `reloads`, the supervisor keeps running even after
+    giving up on all nodes, because the next `reload` may fix them.
     """
 
     def __init__(
@@ -110,27 +111,27 @@ class ProcessSupervisor:
         self._children = children
         self._drain_s = drain_s
         self._grace_s = grace_s
-        self._asked = 0
+        self._stop_requests = 0
         self._restart = restart
-        self._show = self._until_they_leave(show)
-        self._note = self._until_they_leave(note)
+        self._show = self._stop_on_closed_output(show)
+        self._note = self._stop_on_closed_output(note)
         self._reloads = reloads
         self._stopping = asyncio.Event()
-        """Set while the nodes are ending: for good if somebody has asked for that, else for a reload."""
+        """Set while the nodes are shutting down: permanently after `stop`, or temporarily for `reload`."""
         self._overdue: asyncio.TimerHandle | None = None
 
     def reload(self) -> None:
-        """Tell every node to drain, and start them all again once the last one has ended."""
+        """Tell every node to drain, and restart them all once the last node has exited."""
         if not self._stopping.is_set():
             self._overdue = self._drain(self._drain_s)
 
     def stop(self) -> None:
-        """Tell every node to drain; said again, to hurry; said a third time, kill them."""
-        self._asked += 1
-        if self._asked > _HURRY:
+        """Tell every node to drain. A second call cuts the drain short, and a third kills the nodes."""
+        self._stop_requests += 1
+        if self._stop_requests > _HURRY:
             self._kill()
         else:
-            self._drain(self._drain_s if self._asked < _HURRY else 0.0)
+            self._drain(self._drain_s if self._stop_requests < _HURRY else 0.0)
 
     def _drain(self, drain_s: float) -> asyncio.TimerHandle:
         self._stopping.set()
@@ -143,39 +144,39 @@ class ProcessSupervisor:
             child.send(signal.SIGKILL)
 
     async def run(self) -> list[NodeProcess]:
-        """Run until all have ended, and return those that were given up."""
-        await self._keep_all()
+        """Run until all nodes have exited, and return the nodes that were given up."""
+        await self._keep_all_running()
         while self._reloads:
             await self._stopping.wait()
-            if self._asked or self._overdue is None:
+            if self._stop_requests or self._overdue is None:
                 break
             self._overdue.cancel()
             self._stopping.clear()
             for child in self._children:
                 child.restarts, child.was_ready = Restarts(), False
-            await self._keep_all()
+            await self._keep_all_running()
         return [child for child in self._children if child.state == "given up"]
 
-    async def _keep_all(self) -> None:
-        tasks = [asyncio.create_task(self._keep(child)) for child in self._children]
+    async def _keep_all_running(self) -> None:
+        tasks = [asyncio.create_task(self._keep_running(child)) for child in self._children]
         try:
             await asyncio.gather(*tasks)
         finally:
             await cancel_and_wait(tasks)
             self._kill()
 
-    def _until_they_leave(self, tell: Callable[..., None]) -> Callable[..., None]:
+    def _stop_on_closed_output(self, tell: Callable[..., None]) -> Callable[..., None]:
         def told(*arguments: Any, **facts: Any) -> None:
             try:
                 tell(*arguments, **facts)
             except OSError:
-                # Nobody reads this any more, as after `up | head`: end like any other part of a pipe.
-                if not self._asked:
+                # The output has no reader, as after `up | head`. Stop, like any command in a pipeline.
+                if not self._stop_requests:
                     self.stop()
 
         return told
 
-    async def _keep(self, child: NodeProcess) -> None:
+    async def _keep_running(self, child: NodeProcess) -> None:
         loop = asyncio.get_running_loop()
         while not self._stopping.is_set():
             code = await self._run_once(child)
@@ -202,8 +203,8 @@ class ProcessSupervisor:
             with ExitStack() as write_ends:
                 output, stdout = await _pipe(read_ends, write_ends)
                 errors, stderr = await _pipe(read_ends, write_ends)
-                # A session of its own: Ctrl-C in the terminal reaches the parent only, which drains the
-                # nodes. A pipe as its input: however the parent dies, the pipe ends and so does the node.
+                # A separate session makes Ctrl-C in the terminal reach only the parent, which drains the
+                # nodes. With a pipe as stdin, the node sees EOF and stops however the parent dies.
                 child.process = process = await asyncio.create_subprocess_exec(
                     *child.arguments,
                     stdin=asyncio.subprocess.PIPE,
@@ -214,7 +215,7 @@ class ProcessSupervisor:
                 )
             child.pid = process.pid
             self._show(child, "starting")
-            if self._stopping.is_set():  # Told to stop while it was being made.
+            if self._stopping.is_set():  # A stop was requested while the process was being created.
                 child.send(signal.SIGTERM)
             async with asyncio.TaskGroup() as group:
                 listeners = [group.create_task(self._listen(child, each)) for each in (output, errors)]
@@ -232,7 +233,7 @@ class ProcessSupervisor:
                 error = event["error"]
                 child.problem = error.get("message", "")
                 self._show(child, "error", **error)
-            elif event["event"] != "stopped":  # That is shown when the process has ended.
+            elif event["event"] != "stopped":  # "stopped" is shown once the process has exited.
                 child.state = event["event"]
                 child.url = event.get("http", child.url)
                 child.was_ready = child.was_ready or child.state == "ready"
@@ -243,9 +244,10 @@ class ProcessSupervisor:
 
 
 async def _pipe(read_ends: ExitStack, write_ends: ExitStack) -> tuple[asyncio.StreamReader, int]:
-    """Return the ends of a new pipe, which the two stacks close.
+    """Create a pipe and return its read and write ends. The two exit stacks close them.
 
-    With asyncio's own pipes, a process does not count as ended while anything that it has started holds them.
+    With asyncio's own pipes, a process does not count as finished while one of its subprocesses holds the
+    pipes open.
     """
     stream, (read_end, write_end) = asyncio.StreamReader(), os.pipe()
     write_ends.callback(os.close, write_end)
@@ -257,7 +259,7 @@ async def _pipe(read_ends: ExitStack, write_ends: ExitStack) -> tuple[asyncio.St
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """Iterate over the lines of `stream`; one that is too long comes in pieces."""
+    """Iterate over the lines of `stream`. A line that is too long is yielded in pieces."""
     rest = b""
     while chunk := await stream.read(_MAX_LINE):
         *lines, rest = (rest + chunk).split(b"\n")
@@ -271,9 +273,9 @@ async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 def _event(child: NodeProcess, line: bytes) -> dict[str, Any] | None:
-    """Return what `coterie run --json` tells, or None when the line is the program's own.
+    """Parse a line as an event from `coterie run --json`. Return None if the application printed it.
 
-    Programs print JSON as well, and many a logger calls its message `event`.
+    Applications print JSON too, and many loggers put their message under the key `event`.
     """
     try:
         event = json.loads(line)
@@ -299,6 +301,6 @@ def _reason(code: int) -> str:
 
 
 def node_arguments(target: str, name: str, http: str, listen: str, *flags: str) -> Sequence[str]:
-    """Return the command of one node."""
+    """Return the command line that starts one node."""
     options = ("--name", name, "--http", http, "--listen", listen, "--json", "--until-eof", *flags)
     return (sys.executable, "-m", "coterie", "run", *options, "--", target)

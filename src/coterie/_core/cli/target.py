@@ -1,4 +1,4 @@
-"""Which program a command is about: its first argument, or the one that a file in this folder names."""
+"""Finds a command's TARGET: either its first argument, or a setting in a file in the current folder."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ __all__ = ["is_surely_target", "is_target", "named_program", "omitted_target"]
 
 
 def named_program() -> str | None:
-    """Return `program` of coterie.toml, or else of [tool.coterie] in pyproject.toml.
+    """Return the `program` setting from coterie.toml, or else from [tool.coterie] in pyproject.toml.
 
-    Folders above are not searched: the settings and the data are those of the current folder too.
+    Parent folders are not searched, because the settings and the data also come from the current folder.
     """
     file, table = CONFIG_FILE, _read(CONFIG_FILE)
     if "program" not in table:
@@ -61,14 +61,14 @@ def is_target(word: str) -> bool:
 
 
 def is_surely_target(word: str) -> bool:
-    """Return whether `word` can be nothing but the name of a program."""
+    """Return whether `word` can only be the name of a program."""
     return word.partition(":")[0].endswith(".py") or word.endswith(":app")
 
 
 def omitted_target(context: click.Context, arguments: list[click.Argument], words: list[str]) -> str | None:
-    """Return the named program if the `words` that were given for a command's `arguments` lack TARGET.
+    """Return the configured program if `words`, the values given for a command's `arguments`, omit TARGET.
 
-    Raises `InvalidArgument` if the first could be a program as well as something else.
+    Raises `InvalidArgument` if the first word is ambiguous: it could be a program or another argument.
     """
     target, *others = arguments
     too_many = len(words) > len(others) and all(each.nargs == 1 for each in others)
@@ -82,7 +82,8 @@ def omitted_target(context: click.Context, arguments: list[click.Argument], word
             _explain_misplaced_program()
             raise click.MissingParameter(ctx=context, param=target)
         return program
-    if too_few and ":" not in first:  # A map may have the name of a module.
+    # The word is probably another argument: a map may have the same name as a module.
+    if too_few and ":" not in first:
         return program
     if program is None or first in {program, program.removesuffix(".py").removesuffix(":app")}:
         return None
@@ -95,7 +96,7 @@ def omitted_target(context: click.Context, arguments: list[click.Argument], word
 
 
 def _explain_misplaced_program() -> None:
-    """Raise `InvalidConfiguration` if coterie.toml seems to name a program, but not where it should."""
+    """Raise `InvalidConfiguration` if `program` in coterie.toml is misspelled or inside a table."""
     for key, value in _read(CONFIG_FILE).items():
         if isinstance(value, dict) and "program" in value:
             raise InvalidConfiguration(

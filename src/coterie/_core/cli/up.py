@@ -1,4 +1,4 @@
-"""`coterie up`: several nodes of an app on this machine, watched and restarted."""
+"""`coterie up`: runs and supervises several nodes of an app on this machine."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ def command(
 ) -> None:
     """Run several nodes of the app TARGET on this machine until Ctrl-C.
 
-    The nodes are processes of their own: kill one and see what happens. Each gets the next port after
-    that of --http, and of --listen. They end with this command, however it ends.
+    Each node is a separate process: kill one and see what happens. The nodes use consecutive ports, starting
+    from the ports of --http and --listen. They stop when this command exits, however it exits.
 
     Options:
-        --nodes: How many nodes.
-        --restart: Start a node that died again.
+        --nodes: The number of nodes.
+        --restart: Restart a node that has died.
         --reload: Restart the nodes whenever a Python file of the program changes. For development.
         --zones A,B,C: Spread the nodes over these zones.
-        --console: Serve the console without a login. Never behind a proxy.
+        --console: Serve the console without a login. Never use this behind a proxy.
 
     Examples:
         coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8400, :8401, :8402
@@ -66,7 +66,7 @@ def command(
         app, config, settings = load(target, options)
     note_exposed(settings)
     if config.log_format == "text" and on_terminal() and not terminal.json:
-        options["log_format"] = "color"  # The nodes write to pipes.
+        options["log_format"] = "color"  # The nodes write to pipes, so they cannot detect the terminal.
     configs = [node_config(app.name, config, index) for index in range(nodes)]
     if zones:
         configs = [
@@ -74,7 +74,7 @@ def command(
         ]
     flags = ["--console"] if console or (sys.stdout.isatty() and not _looks_deployed(app, config)) else []
 
-    # The settings go by the environment, where other users of the machine do not see the secrets.
+    # Pass the settings in the environment, where other users of the machine cannot see the secrets.
     known = all_options(app.extensions)
     environment = {
         known[name].environment: str(value) for name, value in options.items() if value is not None
@@ -98,7 +98,7 @@ def command(
 
 
 def _own_environment(config: NodeConfig, index: int) -> dict[str, str]:
-    """Return the settings that differ from node to node, and are not on its command line."""
+    """Return environment variables for the per-node settings that are not on the node's command line."""
     own = {OPTIONS[name].environment: getattr(config, name) for name in ("advertise", "zone")}
     for part in config.extensions:
         for option in options_of(type(part)).values():
@@ -113,9 +113,9 @@ def _looks_deployed(app: App, config: NodeConfig) -> bool:
 
 
 def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:
-    """Return the configuration of the node at `index`: a name and addresses of its own.
+    """Return the configuration of the node at `index`, with its own name and addresses.
 
-    Raises `InvalidConfiguration` when the ports do not suffice.
+    Raises `InvalidConfiguration` if a port number would be out of range.
     """
     has_port = config.advertise and parse_advertise(config.advertise)[1]
     return dataclasses.replace(
@@ -137,7 +137,7 @@ def _address(address: str, index: int) -> str:
 
 
 class Up:
-    """One `coterie up`: the nodes that it starts and watches."""
+    """One invocation of `coterie up`, which starts and supervises the nodes."""
 
     def __init__(
         self,
@@ -183,7 +183,8 @@ class Up:
 
     async def _supervise(self, supervisor: ProcessSupervisor, board: Board) -> list[NodeProcess]:
         def tell(event: str, text: str, **facts: Any) -> None:
-            with suppress(OSError):  # Nobody reads it any more; the nodes have more to say soon.
+            # The output has no reader. The supervisor will notice when a node next reports something.
+            with suppress(OSError):
                 board.tell(event, text, **facts)
 
         async def keep_reloading(sources: Sources) -> None:
@@ -203,7 +204,7 @@ class Up:
 
 
 async def _check_engine(app: App, url: str, nodes: int) -> None:
-    """Open the engine once, so that what is wrong with it is said once and not by every node."""
+    """Open the engine up front, so that a problem with it is reported once instead of by every node."""
     engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
     try:
         store = engine.store

@@ -13,13 +13,13 @@ from .output import moment, prints_unicode, span, visible
 __all__ = ["lines"]
 
 _MAX_LINES = 100
-"""How many steps are shown. JSON has all."""
+"""The maximum number of steps shown. JSON output has all steps."""
 _MIN_BAR, _MAX_BAR = 12, 40
-_OTHERS = 33
-"""How many columns a line has beside the name, the time and the bar."""
+_OTHER_COLUMNS = 33
+"""The columns that a line needs in addition to the name, the time and the bar."""
 _MIN_S = 0.0005
-"""What took less has no length. A transaction has none either: its record is a part of it."""
-_LOOKS = {
+"""Shorter durations are not shown. A transaction has no duration, because its record commits with it."""
+_STYLES = {
     "done": ("█", "#", "green"),
     "undone": ("▓", "<", "yellow"),
     "failed": ("▒", "x", "red"),
@@ -29,7 +29,7 @@ _LOOKS = {
     "waits": ("░", ".", "cyan"),
     "next": ("", "", "yellow"),
 }
-"""How a step is drawn: its character, the one for consoles without Unicode, and its colour."""
+"""For each step state: the bar character, its fallback for consoles without Unicode, and the colour."""
 
 
 def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
@@ -44,11 +44,11 @@ def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
     names = [f"{step.number:{numbers}}  {visible(step.step)}" for step in steps]
     longest = max(map(len, names))
     times = len("00:00:00") if moment(first)[:10] == moment(last)[:10] else len(moment(first))
-    bar = min(_MAX_BAR, max(_MIN_BAR, width - longest - times - _OTHERS))
+    bar = min(_MAX_BAR, max(_MIN_BAR, width - longest - times - _OTHER_COLUMNS))
     title = f"{'step':{longest}}  {'began':{times}}  {'took':>7}  {span(last - first)} in all"
     yield click.style(title, dim=True)
     for name, step in zip(names, steps, strict=True):
-        colour = _LOOKS[step.state][2]
+        colour = _STYLES[step.state][2]
         began = "" if step.began is None else moment(step.began)[-times:]
         took = span(step.took_s) if step.took_s and step.took_s >= _MIN_S else ""
         told = [] if step.state == "done" else [step.state]
@@ -62,9 +62,9 @@ def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
 
 
 def _bar(step: TimelineStep, first: float, scale_s: float) -> str:
-    """Return a step to scale: a character for each `scale_s` seconds since `first`, and at least one."""
+    """Return a step's bar: one character per `scale_s` seconds, offset from `first`, and at least one."""
     if step.began is None:
         return ""
     start, end = ((at - first) / (scale_s or 1.0) for at in (step.began, step.began + (step.took_s or 0.0)))
     before = math.floor(start)
-    return " " * before + _LOOKS[step.state][0 if prints_unicode() else 1] * max(1, round(end) - before)
+    return " " * before + _STYLES[step.state][0 if prints_unicode() else 1] * max(1, round(end) - before)

@@ -1,4 +1,4 @@
-"""`coterie workflows`: the runs of workflows, what they have done, and what to do with stuck ones."""
+"""`coterie workflows`: lists and inspects workflow runs, and acts on runs that are stuck."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ __all__ = [
 ]
 
 _MAX_SHOWN = 400
-"""How many characters of a value are shown."""
+"""The maximum number of characters shown of a value."""
 _MAX_NAMED = 20
-"""How many changed runs are named in text. JSON has all."""
+"""The maximum number of changed runs that text output names. JSON output has all of them."""
 
 
 @command("workflows list")
@@ -67,12 +67,12 @@ def list_workflow_runs(
     with_arguments: WithArguments = False,
     limit: Listed = 100,
 ) -> None:
-    """List runs: where they are, and what they wait for. By default all that have not ended.
+    """List runs, with their status and what they are waiting for. By default, all unfinished runs.
 
-    Needs no running node. Times are UTC.
+    No node has to be running. Times are UTC.
 
     Options:
-        --search TEXT: Only runs whose name contains this.
+        --search TEXT: Only runs whose name contains this text.
         --queue NAME: Only runs of this queue.
 
     Examples:
@@ -107,14 +107,14 @@ def list_workflow_runs(
     print_rows((_row(run, with_arguments=with_arguments) for run in found.runs), empty)
     if found.more:
         echo(f"There are more than {limit}: --limit shows them.")
-    for line in () if statuses else _ended(program.target, counted):
+    for line in () if statuses else _finished_counts(program.target, counted):
         echo(line)
     for line in _what_to_do(program.target, found.runs, has_nodes=has_nodes):
         echo(line)
 
 
-def _ended(target: str, counted: RunCounts) -> Iterator[str]:
-    """Yield what a list leaves out by default: how many of the app's runs have ended, and how."""
+def _finished_counts(target: str, counted: RunCounts) -> Iterator[str]:
+    """Yield the counts of the app's finished runs by status. The list omits these runs by default."""
     ended = {
         each: n for each in (Status.FAILED, Status.CANCELLED, Status.DONE) if (n := counted.counts[each])
     }
@@ -125,7 +125,7 @@ def _ended(target: str, counted: RunCounts) -> Iterator[str]:
 
 
 def _what_to_do(target: str, runs: list[RunSummary], *, has_nodes: bool) -> Iterator[str]:
-    """Yield what a person has to do for these runs, with the commands."""
+    """Yield advice, with commands, for the runs that need an operator's action."""
     parked = [each.run for each in runs if each.status is Status.PARKED]
     if parked:
         are = "is" if len(parked) == 1 else "are"
@@ -146,7 +146,8 @@ def _row(run: RunSummary, *, with_arguments: bool) -> OutputRow:
 def show(program: CliProgram, run: str) -> None:
     """Show a run: what it waits for, what to do, its values, and its steps as a timeline. Times are UTC.
 
-    What comes next is found by the code of TARGET: it plays the body from the records, and does no step.
+    To find the next step, the command replays the workflow body in TARGET from the journal. It does not
+    execute any step.
 
     Examples:
         coterie workflows show shop:app checkout/order-7
@@ -162,10 +163,10 @@ def show(program: CliProgram, run: str) -> None:
     if program.json:
         print_json(msgspec.structs.asdict(found) | values)
         return
-    for line in _story(program.target, found):
+    for line in _summary_lines(program.target, found):
         echo(line)
     kinds = {each.base: each.kind for each in program.app.declared(Workflow).values()}
-    told = _told(found, kinds.get(found.workflow, "workflow")) | {
+    told = _details(found, kinds.get(found.workflow, "workflow")) | {
         name: json_line(value) for name, value in values.items() if value
     }
     for name, value in told.items():
@@ -182,8 +183,8 @@ def show(program: CliProgram, run: str) -> None:
             echo(visible(line))
 
 
-def _story(target: str, run: RunDetail) -> Iterator[str]:
-    """Yield where a run is, whether a person has to do something, and the commands for that."""
+def _summary_lines(target: str, run: RunDetail) -> Iterator[str]:
+    """Yield a run's current state, and the actions that an operator can take, with their commands."""
     yield click.style(visible(run.run), bold=True) + f" {visible(run.story)}"
     if run.problem and not run.ended:
         told = "it has not changed" if run.problem == run.note else visible(run.problem)
@@ -195,8 +196,8 @@ def _story(target: str, run: RunDetail) -> Iterator[str]:
     yield ""
 
 
-def _told(run: RunSummary, kind: str) -> dict[str, str]:
-    """Return what else a person may want to know of a run."""
+def _details(run: RunSummary, kind: str) -> dict[str, str]:
+    """Return further details of a run for display, by label. Empty details are omitted."""
     facts = {
         kind: f"{run.workflow} version {run.version}",
         "started": moment(run.started),
@@ -209,7 +210,7 @@ def _told(run: RunSummary, kind: str) -> dict[str, str]:
 
 
 def _print_changed(done: str, outcome: changes.Changed, given: SimpleNamespace) -> None:
-    """Name the runs that an action has changed, left and refused. `done` is said of the first."""
+    """Print the runs that an action changed, left alone and refused. `done` describes a changed run."""
     if not (outcome.changed or outcome.left or outcome.refused):
         echo("There are no such runs.")
     for paths, told in ((outcome.changed, done.format_map(vars(given))), (outcome.left, "was left as it is")):

@@ -1,7 +1,13 @@
-"""Which engines there are, and what each guarantees. `docs/new-engine.md` shows how to add one.
+"""The built-in engines, and the functions that find an engine by its URL.
 
-Each engine has a folder here and describes itself in that folder's `__init__.py`, as `ENGINE`. All
-others are added by entry points in the group `coterie.engines`, which name such a descriptor.
+An engine implements the `Store` and `Log` ports on a storage system. The core has three: `memory`, `sqlite`
+and `postgres`. The `tcp` package implements the `Wire` port, and `common` holds the code that they share.
+
+Each storage engine exports an `EngineDescriptor` named `ENGINE` from its `__init__.py`. Other packages add
+engines through entry points in the group `coterie.engines`, each of which names such a descriptor. A
+descriptor refers to its implementation by import path, so listing the engines imports no database driver.
+
+Read `memory/store.py` first. It is the reference implementation of the `Store` contract.
 """
 
 from __future__ import annotations
@@ -35,16 +41,19 @@ _BUILT_IN = ("sqlite", "memory", "postgres")
 
 
 def all_engines() -> Iterator[EngineDescriptor]:
-    """Yield the descriptors of the core's engines, then of those that entry points add."""
+    """Yield the descriptors of the built-in engines, then those registered by entry points."""
     for name in _BUILT_IN:
         yield import_module(f"{__name__}.{name}").ENGINE
     for point in entry_points(group="coterie.engines"):
-        with suppress(ModuleNotFoundError):  # Its package was removed, but not its entry point.
+        with suppress(ModuleNotFoundError):  # The package is gone, but its entry point remains.
             yield point.load()
 
 
 def find_engine(url: str) -> EngineDescriptor:
-    """Return the engine at `url`, of which the scheme is enough. Raises `InvalidConfiguration`."""
+    """Return the descriptor of the engine for `url`, which may be just a scheme.
+
+    Raises `InvalidConfiguration` if no engine has that scheme.
+    """
     scheme = url.partition(":")[0].lower()
     schemes: list[str] = []
     for engine in all_engines():
@@ -61,7 +70,7 @@ def find_engine(url: str) -> EngineDescriptor:
 
 
 def find_storage(url: str) -> EngineDescriptor:
-    """Do as `find_engine`, but refuse an engine that can keep neither the state nor the events of an app."""
+    """Like `find_engine`, but reject an engine that can store neither an app's state nor its events."""
     engine = find_engine(url)
     if not engine.open:
         others = ", ".join(each.name for each in all_engines() if keeps_events(each))
@@ -73,9 +82,9 @@ def find_storage(url: str) -> EngineDescriptor:
 
 
 def load_reference(engine: EngineDescriptor, reference: str) -> Any:
-    """Import what a reference of the engine's descriptor names.
+    """Import and return the object that `reference`, an import path from the descriptor, names.
 
-    Raises `InvalidConfiguration` when a module is missing, with what to install.
+    Raises `InvalidConfiguration` if a module is missing. The error's hint says what to install.
     """
     try:
         return resolve_name(reference)
@@ -87,17 +96,17 @@ def load_reference(engine: EngineDescriptor, reference: str) -> Any:
 
 
 def configurations(engine: EngineDescriptor) -> Mapping[str, Guarantees]:
-    """Return what the engine guarantees in each of its configurations, the strongest first."""
+    """Return the engine's guarantees for each of its configurations, strongest first."""
     return load_reference(engine, engine.guarantees) if engine.guarantees else {}
 
 
 def keeps_state(engine: EngineDescriptor) -> bool:
-    """Return whether the engine offers a store, and not only a log."""
+    """Return whether the engine provides a `Store`. Some engines provide only a `Log`."""
     return _offers(engine, StoreGuarantees)
 
 
 def keeps_events(engine: EngineDescriptor) -> bool:
-    """Return whether the engine offers a log, and not only a store."""
+    """Return whether the engine provides a `Log`. Some engines provide only a `Store`."""
     return _offers(engine, LogGuarantees)
 
 
@@ -106,7 +115,10 @@ def _offers(engine: EngineDescriptor, kind: type) -> bool:
 
 
 def engines_that_outlive(durability: Durability) -> list[str]:
-    """Return the engines whose writes have at least this durability, each with the setup that it needs."""
+    """Return the names of the engines whose stores offer at least `durability`.
+
+    If an engine needs a particular configuration for that, the configuration follows its name.
+    """
     found = []
     for engine in all_engines():
         offered = configurations(engine)

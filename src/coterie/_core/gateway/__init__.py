@@ -1,6 +1,13 @@
-"""A node's HTTP listener: authentication, health checks, metrics, the console, and the routes of extensions.
+"""A node's HTTP listener: authentication, health checks, metrics, the console and extension routes.
 
-It uses no web framework. `HttpServer` runs the `Gateway` on aiohttp's server, and any ASGI server can too.
+`Gateway` is a plain ASGI app and uses no web framework. `HttpServer` runs it on aiohttp's server, in the
+node's own event loop, and any other ASGI server can run it too. The gateway is closed by default: it
+authorizes a request before reading the body, and requires authentication from clients on other machines.
+Health checks are the main exception, because probes send no credentials.
+
+Read `app.py` first: it follows a request from the limits through authentication to a route. `server.py` and
+`connection.py` handle sockets, `admin` has the queries and actions behind the console and the command line,
+and `extension.py` defines how an extension adds routes, commands and console pages.
 """
 
 from .app import Gateway

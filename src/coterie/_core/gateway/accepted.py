@@ -1,4 +1,4 @@
-"""What the connections of all protocols have in common: their number is limited, and they are watched."""
+"""The connection limit and timeout checks that all of the gateway's protocols share."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ __all__ = ["Accepted", "AcceptedConnections", "too_many_connections"]
 
 _log = logging.getLogger("coterie.gateway")
 _READ_BYTES = 16 * 1024
-"""How much is read at once. asyncio would read 256 KiB, which in tiny chunks would hold up the event loop."""
+"""The size of one socket read. asyncio's default of 256 KiB, sent as tiny chunks, would block the loop."""
 
 
 def too_many_connections() -> Overloaded:
-    """Return the error for a request on a connection that is in excess."""
+    """Return the error for a request on a connection that exceeds `max_connections`."""
     return Overloaded(
         "there are too many connections", hint="try again later, or keep fewer connections open"
     )
 
 
 class AcceptedConnections:
-    """What all connections of a server share: limits, counters, and the app."""
+    """The state that all connections of a server share: limits, counters and the ASGI app."""
 
     def __init__(
         self, config: GatewayConfig, app: ASGIApp, takes_websocket: Callable[[str], bool] = lambda _: False
@@ -38,11 +38,11 @@ class AcceptedConnections:
         self.config: GatewayConfig = config
         self.app: ASGIApp = app
         self.takes_websocket: Callable[[str], bool] = takes_websocket
-        """Returns whether a path takes WebSockets. At other paths, a request for an upgrade is ignored."""
+        """Returns whether a path accepts WebSockets. At other paths, an upgrade request is ignored."""
         self.open: set[Accepted] = set()
         self.silent: SilentConnections[Accepted] = SilentConnections()
         self.excess: dict[Accepted, None] = {}
-        """The connections that came when there were too many, oldest first. They get only health checks."""
+        """The connections beyond `max_connections`, oldest first. They may only make health checks."""
         self.repeats: Repeats = Repeats()
         self.tasks: set[asyncio.Task[object]] = set()
         self.changed: asyncio.Event = asyncio.Event()
@@ -54,16 +54,16 @@ class AcceptedConnections:
 
 
 class Accepted(asyncio.BufferedProtocol):
-    """One connection. What has arrived is in `_read`."""
+    """Base class for one client connection. asyncio puts received bytes into `_read`."""
 
     transport: asyncio.Transport
 
     def __init__(self, shared: AcceptedConnections) -> None:
         self.shared: AcceptedConnections = shared
         self.peer: object = None
-        """The verified certificate of the client, if it has shown one."""
+        """The client's verified certificate, if the client presented one."""
         self.writable: asyncio.Event = asyncio.Event()
-        """Set while the client keeps up with reading."""
+        """Set while the client reads fast enough for more data to be written."""
         self.writable.set()
         self._read = memoryview(bytearray(_READ_BYTES))  # asyncio's TLS writes to slices of it.
 
@@ -105,7 +105,7 @@ class Accepted(asyncio.BufferedProtocol):
         return self._read
 
     def retire(self) -> None:
-        """Tell the client that the connection is about to end, if the protocol has a way."""
+        """Notify the client that the connection is about to close, if the protocol supports that."""
 
     @abstractmethod
     def close_idle(self) -> None:

@@ -1,4 +1,4 @@
-"""Access control: the bearer token, and protection against web pages where there is no token."""
+"""Access control: checks the bearer token, or guards against cross-site requests if there is no token."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .request import Headers
 __all__ = ["OPEN_PATHS", "Access", "check_same_site", "is_from_loopback", "unauthorized"]
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz"})
-"""Health checks send no token. Their answers hold no secret."""
+"""The paths that need no token. Health probes send none, and the responses contain no secrets."""
 _PREFLIGHT = [
     (
         b"access-control-allow-headers",
@@ -40,15 +40,16 @@ _EXPOSED = [
 class Access:
     """Decides whether a request may proceed.
 
-    Every web page that a user opens can send requests to a node on the same machine. So without a token a
-    request is refused if its browser says that it comes from another site (`Sec-Fetch-Site`, `Origin`), or if
-    its Host is not a name of this machine (DNS rebinding). A `mounted` gateway does not know where its server
-    listens, and a sender can choose any Host. So without credentials it also checks the client's address.
+    Any web page that a user opens can send requests to a node on the same machine. A gateway without a token
+    therefore refuses a request if the browser marks it as cross-site (`Sec-Fetch-Site`, `Origin`), or if its
+    Host header is not a name of this machine (DNS rebinding). A `mounted` gateway does not know which
+    addresses its server listens on, and a client can send any Host header. So a mounted gateway without
+    authentication also checks the client's address.
     """
 
     def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
         self.tokens: tuple[str, ...] = tuple(config.token.splitlines()) or ("",)
-        """The lines of the node's token, each of which is accepted."""
+        """The accepted tokens: one for each line of the configured token."""
         self.audit: AuditLogger = runtime.audit
         hosts = config.trusted_hosts
         if hosts is None and not config.secured:
@@ -60,7 +61,7 @@ class Access:
         self._origins = frozenset(origin.encode() for origin in config.origins)
 
     async def check(self, exchange: Exchange) -> bool:
-        """Authenticate a request. Return false if this has answered it already.
+        """Authenticate a request. Return false if a response, such as a CORS preflight, was already sent.
 
         Raises `HttpError` with 401, or `PermissionDenied`.
         """
@@ -80,7 +81,7 @@ class Access:
         self.audit.denial("anonymous", action, target, reason)
 
     def require_same_site(self, exchange: Exchange, hint: str) -> None:
-        """Do as `check_same_site`, and log a refusal."""
+        """Call `check_same_site`, and write any denial to the audit log."""
         try:
             check_same_site(exchange.method, exchange.headers, hint)
         except PermissionDenied as error:
@@ -88,9 +89,9 @@ class Access:
             raise
 
     def authorize(self, exchange: Exchange, action: str, target: str) -> None:
-        """Raise a 401 or `PermissionDenied` unless the app's `Authorizer` admits the sender to do this.
+        """Raise a 401 or `PermissionDenied` unless the app's `Authorizer` allows the caller this action.
 
-        Without principals, whoever is let in may do everything.
+        If the gateway has no principals, every caller that passed `check` may do everything.
         """
 
     def admits(self, exchange: Exchange, action: str, target: str) -> bool:
@@ -98,10 +99,10 @@ class Access:
         return exchange.principal is None
 
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
-        """End a stream once its API key or session is revoked, or the Store cannot confirm it."""
+        """Stop a stream once its API key or session is revoked, or cannot be confirmed in the Store."""
 
     def is_the_app(self, exchange: Exchange) -> bool:
-        """Return whether the sender stands for the app itself. This asks no engine."""
+        """Return whether the caller acts as the app itself. This needs no request to the engine."""
         return not self._needs_token or self._has_token(exchange)
 
     def _has_token(self, exchange: Exchange) -> bool:
@@ -115,14 +116,15 @@ class Access:
         return exchange.headers.get(b"origin") in self._origins
 
     def _answers_preflight(self, exchange: Exchange) -> bool:
-        """Check the client and the host, add the CORS headers, and return whether nothing else is asked."""
+        """Check the client address and Host, add CORS headers, and return whether this is a preflight."""
         if self._loopback_only and exchange.path not in OPEN_PATHS and not is_from_loopback(exchange):
             self.denied("call", "gateway", "the client is not on this machine")
             raise PermissionDenied(
                 "without authentication, the gateway serves only clients on its own machine",
                 hint="set COTERIE_HTTP_TOKEN, or set api_keys, oidc or login in [gateway]",
             )
-        if self._hosts is not None and exchange.path != "/healthz":  # A probe uses the address of the pod.
+        # A liveness probe sends the pod's address as its Host.
+        if self._hosts is not None and exchange.path != "/healthz":
             self._check_host(exchange.headers)
         if not self._origins:
             return False
@@ -145,7 +147,7 @@ class Access:
             )
 
     async def authenticate(self, exchange: Exchange) -> None:
-        """Raise a 401 if the node has a token and the request does not have it."""
+        """Raise a 401 if the node has a token and the request does not present that token."""
         if not self._needs_token:
             return
         if b"authorization" not in exchange.headers:
@@ -158,7 +160,8 @@ class Access:
 
 def is_from_loopback(exchange: Exchange) -> bool:
     """Return whether the client of a gateway without authentication is on this machine."""
-    if OWN_SERVER in (exchange.scope.get("extensions") or ()):  # That server then binds only loopback.
+    # Without authentication, the gateway's own server binds only to loopback.
+    if OWN_SERVER in (exchange.scope.get("extensions") or ()):
         return True
     host = str((exchange.scope.get("client") or ("",))[0])
     try:
@@ -168,7 +171,7 @@ def is_from_loopback(exchange: Exchange) -> bool:
 
 
 def unauthorized(message: str, challenge: bytes) -> HttpError:
-    """Return a 401."""
+    """Return a 401 error with `challenge` as its `WWW-Authenticate` header."""
     return HttpError(
         401,
         message,
@@ -180,7 +183,7 @@ def unauthorized(message: str, challenge: bytes) -> HttpError:
 def check_same_site(method: str, headers: Headers, hint: str) -> None:
     """Raise `PermissionDenied` if a browser says that a page of another origin made the request."""
     if method == "GET" and headers.get(b"sec-fetch-dest") == b"document":
-        return  # A user has followed a link. The page with the link cannot read the answer.
+        return  # The user followed a link. The linking page cannot read the response.
     site = headers.get(b"sec-fetch-site", b"none")
     origin = headers.get(b"origin", b"").decode("latin-1")
     try:

@@ -1,4 +1,4 @@
-"""The ASGI app of a node: it limits, authenticates and counts each request, and passes it to a route."""
+"""A node's ASGI app, which limits, authenticates and counts each request and passes it to a route."""
 
 from __future__ import annotations
 
@@ -40,21 +40,21 @@ _MAX_POLL_S = 60.0
 
 
 class Route(NamedTuple):
-    """What answers the requests for a path. The sender is authenticated, but not yet authorized.
+    """The request handler for a path. The caller is authenticated, but not yet authorized.
 
     `answer` responds through the `Exchange`, or raises an error, which the client gets as problem details.
     """
 
     answer: Callable[[Exchange], Awaitable[None]]
     websocket: bool = False
-    """Whether it takes WebSockets. These are not counted towards `max_requests`."""
+    """Whether the route accepts WebSockets. WebSockets do not count towards `max_requests`."""
 
 
 class Gateway:
     """An ASGI app that serves health checks, metrics, the console, and the routes that extensions add.
 
-    `ready` returns why the node should get no requests, and `collect` adds the node's metrics to those that
-    it is given. A `mounted` gateway runs in somebody else's server.
+    `ready` returns the reasons why the node should get no requests. `collect` takes the gateway's metrics and
+    returns them together with the node's. A `mounted` gateway runs in the application's own ASGI server.
     """
 
     def __init__(
@@ -71,9 +71,9 @@ class Gateway:
         self.mounted: bool = mounted
         self.monotonic: Callable[[], float] = runtime.ports.clock.monotonic
         self.access: Access = _access(config, runtime, mounted=mounted)
-        """Authorizes the sender of a request."""
+        """Authenticates and authorizes callers."""
         self.on_shutdown: list[Callable[[], None]] = []
-        """Each is called when the node shuts down, to end streams that would never end by themselves."""
+        """Callbacks that run when the node shuts down, to stop streams that would otherwise stay open."""
         self.console_off: str = _why_no_console(config, runtime, mounted=mounted)
         """Why the console is not served; empty if it is."""
         self.sources: list[Callable[[], Iterable[Family]]] = []
@@ -88,7 +88,7 @@ class Gateway:
         self.add_routes({"/metrics": Route(self._metrics)})
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)
-        """The last two times, a second or more apart, at which `/readyz` said 200."""
+        """The last two times, at least a second apart, at which `/readyz` returned 200."""
         self._requests = Counter(
             "coterie_http_requests_total", "HTTP requests answered, by route and status.", ("route", "status")
         )
@@ -102,7 +102,10 @@ class Gateway:
         )
 
     def add_routes(self, routes: Mapping[str, Route]) -> None:
-        """Serve further paths. Of those that end with `/*`, the longest one that matches a request wins."""
+        """Add routes by path.
+
+        A path that ends with `/*` is a prefix, and the longest matching prefix wins.
+        """
         if taken := self._routes.keys() & routes.keys():
             raise InvalidConfiguration(f"two extensions serve the path {min(taken)}")
         self._routes |= routes
@@ -110,22 +113,25 @@ class Gateway:
 
     @property
     def paths(self) -> list[str]:
-        """The paths that it serves, without prefixes."""
+        """The exact paths that the gateway serves. Prefix routes are omitted."""
         return [path for path in self._routes if path not in self._prefixes]
 
     def takes_websocket(self, path: str) -> bool:
-        """Return whether the route for `path` takes WebSockets."""
+        """Return whether the route for `path` accepts WebSockets."""
         route = self._routes.get(self._match(path))
         return route is not None and route.websocket
 
     def _match(self, path: str) -> str:
-        """Return the key of the route for `path`, or an empty string. Clients cannot make up a key."""
+        """Return the key of the route for `path`, or an empty string.
+
+        The key is always a registered path, so clients cannot invent keys.
+        """
         if path in self._routes:
             return path
         return next((each for each in self._prefixes if path.startswith(each[:-1])), "")
 
     def end_streams(self) -> None:
-        """Tell the clients of streams to reconnect: this node is shutting down."""
+        """Stop all streams because this node is shutting down, so that their clients reconnect."""
         self.access.audit.flush()
         for end in self.on_shutdown:
             end()
@@ -137,7 +143,7 @@ class Gateway:
 
     @property
     def polled(self) -> bool:
-        """Whether something keeps asking `/readyz`, unlike a script that only waits for the start."""
+        """Whether `/readyz` is polled repeatedly, rather than just by a script that waits for startup."""
         return self.monotonic() - self._polls[0] < 2 * _MAX_POLL_S
 
     def cancel_all(self) -> None:
@@ -148,7 +154,7 @@ class Gateway:
             guard.close()
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Return the usage of the gateway's request limit."""
         yield Usage("http", "requests", self.running, self.config.max_requests)
 
     def collect(self) -> list[Family]:
@@ -183,7 +189,8 @@ class Gateway:
         finally:
             if exchange.span is not None:
                 end_span(exchange.span, exchange.status)
-            if around is not None:  # Middleware, or a test's client, must not go on as the sender.
+            # Middleware or a test client must not continue with the caller's identity.
+            if around is not None:
                 CURRENT.set(around)
         label = "" if key == "/*" else key
         self._requests.add((label, str(exchange.status)))
@@ -193,7 +200,7 @@ class Gateway:
     async def _answer(self, exchange: Exchange, route: Route | None) -> None:
         check_head(exchange.scope, exchange.headers, self.config.max_head_bytes)
         is_websocket = exchange.websocket and self.takes_websocket(exchange.path)
-        # Health checks are always answered. Otherwise a node would be restarted for being busy.
+        # Health checks bypass the request limit. Otherwise a busy node would be restarted.
         if exchange.path not in OPEN_PATHS and not is_websocket:
             self._admit(exchange.guard)
         if not exchange.websocket and f"{exchange.path}/".startswith("/console/"):
@@ -206,7 +213,8 @@ class Gateway:
             await (self._not_found if route is None else route.answer)(exchange)
 
     async def _not_found(self, exchange: Exchange) -> None:
-        if exchange.is_anonymous:  # They get a 401 for every path, so that they cannot probe for names.
+        # Anonymous callers get a 401 for every path, so that they cannot probe for names.
+        if exchange.is_anonymous:
             self.access.authorize(exchange, "view", "pages")
         if not self.access.admits(exchange, "view", "pages"):
             raise NotFound("there is nothing at this path")
@@ -223,7 +231,8 @@ class Gateway:
             return
         if reasons := list(self._ready()):
             exchange.extra.append((b"retry-after", b"1"))
-            if not self.access.is_the_app(exchange):  # They name the engine's servers, and other nodes.
+            # The reasons name the engine's servers and other nodes, so hide them from other callers.
+            if not self.access.is_the_app(exchange):
                 reasons = ["`coterie doctor` says why"]
         elif self.monotonic() >= self._polls[1] + 1:
             self._polls = (self._polls[1], self.monotonic())
@@ -247,7 +256,7 @@ class Gateway:
         problem, headers = self._problem(error, exchange)
         encoded = msgspec.json.encode(problem)
         if exchange.stream is not None:
-            with suppress(OSError):  # The client has left, or reads nothing.
+            with suppress(OSError):  # The client has disconnected or stopped reading.
                 async with asyncio.timeout(self.config.stall_timeout_s):
                     await exchange.end_stream(encoded)
         elif not exchange.status:
@@ -262,13 +271,14 @@ class Gateway:
         return internal_problem(logged_as(error) or self._log_internal(error, exchange)), []
 
     def _log_internal(self, error: Exception, exchange: Exchange) -> str:
-        """Log an error that nobody has logged for this request, and return the id to find it by."""
+        """Log an error not yet logged for this request, and return the id of the log line."""
         elsewhere = logged_as(error) is not None or (
             isinstance(error, RemoteError) and error.remote_traceback
         )
         level, cause = (logging.WARNING, None) if elsewhere else (logging.ERROR, error)
         own = exchange.metadata and request_id_in(exchange.metadata.context)
-        if own and own == request_id():  # The line gets the id, and repeats are counted.
+        # The log line gets the request id automatically, and repeats are counted.
+        if own and own == request_id():
             logger.log(level, "internal error at %s: %s", exchange.path, error, exc_info=cause)
             return own
         identifier = self._runtime.ports.entropy.identifier()
@@ -278,14 +288,15 @@ class Gateway:
 
 def _access(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -> Access:
     is_restricted = runtime.operations.is_restricted
-    # Another server may listen on any address. Without a token, strangers would count as the app itself.
+    # The application's server may listen on any address. Without a token, plain `Access` would treat unknown
+    # callers as the app itself.
     if config.has_principals or (mounted and is_restricted and not config.token):
         return AuthenticatingAccess(config, runtime, mounted=mounted)
     return Access(config, runtime, mounted=mounted)
 
 
 def _why_no_console(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -> str:
-    """Return what to do to get the console, or nothing if it is on."""
+    """Return a hint on how to enable the console, or an empty string if the console is enabled."""
     if config.console is False or not runtime.node:
         return "it needs a node, and [gateway] must not have console = false"
     if config.has_principals:
@@ -293,14 +304,15 @@ def _why_no_console(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -
     login = "set login = true in [gateway], and use `coterie security login`"
     if config.token or (
         mounted and runtime.operations.is_restricted
-    ):  # Whoever has the token is not yet an operator.
+    ):  # Holding the token does not make a caller an operator.
         return login
-    # A proxy on loopback can look exactly like a local browser, so somebody has to say that there is none.
+    # A proxy on loopback can look exactly like a local browser, so the operator must confirm that there is no
+    # proxy.
     return "" if config.console else f"{login}; or, if no proxy leads here, use --console or console = true"
 
 
 async def _lifespan(receive: Receive, send: Send) -> None:
-    """Confirm each step: the gateway has nothing to start or stop."""
+    """Acknowledge each ASGI lifespan event. The gateway has nothing to start or stop."""
     while True:
         message = await receive()
         await send({"type": f"{message['type']}.complete"})

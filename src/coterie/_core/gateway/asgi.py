@@ -1,4 +1,4 @@
-"""A request of aiohttp's server, as an ASGI app receives and answers it."""
+"""Adapts a request of aiohttp's server to the ASGI interface."""
 
 from __future__ import annotations
 
@@ -24,9 +24,11 @@ _TARGET = re.compile(r"(?:https?://([^/?#]+))?(/[^?#]*|\*)(?:\?([^#]*))?", re.IG
 
 
 class HttpCall:
-    """One request. Raises `HttpError` for one that a proxy may have read in another way.
+    """One HTTP request, with the ASGI `scope`, `receive` and `send` for it.
 
-    `writable` is set while the client keeps up. `must_close` says whether the connection is to end.
+    The constructor raises `HttpError` for a request that a proxy might have parsed differently. `writable` is
+    set while the client keeps up with reading. `must_close` returns whether the connection must close after
+    this response.
     """
 
     def __init__(
@@ -34,11 +36,11 @@ class HttpCall:
     ) -> None:
         self.scope: Scope = _scope(request)
         self.status: int = 0
-        """That of the response; 0 until it has begun."""
+        """The response status, or 0 until the response has started."""
         self.finished: asyncio.Event = asyncio.Event()
-        """Set when the whole response was written, or nobody waits for it."""
-        # After a request for an upgrade, aiohttp drops the bytes that came with it. It could then go on
-        # inside the next request. In HTTP/1.0, only the end of the connection can end a stream.
+        """Set when the whole response has been written, or the connection has closed."""
+        # After an upgrade request, aiohttp drops the bytes that arrived with it, and could resume parsing in
+        # the middle of the next request. In HTTP/1.0, closing the connection is the only way to end a stream.
         self.is_last: bool = (
             not request.keep_alive or "upgrade" in request.headers or request.version == HttpVersion10
         )
@@ -47,7 +49,7 @@ class HttpCall:
         self._must_close = must_close
         self._start: AsgiMessage = {}
         self._more_body = True
-        self._awaits_permission = request.headers.get("expect", "").lower() == "100-continue"
+        self._expects_continue = request.headers.get("expect", "").lower() == "100-continue"
 
     async def receive(self) -> AsgiMessage:
         if not self._more_body or self.finished.is_set():
@@ -55,8 +57,8 @@ class HttpCall:
             return {"type": "http.disconnect"}
         content = self._request.content
         try:
-            if self._awaits_permission and not self.status and self._request.version == HttpVersion11:
-                self._awaits_permission = False
+            if self._expects_continue and not self.status and self._request.version == HttpVersion11:
+                self._expects_continue = False
                 await self._request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             body = await content.readany()
         except Exception:  # noqa: BLE001 - whatever has broken the body, the connection ends
@@ -66,12 +68,13 @@ class HttpCall:
 
     async def send(self, message: AsgiMessage) -> None:
         if message["type"] == "http.response.start":
-            self._start = message  # By the rules of ASGI it is sent with the first part of the body.
+            self._start = message  # ASGI specifies that the head is sent with the first part of the body.
             return
         await self._writable.wait()
         if self.finished.is_set():
             return
-        # A `web.Response` would make a small request a seventh slower, and tell the versions of the server.
+        # Write directly: a `web.Response` would make a small request a seventh slower, and would reveal the
+        # server's software versions.
         writer = self._request.writer
         body = b"" if self._request.method == "HEAD" else message.get("body", b"")
         try:
@@ -84,7 +87,7 @@ class HttpCall:
                 await writer.write_eof(body)
                 self.finished.set()
         except ConnectionError:
-            return  # The app learns of it from `receive`.
+            return  # The app learns of the disconnect from `receive`.
 
     def _headers(self) -> CIMultiDict[str]:
         request = self._request
@@ -94,8 +97,9 @@ class HttpCall:
         if not has_length and request.version == HttpVersion11:
             headers["transfer-encoding"] = "chunked"
             request.writer.enable_chunking()
-        # A client that waits for permission to send its body may also continue with the next request instead.
-        if self.is_last or self._awaits_permission or self._must_close():
+        # A client that is still waiting for `100 Continue` may send either its body or the next request, so
+        # the connection cannot be reused.
+        if self.is_last or self._expects_continue or self._must_close():
             headers["connection"] = "close"
         self.is_last = headers.get("connection") == "close"
         return headers

@@ -1,4 +1,4 @@
-"""Finds out who sent a request: from a bearer token, an API key, a session or a client certificate."""
+"""Identifies the caller from a bearer token, an API key, a session or a client certificate."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ANONYMOUS = Principal("anonymous", "")
 
 
 class AuthenticatingAccess(Access):
-    """Access by the app's `Authorizer`. Only the node's own token stands for the app itself."""
+    """Access control through the app's `Authorizer`. Only the node's own token acts as the app itself."""
 
     def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
         super().__init__(config, runtime, mounted=mounted)
@@ -91,15 +91,16 @@ class AuthenticatingAccess(Access):
             raise PermissionDenied("the token is not one that this node accepts")
 
     async def _by_browser(self, exchange: Exchange) -> None:
-        """Use what a browser sends by itself, whichever page makes the request."""
+        """Authenticate by session cookie or client certificate, which a browser sends for any page."""
         if self._login is not None and (text := cookie(exchange.headers, SESSION)):
-            with suppress(PermissionDenied):  # Without a session, the user is asked to log in again.
+            with suppress(PermissionDenied):  # Without a valid session, the user is asked to log in again.
                 session = await self._login.sessions.verify(text)
                 exchange.principal, exchange.expires = session.principal, session.expires
                 exchange.credential = self._login.sessions.place(session)
         elif certificate := exchange.scope.get(PEER):
             exchange.expires = ssl.cert_time_to_seconds(certificate["notAfter"])
-            if self._runtime.ports.clock.time() >= exchange.expires:  # TLS checks that only once.
+            # TLS checks expiry only at the handshake.
+            if self._runtime.ports.clock.time() >= exchange.expires:
                 raise PermissionDenied("the client certificate has expired")
             exchange.principal = Principal("cert", _name_in(certificate))
 

@@ -27,17 +27,17 @@ _Limit = Annotated[int, Range(1, 1 << 30)]
 
 
 def is_secure_url(url: str) -> bool:
-    """Return whether nobody on the network can tamper with what is fetched from `url`."""
+    """Return whether `url` is safe from tampering on the network: HTTPS, or HTTP to loopback."""
     return re.match(r"https://[^/]|http://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?(/|$)", url) is not None
 
 
 class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The table `[gateway.oidc]`: whose tokens the gateway accepts. See docs/permissions.md."""
+    """The table `[gateway.oidc]`: the OpenID Connect issuer whose tokens the gateway accepts."""
 
     issuer: str
     audience: str
     jwks_url: str = ""
-    """Where the issuer publishes its keys; by default, its discovery document says."""
+    """The URL of the issuer's keys. By default it is read from the issuer's discovery document."""
     algorithms: tuple[str, ...] = ("RS256", "ES256")
     name_claim: str = "sub"
     groups_claim: str = "groups"
@@ -59,8 +59,11 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     token: str = ""
     """The bearer token that clients must send; empty for none. Only loopback needs no authentication."""
     trusted_hosts: tuple[str, ...] | None = None
-    """The host names, without port, that requests may use. None allows any if callers have to authenticate.
-    Otherwise it allows those of loopback, so that no web page can reach the node by DNS rebinding."""
+    """The host names, without port, that requests may use.
+
+    None allows any name if callers have to authenticate. Otherwise None allows only loopback names, so that
+    no web page can reach the node by DNS rebinding.
+    """
     allow_cross_site: bool = False
     """Whether a web page of another origin may call a node that has no token."""
     origins: tuple[str, ...] = ()
@@ -72,13 +75,13 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     login: bool = False
     """Whether browsers can log in at `/login`."""
     console: bool | None = None
-    """Whether `/console` is served. By default it is only if the node tells callers apart."""
+    """Whether `/console` is served. By default it is served only if `has_principals` is true."""
     session_s: _Time = 8 * 3600.0
     """How long a login lasts, in seconds."""
     certificate: str = ""
     """The PEM file with the certificate chain for HTTPS. It is loaded again when it changes."""
     private_key: str = ""
-    """The PEM file with its key, unless `certificate` holds that too."""
+    """The PEM file with the certificate's private key, unless `certificate` also contains the key."""
     client_ca: str = ""
     """The PEM file with the authorities whose client certificates are accepted."""
     heartbeat_s: _Time = 10.0
@@ -88,7 +91,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     max_timeout_s: _Time = 300.0
     """The longest timeout that a request may set, in seconds."""
     stream_timeout_s: _Time = 3600.0
-    """The timeout of a stream whose request sets none, and the longest one, in seconds."""
+    """The default and maximum timeout of a stream, in seconds."""
     max_body_bytes: _Limit = 1024 * 1024
     body_timeout_s: _Time = 10.0
     """How long a client may take to send a request's body, in seconds."""
@@ -102,9 +105,9 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """How long an idle connection is kept, in seconds."""
     max_connections: _Limit = 1024
     max_requests: _Limit = 512
-    """How many requests are served at the same time. Further ones are refused."""
+    """How many requests are served concurrently. Further requests are refused."""
     linger_s: Annotated[float, Range(0, 60)] = 0.25
-    """How long `drain` keeps idle connections open, for requests that are already on their way."""
+    """How long `drain` keeps idle connections open, in seconds, for requests already in flight."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -129,7 +132,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     @property
     def has_principals(self) -> bool:
-        """Whether callers are told apart, so that the app's `Authorizer` decides what each may do."""
+        """Whether callers have individual identities, so that the app's `Authorizer` decides their rights."""
         return bool(self.oidc or self.api_keys or self.login or self.client_ca)
 
     @property
@@ -142,9 +145,9 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any], *, token: str, address: str | None = None) -> GatewayConfig:
-        """Return the configuration for the table `[gateway]` of `coterie.toml` and settings of the node.
+        """Build the configuration from the `[gateway]` table of `coterie.toml` and the node's settings.
 
-        Raises `InvalidConfiguration` for an unknown name and for a value that cannot be right.
+        Raises `InvalidConfiguration` for an unknown name or an invalid value.
         """
         if own := table.keys() & {"address", "token"}:
             raise InvalidConfiguration(

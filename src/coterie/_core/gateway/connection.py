@@ -27,7 +27,7 @@ _log = logging.getLogger("coterie.gateway")
 
 
 class HttpConnection(Accepted):
-    """One connection. Its time limits are checked by `sweep`, about once a second."""
+    """One HTTP/1.1 connection. `sweep` checks its time limits about once a second."""
 
     def __init__(self, shared: AcceptedConnections) -> None:
         super().__init__(shared)
@@ -35,10 +35,12 @@ class HttpConnection(Accepted):
         self._call: HttpCall | None = None
         """The request that is being answered, or whose body is still arriving."""
         self._answered = 0
-        self._has_left = False
-        self._ahead = 0
-        """How many bytes have arrived since a request began or its body went on. aiohttp holds them, and
-        limits only each line of a head or a trailer."""
+        self._half_closed = False
+        self._buffered = 0
+        """The bytes received since a request started or its body last advanced.
+
+        They are counted here because aiohttp buffers them, and limits only each line of a head or a trailer.
+        """
         self._phase: tuple[str, int] | None = None
         self._phase_since = 0.0
 
@@ -52,9 +54,9 @@ class HttpConnection(Accepted):
         self._handler.connection_lost(exc)
 
     def eof_received(self) -> bool:
-        """Keep the connection for a request that is about to begin. Probes close their side that early."""
-        self._has_left = True
-        return self._call is None and self._busy and self.transport.can_write_eof()  # TLS cannot.
+        """Stay open for a request that is about to start. Health probes half-close that early."""
+        self._half_closed = True
+        return self._call is None and self._busy and self.transport.can_write_eof()  # TLS cannot half-close.
 
     def buffer_updated(self, nbytes: int) -> None:
         handler = self._handler
@@ -64,15 +66,15 @@ class HttpConnection(Accepted):
         before = body.total_bytes, body.is_eof()
         handler.data_received(bytes(self._read[:nbytes]))
         if self._call is None or self._call.status != HTTPStatus.SWITCHING_PROTOCOLS:
-            self._ahead = self._ahead + nbytes if (body.total_bytes, body.is_eof()) == before else 0
+            self._buffered = self._buffered + nbytes if (body.total_bytes, body.is_eof()) == before else 0
             self._check()
 
     def _check(self) -> None:
-        """Refuse a broken body or an endless head. Let a client wait that is far ahead of the answers."""
+        """Refuse a broken body or an oversized head. Pause reading if the client pipelines too far ahead."""
         handler, most = self._handler, self.shared.config.max_head_bytes
         if handler.has_broken_body:
             self._refuse(invalid("its body cannot be read"))
-        elif self._ahead > most:
+        elif self._buffered > most:
             if handler.body.is_eof() and self._busy:
                 self.transport.pause_reading()
             else:
@@ -92,14 +94,15 @@ class HttpConnection(Accepted):
         return SENT
 
     def _begin(self, request: web.BaseRequest) -> HttpCall | None:
-        """Return the call for a request whose turn has come; None if the connection ends instead."""
+        """Return the call for the next request in the pipeline, or None if the connection closes instead."""
         self.shared.silent.discard(self)
-        if self._has_left:  # Only what needs no waiting is still answered.
+        # The client has half-closed, so only a request that needs no waiting is still answered.
+        if self._half_closed:
             asyncio.get_running_loop().call_soon(self.hang_up)
         if not self._handler.has_queue:
-            if self._ahead > self.shared.config.max_head_bytes:
+            if self._buffered > self.shared.config.max_head_bytes:
                 self.transport.resume_reading()
-            self._ahead = 0
+            self._buffered = 0
         self._check()
         if not self._handler.connected:
             return None
@@ -128,7 +131,7 @@ class HttpConnection(Accepted):
             self.hang_up()  # The client sees that the response is cut off.
         elif not call.is_last and not self.shared.draining:
             if not request.content.is_eof():
-                with suppress(Exception):  # The connection has ended.
+                with suppress(Exception):  # The connection has closed.
                     await request.release()
         elif request.content.is_eof():
             self.hang_up()
@@ -140,14 +143,14 @@ class HttpConnection(Accepted):
 
     @property
     def _busy(self) -> bool:
-        """Whether a request is being answered, or waits for its turn."""
+        """Whether a request is being answered or is queued."""
         handler = self._handler
         if self._call is not None and self._call.finished.is_set() and not handler.body.is_eof():
             return False
         return handler.connected and (handler.begun > self._answered or handler.has_queue)
 
     def _end(self) -> None:
-        """Read and answer nothing more, and tell the app so."""
+        """Stop reading and responding, and notify the app of the disconnect."""
         self._handler.detach()
         self.writable.set()
         if self._call is not None:
@@ -160,14 +163,14 @@ class HttpConnection(Accepted):
             self.transport.close()
 
     def _linger(self) -> None:
-        # Closing a connection with unread bytes resets it, and the client would not get the answer. So only
-        # this side is closed. Further bytes are dropped until the client closes its side, or `sweep` does.
+        # Closing a connection with unread bytes resets it, and the client would lose the response. So close
+        # only the write side, and discard further bytes until the client or `sweep` closes the connection.
         self._end()
-        if self._has_left:
+        if self._half_closed:
             self.hang_up()
         elif not self.transport.is_closing():
             self.transport.resume_reading()
-            if self.transport.can_write_eof():  # TLS cannot.
+            if self.transport.can_write_eof():  # TLS cannot half-close.
                 self.transport.write_eof()
 
     def close_idle(self) -> None:
@@ -190,30 +193,31 @@ class HttpConnection(Accepted):
             self.hang_up()
             return
         self.shared.overdue += 1
-        if phase[0] == "head" and self._ahead:
+        if phase[0] == "head" and self._buffered:
             self._refuse(HttpError(408, f"the head did not arrive within {limit_s:g} s"))
         else:
             self.transport.abort()
 
     def _waits_for(self) -> tuple[str, int] | None:
-        """Return what the connection waits for from its client; None while a request is being answered.
+        """Return what the connection is waiting for from its client, and a progress marker.
 
-        The number changes as long as the client makes progress.
+        The marker changes as long as the client makes progress. Returns None while a request is being
+        answered.
         """
         if unread := self.transport.get_write_buffer_size():
             return "unread", unread
         if not self._handler.connected or self.transport.is_closing():
             return "end", 0
         if self._busy:
-            return None  # That has a deadline of its own.
+            return None  # The request has its own deadline.
         if not self._handler.body.is_eof():
             return "rest of a body", self._answered
-        return ("head" if self._ahead or not self._answered else "idle"), self._answered
+        return ("head" if self._buffered or not self._answered else "idle"), self._answered
 
     def _refuse(self, error: HttpError | Overloaded) -> None:
-        """Answer with a problem, unless a response has begun, and end the connection.
+        """Respond with problem details, unless a response has started, and close the connection.
 
-        It is written here because aiohttp can answer only a request whose head is complete.
+        The response is written by hand because aiohttp can only answer a request whose head is complete.
         """
         if not self._handler.connected:
             return

@@ -1,4 +1,4 @@
-"""One request and its response."""
+"""One HTTP request and its response, as the gateway's routes see them."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ JSON: ResponseHeaders = [(b"content-type", b"application/json")]
 OWN_SERVER = "coterie.server"
 """The ASGI extension that marks requests from the gateway's own server."""
 PEER = "coterie.peer"
-"""Where the gateway's own server puts the verified client certificate in the ASGI scope."""
+"""The ASGI scope key under which the gateway's own server puts the verified client certificate."""
 WITHOUT_BODY = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
 _TRY_AGAIN_LATER = 1013
-"""A close code of WebSocket."""
+"""The WebSocket close code "Try Again Later"."""
 
 
 class Exchange:
-    """A request, and how much of its response was sent."""
+    """An HTTP request, with methods to respond and a record of how much of the response was sent."""
 
     __slots__ = (
         "_lock",
@@ -64,24 +64,24 @@ class Exchange:
     def __init__(self, scope: Scope, receive: Receive, send: Send, guard: RequestGuard) -> None:
         self.receive: Receive = receive
         self.guard: RequestGuard = guard
-        """Cancels the request if it takes too long, or if its client leaves."""
+        """Cancels the request if it takes too long, or if its client disconnects."""
         self.send: Send = send
         self._lock: asyncio.Lock | None = None
         self.scope: Scope = scope
         self.headers: Headers = dict(scope["headers"])
         self.method: str = scope.get("method", "GET")
         self.root: str = scope.get("root_path", "")
-        self.path: str = _below(self.root, scope["path"])
+        self.path: str = _strip_root(self.root, scope["path"])
         self.extra: ResponseHeaders = []
-        """Headers for the response, whether it is a result or an error."""
+        """Extra headers for the response, whether that is a result or an error."""
         self.principal: Principal | None = None
-        """Who sent it, once `Access` has checked it; None for the app itself."""
+        """The caller, once `Access` has checked the request. None stands for the app itself."""
         self.operator: bool = False
-        """Whether the console has let it in, so that it may learn about the engine."""
+        """Whether the console has admitted the caller, who may then see error details about the engine."""
         self.expires: float = math.inf
-        """When its credential expires, in seconds since 1970."""
+        """When the caller's credential expires, in seconds since 1970."""
         self.credential: str = ""
-        """Where the Store keeps its API key or session; empty if its credential cannot be revoked."""
+        """The Store key of the caller's API key or session; empty if the credential cannot be revoked."""
         self.metadata: Metadata | None = None
         """The trace, the principal and the request id, once `start_span` has been called."""
         self.span: Span | None = None
@@ -91,7 +91,7 @@ class Exchange:
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether it has no credentials, though the gateway knows principals."""
+        """Whether the caller sent no credentials to a gateway that has principals."""
         return self.principal is not None and not self.principal.name
 
     async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
@@ -104,7 +104,7 @@ class Exchange:
         await self.send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
 
     async def is_read(self) -> bool:
-        """Return whether the method is GET or HEAD. Any other is answered as by `answer_other_method`."""
+        """Return whether the method is GET or HEAD. `answer_other_method` handles any other method."""
         if self.method not in {"GET", "HEAD"}:
             await self.answer_other_method(b"GET, HEAD, OPTIONS")
         return self.method in {"GET", "HEAD"}
@@ -141,12 +141,12 @@ class Exchange:
         await self.send({"type": "http.response.body", "body": part, "more_body": more})
 
     async def end_stream(self, problem: bytes) -> None:
-        """End a streamed response that has failed, with the `problem` in JSON."""
+        """Finish a streamed response that has failed. `problem` is the problem details in JSON."""
         await self.send_part(self.stream.error(problem) if self.stream else b"", more=False)
 
 
 class WebSocketExchange(Exchange):
-    """A WebSocket. A stream is its text messages, and a whole response refuses its handshake."""
+    """A WebSocket exchange. Stream parts become text messages, and `respond` rejects the handshake."""
 
     __slots__ = ()
 
@@ -174,7 +174,7 @@ class WebSocketExchange(Exchange):
 
 
 class StreamFormat:
-    """How a stream shows its items, its end and an error."""
+    """The wire format of a stream's items, its end and an error."""
 
     __slots__ = ("_end", "_error", "_item", "content_type")
 
@@ -195,11 +195,11 @@ class StreamFormat:
 
 
 NDJSON = StreamFormat(b"application/x-ndjson", item=b"%b\n", error=b'{"$error":%b}\n', end=b"")
-"""One item on each line. A last line with the key `$error`, which no field can have, is an error."""
+"""One JSON item per line. An error is a last line with the key `$error`, which no field can have."""
 
 
-def _below(root: str, path: str) -> str:
-    # A mounted app gets the whole path, and `root`, the part of it under which it is mounted.
+def _strip_root(root: str, path: str) -> str:
+    # A mounted app receives the full path, including the prefix `root` under which it is mounted.
     if root and path.startswith(root):
         rest = path[len(root) :]
         if not rest or rest[0] == "/":

@@ -1,4 +1,4 @@
-"""`Extension`: a block outside the core, with all that it adds to a node and to its operation."""
+"""The base class for extensions, which are blocks that are defined outside the core."""
 
 from __future__ import annotations
 
@@ -33,64 +33,68 @@ class Opened(NamedTuple):
 
 
 OpenEngines: TypeAlias = Callable[[AsyncExitStack], Awaitable[Opened]]
-"""Opens the engines of a node, and adds to the stack what must be closed."""
+"""A function that opens a node's engines, and registers their cleanup on the given stack."""
 
 
 class Extension(Block):
-    """A block that `app.use` adds to an app. docs/extending.md builds one step by step.
+    """A block that `app.use` adds to an app.
 
-    Besides its life on a node, which `Block` describes, it may bring settings, commands, pages of the
-    console, HTTP routes and findings of the doctor. None of these appear for an app that does not use it.
+    Besides the lifecycle that `Block` describes, an extension may provide settings, commands, console pages,
+    HTTP routes and doctor findings. None of these appear for an app that does not use the extension.
     """
 
     settings: ClassVar[type[Settings] | None] = None
-    """Its table of coterie.toml, with the options and environment variables that follow from that."""
+    """The extension's table in coterie.toml, from which its options and environment variables are derived."""
 
     commands: ClassVar[tuple[str, ...]] = ()
-    """The names of the modules with its `@query`, `@action` and `@command` functions.
+    """The names of the modules with the extension's `@query`, `@action` and `@command` functions.
 
-    They are imported only by the command line and the console."""
+    Only the command line and the console import these modules.
+    """
 
     console: ClassVar[Path | None] = None
-    """The folder with its pages for the console. See docs/extending.md."""
+    """The folder with the extension's console files. Each script called `*.page.js` adds a page."""
 
     checks: ClassVar[Mapping[str, DoctorCheck]] = {}
-    """What the doctor knows about each kind of its `findings`."""
+    """The doctor's check for each kind of finding that `findings` returns, by name."""
 
     @classmethod
     def configure(cls, app: Declarations, config: NodeConfig) -> NodeConfig:
-        """Return the configuration with what follows from the block's settings. This must be idempotent."""
+        """Return the node configuration, adjusted for the extension's settings. This must be idempotent."""
         return config
 
     @classmethod
     def arrange(cls, blocks: list[type[Block]], config: NodeConfig, *, node: bool) -> list[type[Block]]:
-        """Return the blocks that a process runs, if the block's settings add some or leave some out."""
+        """Return the blocks that a process runs. Override this if the settings add or remove blocks."""
         return blocks
 
     @classmethod
     def opening(
         cls, app: Declarations, config: NodeConfig, entropy: Entropy, inner: OpenEngines
     ) -> OpenEngines:
-        """Return what opens the engines of a node: `inner`, or a wrapper around it."""
+        """Return the function that opens a node's engines: `inner`, or a wrapper around it."""
         return inner
 
     @classmethod
     def variables(cls, app: Declarations) -> Iterable[str]:
-        """Return the `COTERIE_` variables that it reads besides its settings, so that they get no warning."""
+        """Return the `COTERIE_` variables that the extension reads besides its settings.
+
+        These are exempt from the warning about unknown variables.
+        """
         return ()
 
     def routes(self, gateway: Gateway) -> Mapping[str, Route]:
-        """Return what the block serves over HTTP, by path. A path that ends with `/*` is a prefix."""
+        """Return the extension's HTTP routes by path. A path that ends with `/*` is a prefix."""
         return {}
 
     def listeners(self, gateway: Gateway) -> Mapping[str, HttpListener]:
-        """Return further ports for the node's own gateway, by protocol. The node starts and drains them."""
+        """Return extra listeners for the node's own gateway, by protocol. The node starts and drains them."""
         return {}
 
     async def findings(self, facts: Facts) -> Iterable[Finding]:
-        """Return what is wrong with the block in the whole cluster. `facts` has what the nodes have said.
+        """Return the extension's problems across the whole cluster. `facts` has the nodes' reports.
 
-        This runs wherever the doctor does, which may be a mere connection.
+        This runs in the same process as the doctor, which may be a connection rather than a node.
         """
         return ()
 

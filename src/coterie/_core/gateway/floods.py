@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 def host_of(transport: asyncio.BaseTransport) -> str:
-    """Return the client's IP address; empty if it has left already."""
+    """Return the client's IP address, or an empty string if the client has already disconnected."""
     return str((transport.get_extra_info("peername") or ("",))[0])
 
 
@@ -33,7 +33,10 @@ class SilentConnections(Generic[T]):
                 del self._by_host[host]
 
     def evict(self, *, for_host: str | None = None) -> T | None:
-        """Remove and return the oldest one of the host that has the most, unless `for_host` has as many."""
+        """Remove and return the oldest connection of the host with the most silent connections.
+
+        Returns None if there are no connections, or if `for_host` has just as many.
+        """
         most: dict[T, None] = max(self._by_host.values(), key=len, default={})
         if len(most) <= (0 if for_host is None else len(self._by_host.get(for_host, ()))):
             return None

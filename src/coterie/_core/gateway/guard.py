@@ -1,4 +1,4 @@
-"""Cancels a request that takes too long, or whose client has left."""
+"""Cancels a request that takes too long, or whose client has disconnected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .request import Disconnected, Receive
 __all__ = ["RequestGuard"]
 
 _QUICK_S = 0.05
-"""Requests that take less than this are not watched."""
+"""Requests that finish within this time are not monitored."""
 _MARGIN_S = 1.0
 
 
@@ -27,10 +27,10 @@ class _Reason(enum.Enum):
 
 
 class RequestGuard:
-    """A context that may cancel the running task, and then raises the error that says why.
+    """A context manager that may cancel the current task, and then raises an error with the reason.
 
-    Most requests are quick: they cost one timer that never fires. After 50 ms a request gets a time limit for
-    its body, and then a task that waits for the client to disconnect.
+    Most requests are quick, and cost only one timer that never fires. After 50 ms a request gets a time limit
+    for its body, and later a task that waits for the client to disconnect.
     """
 
     __slots__ = (
@@ -68,17 +68,18 @@ class RequestGuard:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.answered()
-        # As in asyncio.timeout: if somebody else has cancelled the task as well, that counts.
+        # As in asyncio.timeout: if other code has also cancelled the task, that cancellation takes
+        # precedence.
         if self._reason is None or self._task.uncancel() > self._cancelling:
             return
         if kind is asyncio.CancelledError:
             raise self._error() from error
 
     def called(self, timeout_s: float, *, watch_now: bool = False) -> None:
-        """Note that the body was read, and that the call may take `timeout_s` from now on.
+        """Record that the body has been read, and that the call may take `timeout_s` from now.
 
-        The backend keeps that deadline; if it fails to, the guard cancels the request a second later. With
-        `watch_now` the guard begins at once to wait for the client to disconnect.
+        The backend enforces that deadline; if it fails to, the guard cancels the request a second later. With
+        `watch_now`, the guard immediately starts watching for the client to disconnect.
         """
         self._timeout_s = timeout_s
         if self._slow or watch_now:
@@ -86,7 +87,7 @@ class RequestGuard:
             self._watch()
 
     def answered(self) -> None:
-        """Note that the call has ended. Sending its result has no time limit here."""
+        """Record that the call has finished. The guard sets no time limit on sending the result."""
         self._timer.cancel()
         if self._watcher is not None:
             self._watcher.cancel()
@@ -94,7 +95,10 @@ class RequestGuard:
             self._checker.cancel()
 
     def keep_checking(self, check: Callable[[], Awaitable[None]], every_s: float) -> None:
-        """Call `check` regularly until the call has ended. If it raises, the request ends with its error."""
+        """Call `check` periodically until the call finishes.
+
+        If it raises, the request fails with its error.
+        """
 
         async def repeat() -> None:
             try:
@@ -107,7 +111,7 @@ class RequestGuard:
         self._checker = asyncio.create_task(repeat())
 
     def close(self) -> None:
-        """Cancel the request because the server closes."""
+        """Cancel the request because the server is closing."""
         self._cancel(_Reason.CLOSING)
 
     def _after_quick(self) -> None:

@@ -1,6 +1,6 @@
-"""aiohttp's protocol for one connection. All that relies on more than its documented API is here.
+"""aiohttp's protocol for one connection. All use of aiohttp's undocumented behavior is in this module.
 
-`test_http_limits.py` and `test_http_framing.py` fail if one of these things changes.
+`test_http_limits.py` and `test_http_framing.py` fail if that behavior changes.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from .problems import HttpError
 __all__ = ["SENT", "RequestHandler", "head_too_large", "invalid"]
 
 _BUFFERED_BYTES = 32 * 1024
-"""Up to twice this much of a body is buffered for the app. Then the client has to wait."""
+"""Up to twice this much of a body is buffered for the app before reading pauses."""
 _PLAIN_END = b"\n0\r\n\r\n"
-"""How a chunked body without trailers ends. No head and no trailer can end so."""
+"""The last bytes of a chunked body without trailers. No head or trailer can end with these bytes."""
 
 
 def invalid(reason: str) -> HttpError:
@@ -35,7 +35,7 @@ def head_too_large(max_bytes: int) -> HttpError:
 
 
 class _Sent(web.StreamResponse):
-    """Stands for any response that was written already. The connection decides whether another follows."""
+    """A placeholder for a response that was already written. The connection decides on keep-alive."""
 
     @property
     def keep_alive(self) -> bool:
@@ -46,7 +46,7 @@ SENT: web.StreamResponse = _Sent()
 
 
 class RequestHandler(web.RequestHandler):
-    """Reads requests, and passes one after the other to `answer`. What it cannot read goes to `refuse`."""
+    """Parses requests and passes them to `answer` one at a time. Parse errors go to `refuse`."""
 
     def __init__(
         self,
@@ -68,31 +68,32 @@ class RequestHandler(web.RequestHandler):
         )
         self._refuse = refuse
         self.body: StreamReader = EMPTY_PAYLOAD
-        """That of the latest request whose turn has come."""
+        """The body of the most recently started request."""
         self.begun: int = 0
-        """How many requests have had their turn."""
+        """How many requests have been started on this connection."""
         self._chunked = False
         self._last_bytes = b""
 
     @property
     def has_queue(self) -> bool:
-        """Whether something that was read waits for its turn: a request, or an error."""
+        """Whether a parsed request or a parse error is waiting in aiohttp's queue."""
         return bool(self._messages)
 
     @property
     def has_broken_body(self) -> bool:
-        """Whether `body` cannot be read to its end. The parser in C only queues the error behind it."""
+        """Whether `body` cannot be read to its end. aiohttp's C parser only queues the error behind it."""
         return not self.body.is_eof() and (self.has_queue or self.body.exception() is not None)
 
     @property
     def may_have_trailers(self) -> bool:
-        """Whether fields may follow `body`. The parser in C would add the last one to the next request."""
+        """Whether trailers may follow `body`. aiohttp's C parser would add the last to the next request."""
         return self._chunked and (self._last_bytes != _PLAIN_END or self.has_queue or not self.body.is_eof())
 
     def detach(self) -> None:
-        """Begin no further request, and leave the transport alone.
+        """Start no further requests, and take the transport away from aiohttp.
 
-        aiohttp would close it while the client still sends, and close it twice, which breaks `abort` for TLS.
+        aiohttp would close the transport while the client is still sending. It would also close the transport
+        twice, which breaks `abort` for TLS.
         """
         self.transport: asyncio.Transport | None = None
         self.force_close()
@@ -103,13 +104,13 @@ class RequestHandler(web.RequestHandler):
         self._last_bytes = (self._last_bytes + data[-len(_PLAIN_END) :])[-len(_PLAIN_END) :]
         try:
             super().data_received(data)
-        except ValueError:  # The parser in Python raises it for a length with thousands of digits.
+        except ValueError:  # aiohttp's Python parser raises this for a length with thousands of digits.
             self._refuse(invalid("it cannot be read"))
 
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
-        """Send nothing more. Return the response, and whether the connection has ended."""
+        """Send nothing more. Return the response, and whether the connection has closed."""
         return resp, not self.connected
 
     def handle_error(
@@ -119,7 +120,7 @@ class RequestHandler(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> NoReturn:
-        """Refuse a request. aiohttp would log a traceback, and show its bytes in the log and the answer."""
+        """Refuse a request. aiohttp would log a traceback, and echo request bytes in the log and response."""
         too_large = isinstance(exc, LineTooLong) or message == "Too many headers received"
         self._refuse(head_too_large(self.max_field_size) if too_large else invalid("it cannot be read"))
         raise ConnectionResetError
@@ -135,6 +136,6 @@ class RequestHandler(web.RequestHandler):
         self.body = body
         self.begun += 1
         self._chunked = message.chunked
-        if message.url.absolute:  # Nothing would catch the error if its host cannot be decoded.
+        if message.url.absolute:  # Drop the host: if it cannot be decoded, nothing would catch the error.
             message = message._replace(url=message.url.relative())
         return web.BaseRequest(message, body, protocol, writer, task, task.get_loop())

@@ -1,4 +1,4 @@
-"""TLS for the gateway. Unlike `create_server(ssl=...)`, it bounds handshakes and reloads its certificates."""
+"""TLS for the gateway. Unlike `create_server(ssl=...)`, this limits handshakes and reloads certificates."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _MAX_HANDSHAKES = 256
 
 
 class Https(asyncio.Protocol):
-    """The protocol of all new connections. After its handshake, each gets one from `connection`."""
+    """The protocol that all new connections start with. `connection` makes their protocol after TLS."""
 
     def __init__(
         self, config: GatewayConfig, connection: Callable[[], asyncio.BaseProtocol], alpn: Sequence[str] = ()
@@ -40,7 +40,7 @@ class Https(asyncio.Protocol):
         self._context = self._load()
 
     def reload(self) -> None:
-        """Load the files if they have changed. While they are unusable, keep the previous certificate."""
+        """Reload the certificate files if they changed. If they are unusable, keep the old certificate."""
         if (files := self._stat()) != self._files:
             self._files = files
             try:
@@ -62,7 +62,8 @@ class Https(asyncio.Protocol):
             context.load_cert_chain(config.certificate, config.private_key or None, password="")
             if config.client_ca:
                 context.load_verify_locations(config.client_ca)
-                context.verify_mode = ssl.CERT_OPTIONAL  # Health checks and token holders have none.
+                # Health probes and clients with a token present no certificate.
+                context.verify_mode = ssl.CERT_OPTIONAL
         except OSError as error:
             raise InvalidConfiguration(
                 f"[gateway] certificate, private_key or client_ca cannot be loaded: {error}",
@@ -74,14 +75,15 @@ class Https(asyncio.Protocol):
         host = host_of(transport)
         try:
             accepted: socket.socket = transport.get_extra_info("socket").dup()
-        except OSError:  # There are no descriptors left.
+        except OSError:  # The process has run out of file descriptors.
             return
         finally:
             cast("asyncio.Transport", transport).abort()  # The duplicate keeps the connection open.
         if len(self._handshakes.hosts) >= _MAX_HANDSHAKES and (oldest := self._handshakes.evict()):
             if self._repeats.admit("full", oldest.get_loop().time()):
                 _log.warning("the gateway refuses connections: too many handshakes, the latest from %s", host)
-            oldest.get_loop().call_soon(oldest.cancel)  # By then it has started, and will close its socket.
+            # Cancel later, so that the task has started and will close its socket.
+            oldest.get_loop().call_soon(oldest.cancel)
         task = asyncio.create_task(self._handshake(accepted, host))
         self._handshakes.add(task, host)
         task.add_done_callback(self._handshakes.discard)
@@ -101,9 +103,9 @@ class Https(asyncio.Protocol):
             if self._repeats.admit(reason, loop.time()):
                 _log.warning("an HTTPS handshake failed (from %s; logged once a minute): %s", host, reason)
         except OSError:
-            return  # The client left or stayed silent.
+            return  # The client disconnected or sent nothing.
 
     async def close(self) -> None:
-        """End the handshakes under way."""
+        """Cancel the handshakes in progress."""
         await asyncio.sleep(0)  # A task that is cancelled before it starts would not close its socket.
         await cancel_and_wait(tuple(self._handshakes.hosts))

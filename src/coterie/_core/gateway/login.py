@@ -1,4 +1,4 @@
-"""Cookie sessions for browsers. They start with a one-time link."""
+"""Cookie sessions for browsers. A session starts with a one-time login link."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from .request import cookie
 __all__ = ["SESSION", "Login"]
 
 SESSION = "__Host-coterie"
-# A link has its secret in the fragment, which reaches no server log. It takes a click to use it, so neither a
-# link preview nor another site can log anybody in.
+# A login link carries its secret in the URL fragment, which never reaches a server log. Using the link takes
+# a click, so neither a link preview nor another site can log a user in.
 _FORM = Template(
     style="body { max-width: 480px; padding-top: 20vh; } p { margin: 16px 0; } button { padding: 6px 16px; }",
     script="""

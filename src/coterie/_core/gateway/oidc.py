@@ -26,16 +26,16 @@ _log = logging.getLogger("coterie.gateway")
 
 _LEEWAY_S = 60
 _FRESH_S = 300.0
-"""How long a key that the issuer has withdrawn may still be accepted."""
+"""How long fetched keys are cached, and so how long a withdrawn key may still be accepted."""
 _STALE_S = 86400.0
-"""How long the keys are used while the issuer does not answer."""
+"""How long cached keys remain in use while the issuer does not respond."""
 _PAUSE_S = 30.0
-"""The shortest time between two fetches. Anybody can send a token with an unknown key id."""
+"""The minimum time between key fetches, since any client can send a token with an unknown key id."""
 _TIMEOUT_S = 4.0
 _MAX_BYTES = 1024 * 1024
 _MAX_CACHED = 10_000
 _MIN_RSA_BITS = 2048
-"""RFC 7518, section 3.3."""
+"""The minimum RSA key size of RFC 7518, section 3.3."""
 _REASONS: dict[type[Exception], str] = {
     errors.BadSignatureError: "has a wrong signature",
     errors.ExpiredTokenError: "has expired",
@@ -48,7 +48,7 @@ _CLAIMS |= dict.fromkeys(("nbf", "iat"), "is not valid yet: is a clock wrong?")
 
 
 class Issuer:
-    """An issuer, its current keys, and the tokens that they have verified."""
+    """An OpenID Connect issuer, with its current keys and a cache of verified tokens."""
 
     def __init__(self, config: OidcConfig, clock: Clock) -> None:
         self.config = config
@@ -62,7 +62,7 @@ class Issuer:
         self._verified: dict[bytes, tuple[Principal, float]] = {}
 
     async def authenticate(self, token: str) -> tuple[Principal, float]:
-        """Return whose bearer token this is, and when it expires.
+        """Return the principal of a bearer token, and the time when the token expires.
 
         Raises `PermissionDenied` with the reason, or `Unavailable` if the issuer's keys are not known.
         """
@@ -101,7 +101,7 @@ class Issuer:
         return self._principal(decoded.claims), decoded.claims["exp"] + _LEEWAY_S
 
     def _check_purpose(self, token: jwt.Token) -> None:
-        """Refuse a token that names this audience, and was made for something else (RFC 8725, 2.8)."""
+        """Refuse a token that names this audience but was issued for another purpose (RFC 8725, 2.8)."""
         claims, kind = token.claims, str(token.header.get("typ", "")).lower().removeprefix("application/")
         if "events" in claims or kind in {"logout+jwt", "secevent+jwt"}:
             raise PermissionDenied("the token reports a logout or another event")
@@ -109,7 +109,8 @@ class Issuer:
             raise PermissionDenied("the token's type says that it is not for access")
         audiences = claims["aud"] if isinstance(claims.get("aud"), list) else [claims.get("aud")]
         client = claims.get("azp", audiences[0] if len(audiences) == 1 else None)
-        # Any client may get an access token for this audience. An ID token has its own among the audiences.
+        # Any client may get an access token for this audience. An ID token lists its own client as an
+        # audience.
         is_access = kind == "at+jwt" or "scope" in claims or "scp" in claims
         looks_like_id = not is_access and (client in audiences or "nonce" in claims)
         says_id = kind == "id_token+jwt" or claims.get("typ") == "ID" or claims.get("token_use") == "id"
@@ -148,7 +149,7 @@ class Issuer:
             self._next_fetch = self._clock.monotonic() + (_PAUSE_S if self._keys else _TIMEOUT_S)
 
     def _read_key(self, published: Any) -> Key | None:
-        """Return a published key, or None if it cannot be used. That must not spoil the others (RFC 7517)."""
+        """Return a published key, or None if it is unusable. The other keys must still work (RFC 7517)."""
         try:
             key = JWKRegistry.import_key(dict(published))
         except Exception as error:  # noqa: BLE001 - whatever the issuer sends

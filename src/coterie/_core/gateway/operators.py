@@ -58,28 +58,28 @@ _HEADERS = [
 _TYPES = {".html": b"text/html", ".css": b"text/css", ".js": b"text/javascript", ".svg": b"image/svg+xml"}
 _FROM_PROXIES = (b"forwarded", b"x-forwarded-", b"x-real-ip", b"via")
 _VALUES = ("value", "arguments")
-"""Arguments that may hold secrets, and so stay out of the log."""
+"""The arguments that may contain secrets, and so are masked in the audit log."""
 _NODE_TIMEOUT_S = 0.6
 _QUERY_TIMEOUT_S = 15.0
 _FRESH_S = 1.0
-"""For how long all tabs get the same answer to the same query."""
+"""How long a query's result is cached and shared between browser tabs."""
 _MAX_QUERIES = 64
-"""How many different queries may be running or fresh."""
+"""How many distinct queries may be running or cached."""
 _AUDIT_READS_S = 3600.0
 _MAX_READS = 1024
 
 
 class ConsoleParts(NamedTuple):
-    """What the extensions of an app add to its console."""
+    """The queries, actions and pages that an app's extensions add to the console."""
 
     modules: tuple[str, ...]
-    """The modules with their queries and actions."""
+    """The modules with the extensions' queries and actions."""
     folders: tuple[Path, ...]
-    """The folders with their scripts. Each script called `*.page.js` adds a page."""
+    """The folders with the extensions' scripts. Each script called `*.page.js` adds a page."""
 
 
 class Console:
-    """Answers all requests under `/console`. It keeps nothing for a tab, and does nothing unless asked."""
+    """Answers all requests under `/console`. It has no per-tab state and does no background work."""
 
     def __init__(self, runtime: Runtime, config: GatewayConfig, access: Access, parts: ConsoleParts) -> None:
         self._parts = parts
@@ -89,15 +89,15 @@ class Console:
         self._running: set[asyncio.Task[Any]] = set()
         self._shared: dict[bytes, asyncio.Task[Any]] = {}
         self._reads: dict[tuple[str, bytes], float] = {}
-        """Until when each read of data counts as logged, so that polling does not fill the log."""
+        """When each read of app data may next be audited, so that polling does not flood the audit log."""
 
     def close(self) -> None:
-        """Cancel what is running."""
+        """Cancel the running queries and actions."""
         for task in self._running:
             task.cancel()
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answer a request, or raise the error that it gets."""
+        """Answer a request, or raise the error that the client should receive."""
         exchange.extra += _HEADERS
         if not self._config.has_principals:
             _require_local(exchange, self._access)
@@ -135,8 +135,9 @@ class Console:
         await exchange.respond(200, JSON, msgspec.json.encode(result))
 
     async def _admit(self, exchange: Exchange, name: str, *, previews: bool) -> Endpoint:
-        """Return the query or action called `name` if the sender may use it."""
-        # The allowed origins get no exception. And no form can send this content type.
+        """Return the query or action called `name` if the caller may use it."""
+        # Even the allowed CORS origins may not use this API. Requiring JSON also rules out HTML forms, which
+        # cannot send that content type.
         self._access.require_same_site(exchange, "only the console's own page may use its API")
         if exchange.headers.get(b"content-type", b"").partition(b";")[0].strip() != b"application/json":
             raise HttpError(415, "the body must be JSON", hint="send `Content-Type: application/json`")
@@ -157,7 +158,7 @@ class Console:
         return endpoint
 
     async def _act(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> object:
-        """Do an action, and log it with its outcome. It continues if the browser goes away."""
+        """Run an action, and audit it with its outcome. The action continues if the browser disconnects."""
         action = self._start(endpoint, arguments, self._config.max_timeout_s)
 
         def log(_: object) -> None:
@@ -169,14 +170,15 @@ class Console:
         try:
             result = await asyncio.shield(action)
         except OUTAGES as error:
-            error.outcome = Outcome.UNKNOWN  # Only one of its steps is known to have had no effect.
+            # Only the failed operation is known to have had no effect, not the action as a whole.
+            error.outcome = Outcome.UNKNOWN
             raise
         finally:
             self._shared.clear()
         return {"message": endpoint.report(arguments, result), "result": result}
 
     async def _query(self, endpoint: Endpoint, arguments: dict[str, Any], who: str) -> object:
-        """Run a query once for all who ask at about the same time."""
+        """Run a query, sharing one execution among all callers that ask at about the same time."""
         loop = asyncio.get_running_loop()
         key = hashlib.sha256(msgspec.json.encode((endpoint.function.__name__, arguments))).digest()
         is_data = endpoint.data or arguments.get(endpoint.data_if)
@@ -195,7 +197,7 @@ class Console:
         return await asyncio.shield(self._shared[key])
 
     def _start(self, endpoint: Endpoint, arguments: dict[str, Any], timeout_s: float) -> asyncio.Task[Any]:
-        """Run the function as the app itself, outside of the request that asked for it."""
+        """Run the endpoint's function as the app itself, in a task that is independent of the request."""
 
         async def run() -> object:
             CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
@@ -212,7 +214,7 @@ class Console:
         task = asyncio.create_task(run(), name="coterie-console", context=contextvars.Context())
         self._running.add(task)
         task.add_done_callback(self._running.discard)
-        task.add_done_callback(ignore_error)  # The browser may have left.
+        task.add_done_callback(ignore_error)  # The browser may have disconnected.
         return task
 
     def _log(
@@ -225,7 +227,7 @@ class Console:
 
 
 def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
-    """Return the arguments in a body, and the reason that it gives for an action."""
+    """Return the arguments in a request body, and the reason that the operator gave for an action."""
     try:
         given = msgspec.json.decode(body or b"{}", type=dict[str, Any])
         reason = msgspec.convert(given.pop("reason", ""), str)
@@ -235,7 +237,7 @@ def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
 
 
 def _require_local(exchange: Exchange, access: Access) -> None:
-    """Raise `PermissionDenied` unless the request comes straight from this machine, as far as that shows."""
+    """Raise `PermissionDenied` unless the request appears to come from this machine, with no proxy."""
     scope, headers = exchange.scope, exchange.headers
     host = re.sub(r":\d+$", "", headers.get(b"host", b"").decode("latin-1").lower())
     proxied = scope.get("http_version") == "1.0" or any(name.startswith(_FROM_PROXIES) for name in headers)
@@ -249,7 +251,10 @@ def _require_local(exchange: Exchange, access: Access) -> None:
 
 @functools.cache
 def _files(folders: tuple[Path, ...]) -> dict[str, tuple[bytes, bytes, bytes, bytes]]:
-    """Return the type, ETag, content and compressed content of each file. No request names a path on disk."""
+    """Return the content type, ETag, content and gzipped content of each console file, by name.
+
+    All files are loaded up front, so a request never names a path on disk.
+    """
     found = {}
     for path in (
         path for each in (*folders, Path(__file__).with_name("console")) for path in sorted(each.glob("*"))

@@ -1,8 +1,8 @@
-"""Which HTTP status an error gets, and its problem details (RFC 9457).
+"""Maps errors to HTTP statuses and problem details (RFC 9457).
 
-A client learns what was wrong, whether the call may have had an effect all the same (`outcome`), and what to
-do (`hint`). An error that the program has not declared is logged with its trace. The client gets only the
-identifier under which to find it.
+A client learns what was wrong, whether the call may still have had an effect (`outcome`), and what to do
+(`hint`). An error that the application has not declared is logged with its traceback. The client gets only
+the identifier of that log entry.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ STATUSES: dict[type[CoterieError], int] = {
     NotFound: 404,
     Cancelled: 409,
     Conflict: 409,
-    KeyReused: 422,  # By the draft of the Idempotency-Key header.
+    KeyReused: 422,  # As in the draft standard for the Idempotency-Key header.
     LeaseLost: 409,
     TooLarge: 413,
     NotRunning: 503,
@@ -76,26 +76,26 @@ STATUSES: dict[type[CoterieError], int] = {
     Unavailable: 503,
     DeadlineExceeded: 504,
 }
-"""The status of an error and of its subclasses, where the nearest class counts. All others have 500."""
+"""The HTTP status of each error class. Subclasses use their nearest base class; other errors get 500."""
 
 _RETRY_AFTER_S = 1
-"""How long a client should wait if the error does not say: long enough for a failover."""
+"""The default `Retry-After` for errors that specify none. It is long enough for a failover."""
 
 
 class ArgumentFault(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is wrong with one argument."""
+    """A validation error in one argument of a call."""
 
     parameter: str
     """The parameter, or the unknown name; empty when the body as a whole is wrong."""
     pointer: str
-    """Where in the body, as a JSON pointer in a URI fragment (RFC 6901)."""
+    """The location in the body, as a JSON pointer in a URI fragment (RFC 6901)."""
     message: str
     expected: str = ""
     """The type that was expected there."""
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The body of every response that is not a result."""
+    """The body of every error response."""
 
     type: str
     title: str
@@ -114,7 +114,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class HttpError(CoterieError):
-    """A request that cannot become a call."""
+    """The HTTP request was rejected before it became a call."""
 
     code: ClassVar[str] = "http"
     default_outcome = Outcome.NOT_APPLIED
@@ -128,7 +128,7 @@ class HttpError(CoterieError):
 
 
 class BadArguments(InvalidArgument):
-    """The arguments of a call are not what its method takes."""
+    """The arguments of a call do not match the method's parameters."""
 
     def __init__(
         self, message: str, *, hint: str | None = None, faults: tuple[ArgumentFault, ...] = ()
@@ -140,10 +140,10 @@ class BadArguments(InvalidArgument):
 def problem_of(
     error: BaseException, declared: ErrorRegistry, *, for_operator: bool = False
 ) -> tuple[Problem, ResponseHeaders] | None:
-    """Return what a client is told of `error`, and headers for the response.
+    """Return the problem details and response headers for `error`.
 
-    None if the error is internal, so that the client may only get an `internal_problem`. Only an
-    operator is told about the engine, and why work is parked.
+    Returns None for an internal error, for which the client may only get an `internal_problem`. Only an
+    operator sees details about the engine, and why work is parked.
     """
     if isinstance(error, HttpError):
         return http_problem(error), error.headers
@@ -168,29 +168,29 @@ def problem_of(
 
 
 def coterie_problem(error: CoterieError, status: int) -> tuple[Problem, ResponseHeaders]:
-    """Return what a client is told of an error of Coterie, and headers for the response."""
+    """Return the problem details and response headers for a `CoterieError`."""
     return _for_proxies(_problem(error, status, error.code), error)
 
 
 def http_problem(error: HttpError) -> Problem:
-    """Return what a client is told of a request that cannot become a call."""
+    """Return the problem details for an `HttpError`."""
     phrase = HTTPStatus(error.status).phrase
     return _problem(error, error.status, phrase.lower().replace(" ", "_").replace("-", "_"))
 
 
 def _for_proxies(problem: Problem, error: BaseException) -> tuple[Problem, ResponseHeaders]:
-    """Return a response that invites a proxy to repeat the call only if that has had no effect."""
+    """Adjust a response so that it invites a proxy to retry only if the call had no effect."""
     if problem.status not in COME_BACK:
         return problem, []
     if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN:
         return msgspec.structs.replace(problem, status=502), []
-    # The header has whole seconds. They are rounded up: a client that comes too early is refused again.
+    # `Retry-After` takes integer seconds. Round up, because a client that retries too early is refused again.
     seconds = _RETRY_AFTER_S if error.retry_after_s is None else max(1, math.ceil(error.retry_after_s))
     return problem, [(b"retry-after", b"%d" % min(seconds, 86400))]
 
 
 def internal_problem(identifier: str) -> Problem:
-    """Return what a client is told of an error that was logged under `identifier`."""
+    """Return the problem details for an internal error that was logged under `identifier`."""
     return Problem(
         type="urn:coterie:error:internal",
         title="Internal error",
@@ -217,7 +217,7 @@ def _problem(error: CoterieError, status: int, code: str) -> Problem:
 
 
 def _declared_problem(error: BaseException, name: str, status: int) -> Problem:
-    # A declared error that is not a CoterieError does not say whether the call had an effect before.
+    # A declared error that is not a CoterieError does not say whether the call has already had an effect.
     outcome = error.outcome if isinstance(error, CoterieError) else Outcome.UNKNOWN
     title = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name).capitalize()
     return Problem(

@@ -32,7 +32,7 @@ _DISCARD_BODIES = 8
 
 
 class Disconnected(Exception):
-    """The client left before it had its answer."""
+    """The client disconnected before it received the response."""
 
 
 async def read_body(receive: Receive, headers: Headers, max_bytes: int) -> bytes:
@@ -47,7 +47,7 @@ async def read_body(receive: Receive, headers: Headers, max_bytes: int) -> bytes
     if lost:
         raise HttpError(
             400,
-            "the server before this app has lost the body of the request",
+            "the server in front of this app has lost the body of the request",
             hint="leave out the header Upgrade",
             headers=[(b"connection", b"close")],
         )
@@ -57,7 +57,7 @@ async def read_body(receive: Receive, headers: Headers, max_bytes: int) -> bytes
 async def _read_body(receive: Receive, headers: Headers, max_bytes: int) -> bytes:
     announced = headers.get(b"content-length", b"")
     if announced.isdigit() and int(announced[:20]) > max_bytes and b"expect" in headers:
-        raise _too_large(max_bytes)  # The client waits for permission to send the body.
+        raise _too_large(max_bytes)  # The client is waiting for `100 Continue`, and has sent no body yet.
     message = await receive()
     if message["type"] != "http.request":
         raise Disconnected
@@ -75,8 +75,8 @@ async def _read_body(receive: Receive, headers: Headers, max_bytes: int) -> byte
         if size <= max_bytes:
             parts.append(body)
         else:
-            # Many clients read the answer only after they have sent the body. So read on for a while, since
-            # closing a connection with unread bytes would reset it.
+            # Many clients read the response only after they have sent the whole body. So keep reading for a
+            # while, since closing a connection with unread bytes would reset it.
             parts.clear()
             if size > max_bytes * _DISCARD_BODIES:
                 break
@@ -98,7 +98,7 @@ def cookie(headers: Headers, name: str) -> str:
     return ""
 
 
-_ONCE = (
+_SINGLETON_HEADERS = (
     b"host",
     b"origin",
     b"authorization",
@@ -112,13 +112,14 @@ _ONCE = (
 
 
 def check_head(scope: Scope, headers: Headers, max_bytes: int) -> None:
-    """Raise a 431 when the target and the headers together are larger than `max_bytes`.
+    """Raise a 431 if the target and the headers together are larger than `max_bytes`.
 
-    Raise a 400 when a header that has a meaning here appears twice: a proxy may have checked the other one.
+    Raise a 400 if a header that the gateway interprets appears twice, because a proxy may have checked the
+    other copy.
     """
     if len(headers) != len(scope["headers"]):
         names = [name for name, _ in scope["headers"]]
-        for name in _ONCE:
+        for name in _SINGLETON_HEADERS:
             if names.count(name) > 1:
                 raise HttpError(400, f"the header {name.decode()} appears twice")
     size = len(scope.get("raw_path") or b"") + len(scope["query_string"])

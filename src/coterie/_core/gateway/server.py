@@ -39,9 +39,9 @@ _QUIET_ROUNDS = 5
 
 
 class HttpListener(ABC):
-    """A port of the gateway, at the address of `config`.
+    """A listening socket of the gateway, at the address in `config`.
 
-    `start` it once, then `drain` and `close` it. `close` alone cuts off the requests under way.
+    Call `start` once, then `drain` and `close`. Calling `close` alone cuts off the requests in flight.
     """
 
     protocol: ClassVar[str]
@@ -69,8 +69,8 @@ class HttpListener(ABC):
     async def start(self) -> None:
         """Bind the address and serve.
 
-        Raises `InvalidConfiguration` when the address cannot be bound, or when other machines can reach it
-        and callers need not authenticate.
+        Raises `InvalidConfiguration` if the address cannot be bound, or if other machines can reach the
+        address and the gateway has no authentication.
         """
         connection = self._connection_maker()
         if self._config.certificate:
@@ -102,10 +102,10 @@ class HttpListener(ABC):
             await asyncio.wait(self._shared.tasks.copy(), timeout=timeout_s)
 
     async def drain(self, timeout_s: float) -> int:
-        """Accept no new connection, finish the requests under way, and close their connections after them.
+        """Stop accepting connections, finish the requests in flight, and then close their connections.
 
-        Idle connections stay open for a moment, for requests that are on their way. Returns how many requests
-        were not finished within `timeout_s`.
+        Idle connections stay open briefly, for requests that a client has already sent. Returns how many
+        requests did not finish within `timeout_s`.
         """
         if self._server is None or self._closed:
             return 0
@@ -125,7 +125,7 @@ class HttpListener(ABC):
         return self.gateway.running
 
     async def close(self) -> None:
-        """Stop at once: cancel the requests under way and answer them with 502. Idempotent."""
+        """Stop immediately: cancel the requests in flight and answer them with 502. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -141,7 +141,7 @@ class HttpListener(ABC):
         self.gateway.cancel_all()
         tasks = tuple(self._shared.tasks)
         if tasks:
-            # Wait for those answers, but not for a handler that ignores its cancellation.
+            # Wait for the 502 responses, but not for a handler that ignores its cancellation.
             await asyncio.wait(tasks, timeout=_TICK_S)
         for connection in self._connections():
             connection.close_idle()
@@ -178,7 +178,7 @@ class HttpListener(ABC):
                     _ignore_new_connections(listening)
             quiet = 0
             for _ in range(_BACKLOG_ROUNDS):
-                # The loop needs a few rounds to accept a connection and to make its protocol.
+                # The loop needs a few iterations to accept a connection and create its protocol.
                 quiet = 0 if selector.select(0) else quiet + 1
                 if quiet == _QUIET_ROUNDS:
                     return
@@ -214,7 +214,7 @@ class HttpListener(ABC):
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listening.setblocking(False)
             listening.bind(target)
-            # Listening now shows at once if another process has bound the same port.
+            # Listening now reveals immediately whether another process has bound the same port.
             listening.listen(_BACKLOG)
         except OSError as error:
             listening.close()
@@ -234,12 +234,12 @@ class HttpServer(HttpListener):
         self.gateway.sources.append(self._collect)
 
     def _connection_maker(self) -> Callable[[], Accepted]:
-        from .connection import HttpConnection  # aiohttp takes long to load.
+        from .connection import HttpConnection  # aiohttp is slow to import.
 
         return partial(HttpConnection, self._shared)
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Return the usage of the server's connection limit."""
         if self._server is not None:
             yield Usage("http", "connections", len(self._shared.open), self._config.max_connections)
 
@@ -277,9 +277,9 @@ def _bind_error(protocol: str, address: str, error: OSError) -> InvalidConfigura
 
 
 def _ignore_new_connections(listening: socket.socket) -> None:
-    """Make Linux begin no further handshake, since closing the port would reset such a connection.
+    """Make Linux drop new TCP handshakes, since closing the port would reset those connections.
 
-    The client repeats its SYN and is refused then, so it knows that its request had no effect.
+    The client retransmits its SYN and is then refused, so it knows that its request had no effect.
     """
     if sys.platform == "linux":
         program = array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in _DROP_SYN))

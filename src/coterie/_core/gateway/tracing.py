@@ -41,7 +41,7 @@ def start_span(exchange: Exchange, entropy: Entropy, *, mounted: bool) -> Span:
 
 
 def end_span(span: Span, status: int) -> None:
-    """End the span of a request. `status` is 0 if the client has left without an answer."""
+    """End the span of a request. `status` is 0 if the client disconnected before any response."""
     if status:
         span.set({"http.response.status_code": status})
     if status >= 500:

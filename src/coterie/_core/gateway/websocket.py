@@ -1,4 +1,4 @@
-"""A WebSocket of aiohttp's server, as an ASGI app uses it."""
+"""Adapts a WebSocket of aiohttp's server to the ASGI interface."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from .request import AsgiMessage
 __all__ = ["WebSocketCall", "wants_websocket"]
 
 _CLOSE_S = 0.5
-"""How long the client may take to confirm the end."""
+"""How long the client may take to complete the closing handshake."""
 _MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 _HANDSHAKE = ("upgrade", "sec-websocket-key", "sec-websocket-version")
-"""The headers that aiohttp may see. It would log the subprotocols that a client asks for."""
+"""The only headers that aiohttp is given. It would log the subprotocols that a client requests."""
 
 
 def wants_websocket(request: web.BaseRequest) -> bool:
@@ -31,7 +31,10 @@ def wants_websocket(request: web.BaseRequest) -> bool:
 
 
 class WebSocketCall(HttpCall):
-    """Until the app accepts it, it can be refused like any other request. Text from the client is ignored."""
+    """One WebSocket. Text messages from the client are ignored.
+
+    Until the app accepts the handshake, it can be refused like any other request.
+    """
 
     def __init__(
         self, request: web.BaseRequest, writable: asyncio.Event, must_close: Callable[[], bool]

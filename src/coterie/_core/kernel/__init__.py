@@ -1,4 +1,18 @@
-"""What every block of a node stands on: declarations, operations, and the runtime that joins the blocks."""
+"""The kernel: the runtime of a node, and the building blocks that all its features share.
+
+A node is a `Runtime` plus a list of blocks, each of which implements one feature, such as tasks or maps.
+Every block needs to own work, keep time, retry failed code and send requests to other nodes. The kernel
+implements each of these once, so that all blocks behave alike. Extensions import these parts from
+`coterie.lowlevel`.
+
+A piece of work has one owner at a time. An entry in the Store names the owner, and each of the owner's
+commits checks the version of that entry, so a node that has been replaced cannot write, however long it was
+frozen. A block takes such a claim, passes the user's code to the `Supervisor` as an `Execution`, and stores
+the result.
+
+Read `runtime` first, then `claims` and the `executions` package. `membership` and `detection` track which
+nodes are alive, `partitions` spreads work over them, and `synchronous` lets threads use handles.
+"""
 
 from .channels import Channels
 from .contention import Attempts

@@ -1,4 +1,4 @@
-"""The hook that decides who may do what."""
+"""The authorization hook, which decides what each principal is allowed to do."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ __all__ = [
 
 
 VIEWER = "coterie-viewer"
-"""The role that may see the gateway's pages and metrics."""
+"""The role that may view the gateway's pages and metrics."""
 OBSERVER = "coterie-observer"
-"""The role that may also look at the console, except for stored values and the arguments of runs."""
+"""The role that adds access to the console, except for stored values and the arguments of runs."""
 OPERATOR = "coterie-operator"
-"""The role that may also see that data, and act in the console with the rights of the app itself."""
+"""The role that has full access to the console, including stored data, and acts with the app's own rights."""
 
 _BUILT_IN = {
     ("view", "pages"): (VIEWER, OBSERVER, OPERATOR),
@@ -56,18 +56,20 @@ class Authorize(Protocol):
 class Authorizer:
     """Decides what a principal may do. To replace the default, set `app.authorizer` to a subclass.
 
-    The app itself may do everything, so neither method is asked about it. Both return the reason for a
-    denial, or an empty string to allow the action. They must be quick, and may be called on any thread.
+    The app itself may do everything, so `admit` and `check` are never called for it. Both methods return the
+    reason for a denial, or an empty string to allow the action. They must be fast, and may be called on any
+    thread.
 
-    By default, code that runs for a principal may start any task and use any map, but reaches only that
-    principal's own runs. The gateway admits a principal only by the built-in roles in its credential.
+    By default, code that runs on behalf of a principal may start any task and use any map, but can access
+    only that principal's own runs. The gateway admits a principal based only on the built-in roles in its
+    credential.
     """
 
     is_restrictive: bool = True
-    """If false, hot paths such as the read of a map skip `check`. The default authorizer sets it to false."""
+    """If false, hot paths such as map reads skip `check`. The default authorizer sets this to false."""
 
     hint: str | None = None
-    """The hint of each `PermissionDenied`."""
+    """The hint to attach to each `PermissionDenied` error."""
 
     @property
     def roles(self) -> Collection[str]:
@@ -75,19 +77,19 @@ class Authorizer:
         return VIEWER, OBSERVER, OPERATOR
 
     def admit(self, who: Principal, action: str, target: str) -> str:
-        """Decide on a request that comes from outside the app, before its body is read."""
+        """Authorize a request from outside the app, before its body is read."""
         if (enough := _BUILT_IN.get((action, target))) is None:
             return "only the app itself may"
         return f"that needs the role {enough[0]}" if set(enough).isdisjoint(who.roles) else ""
 
     def check(self, who: Principal, action: str, target: str, key: str, arguments: Arguments | None) -> str:
-        """Decide on something that the app's code does for `who`.
+        """Authorize an action that the app's code performs on behalf of `who`.
 
-        The actions are `start` and `manage` for the task or workflow called `target`, and `read` and `write`
-        for a map. `manage` means reaching the run of somebody else. Blocks may add actions.
+        The actions are `start` and `manage` for the task or workflow named `target`, and `read` and `write`
+        for a map. `manage` means accessing a run that belongs to another principal. Blocks may add actions.
 
-        `key` is the id of the run or the key of the entry, or empty. `arguments` returns those of the run by
-        name. It is None if they are not known yet, and then a second check follows.
+        `key` is the run id or the entry's key, or empty. `arguments` is a function that returns the run's
+        arguments by name. It is None if they are not known yet, in which case a second check follows.
         """
         return "only its owner may" if action == "manage" else ""
 
@@ -100,7 +102,7 @@ class Authorizer:
         call: Call | None = None,
         /,
     ) -> None:
-        """Raise `PermissionDenied` if `check` denies the action in `call`, by default the current one."""
+        """Raise `PermissionDenied` if `check` denies the action. `call` defaults to the current call."""
         if not self.is_restrictive or (call := call or CURRENT.get(None)) is None or call.principal is None:
             return
         if reason := self.check(call.principal, action, target, key, arguments):
@@ -116,32 +118,33 @@ class Authorizer:
 
 
 def default_authorizer() -> Authorizer:
-    """Return the authorizer of an app that has set none."""
+    """Return the authorizer that an app uses unless it sets its own."""
     authorizer = Authorizer()
     authorizer.is_restrictive = False
     return authorizer
 
 
 def _call() -> Call:
-    """Return the running call. Like any handle, this raises in the body of a workflow, which has none."""
+    """Return the current call. Like any handle, this raises in a workflow body, which has no call."""
     call = current()
     call.bindings.get(Principal)
     return call
 
 
 def principal() -> Principal:
-    """Return who the running code acts for. Its kind is `node` if that is the app itself."""
+    """Return the principal that the running code acts for. Its kind is `node` for the app itself."""
     call = _call()
     return call.principal or Principal("node", call.node)
 
 
 @contextmanager
 def acting_as(who: Principal | None) -> Iterator[None]:
-    """Act for `who` within the `with`; with None, as the app itself, which may do everything.
+    """Act on behalf of `who` inside the `with` block. None means the app itself, which may do everything.
 
-    Use it in tests, and in endpoints of your own web framework after they have authenticated a user.
+    Use this in tests, and in endpoints of your own web framework after they have authenticated a user.
     """
-    _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
+    # Raises around `app.connect()` or in a workflow body, where `acting_as` would silently do nothing.
+    _call()
     inner, token = enter()
     who = None if who is None or who.kind == "node" else who
     inner.metadata = (inner.metadata or Metadata()).with_principal(who)

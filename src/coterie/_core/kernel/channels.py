@@ -1,4 +1,4 @@
-"""One channel to each address, shared by everything on a node that calls others."""
+"""A pool with one channel per address, shared by all code on a node that calls other nodes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ __all__ = ["Channels"]
 
 
 class Channels(dict[str, Channel]):
-    """The channels of a node by address. `channels[address]` opens one at the first use."""
+    """A node's channels, keyed by address. `channels[address]` opens a channel on first use."""
 
     __slots__ = ("_closing", "_wire", "alarms")
 
     def __init__(self, wire: Wire) -> None:
         super().__init__()
         self.alarms: dict[Callable[[], None], str] = {}
-        """What to call if the node at an address stops answering. Calls under way put themselves here."""
+        """Callbacks of in-flight calls, each mapped to the address that the call waits on. See `alarm`."""
         self._wire = wire
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -27,12 +27,12 @@ class Channels(dict[str, Channel]):
         return channel
 
     def alarm(self, address: str) -> None:
-        """Tell the calls that wait for `address` that its node is suspected, or has left."""
+        """Notify the calls waiting on `address` that the node there is suspected or has left."""
         for notify in [each for each, waits_for in self.alarms.items() if waits_for == address]:
             notify()
 
     def retain(self, addresses: Iterable[str]) -> None:
-        """Begin to close the channels to all other addresses, except those with calls under way."""
+        """Start closing all channels except those to `addresses` and those with calls in flight."""
         keep = set(addresses)
         for address in [a for a, c in self.items() if a not in keep and not c.pending]:
             self.drop(address)
@@ -44,7 +44,7 @@ class Channels(dict[str, Channel]):
         await asyncio.gather(*self._closing)
 
     def drop(self, address: str) -> None:
-        """Begin to close the channel to `address`, even if calls are under way."""
+        """Start closing the channel to `address`, even if calls are in flight."""
         closing = asyncio.create_task(self.pop(address).close(), name=f"coterie-close {address}")
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)

@@ -1,10 +1,10 @@
-"""`Claim`: an entry of the Store that says which node owns some work: a call or a partition.
+"""Claims: entries in the Store that record which node owns a piece of work, such as a call or a partition.
 
-The version of the entry is the fence. Every commit of the owner checks it, so a node that was replaced cannot
-write, however long it has been frozen.
+The version of the entry is the fence. Every commit by the owner checks that version, so a node that has been
+replaced cannot write, however long it was frozen.
 
-A commit without an answer may land at any later time. `settle` rewrites the entry, so that the Store refuses
-whatever is under way.
+A commit that got no response may still be applied at any later time. `Claim.settle` rewrites the entry, so
+that the Store rejects any commit that is still in flight.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ __all__ = ["Claim", "Lost"]
 
 
 class Lost(Exception):
-    """Another node owns the work now, or nobody does."""
+    """This node no longer owns the work: it has another owner now, or no owner."""
 
 
 class Claim:
-    """The right to some work, for as long as the entry that `put` has written is at `version`.
+    """Ownership of a piece of work, which lasts while the entry written by `put` is at `version`.
 
-    The value of the entry must differ from that of any other owner. `random` spreads the pauses of an outage.
+    Each owner must write a different value to the entry. `random` is a source of jitter for the backoff
+    during an outage.
     """
 
     fences: tuple[Fence, ...] = ()
@@ -36,9 +37,9 @@ class Claim:
         self.key: str = put.key
         self.version: int = version
         self.in_doubt: bool = False
-        """Whether a commit under this version got no answer, and so may still arrive."""
+        """Whether a commit under this version got no response, and so may still be applied."""
         self.ended: bool = False
-        """Whether this node has given the work up."""
+        """Whether this node has given up the work."""
         self._store = store
         self._put = put
         self._random = random
@@ -50,9 +51,10 @@ class Claim:
         return (Check(self.key, self.version),)
 
     async def commit(self, commit: Commit) -> int:
-        """Make a commit once, and return its revision. Raises `Lost`, or `Conflict` for its own checks.
+        """Apply `commit` at most once, as the owner, and return its revision.
 
-        An earlier one whose outcome is unknown cannot take effect after this one.
+        Raises `Lost` if this node is not the owner, or `Conflict` if one of the commit's own checks fails. An
+        earlier commit with an unknown outcome cannot take effect after this one.
         """
         while True:
             await self.settle()
@@ -68,11 +70,11 @@ class Claim:
                 raise
 
     def doubt(self) -> None:
-        """Note that a commit which was made with `checks`, and not through `commit`, got no answer."""
+        """Record that a commit got no response. For callers that use `checks` directly, not `commit`."""
         self.in_doubt = True
 
     async def settle(self) -> None:
-        """Make sure that each failed `commit` has either happened or never will. Call it before reading."""
+        """Ensure that each failed commit has either been applied or never will be. Call before reading."""
         if self.in_doubt:
             await self.renew()
 
@@ -82,10 +84,10 @@ class Claim:
         if version_of(await self._store.get(self.key)) != version == self.version:
             if not self.in_doubt:
                 raise Lost
-            await self.renew()  # The last renewal may have lost its answer.
+            await self.renew()  # The last renewal may have succeeded although its response was lost.
 
     async def renew(self) -> None:
-        """Give the entry a new version, so that the Store refuses all commits that are still on their way."""
+        """Give the entry a new version, so that the Store rejects all commits that are still in flight."""
         version = self.version
         async with self._renewing:
             while self.version == version:

@@ -1,4 +1,4 @@
-"""`ClusterClock`: the time by which one node sets a timer and another fires it."""
+"""The cluster-wide clock, which lets one node set a timer and another node fire it."""
 
 from __future__ import annotations
 
@@ -18,66 +18,67 @@ __all__ = ["ClusterClock"]
 _TIME = NodeRequest[None, float]("time")
 _VOTERS = 5
 _MAX_STEP_S = 1.0
-"""Clocks that differ by more than this contradict each other."""
+"""Clocks that differ by more than this many seconds are considered to disagree."""
 _ASK_S = 0.5
 _RESYNC_S = 60.0
 _RETRY_S = 5.0
 
 
 class ClusterClock:
-    """The median of the wall clocks of up to five nodes, in seconds since 1970: one wrong clock is outvoted.
+    """The median of the wall clocks of up to five nodes, in Unix time, so that one wrong clock is outvoted.
 
-    An even number of clocks has two medians. `after` counts from the later one and `now` is the earlier one,
-    so a timer fires late rather than early. The nodes are asked only when somebody wants to know the time: at
-    most once a minute while nothing changes, and for at most half a second.
+    An even number of clocks has two medians. `after` counts from the later median and `now` returns the
+    earlier one, so a timer fires late rather than early. Other nodes are queried only when a caller needs the
+    time, at most once a minute while nothing changes, and with a timeout of half a second.
     """
 
     def __init__(self, runtime: Runtime) -> None:
         self.agreed: bool = False
-        """Whether a majority has ever answered. Until then, the local clock counts as well."""
+        """Whether a majority of the nodes has ever responded. Until then, the local clock also has a vote."""
         self._runtime = runtime
         self._local = runtime.ports.clock
         self._own = self._earlier = self._later = 0.0
-        """By how much the local wall clock and the two medians are ahead of `boottime`, which nobody sets."""
+        """Offsets of the local wall clock and the two medians from `boottime`, which cannot be set."""
         self._votes = 0
-        """The most nodes that have agreed on the time, counted up to three."""
+        """The largest number of nodes that have agreed on the time so far, capped at three."""
         self._valid_until = -math.inf
-        self._asking: asyncio.Task[None] | None = None
+        self._sync_task: asyncio.Task[None] | None = None
         _TIME.answer(runtime, lambda _: self._local.time())
 
     async def now(self) -> float:
-        """Return a time that has certainly come. Compare deadlines with it."""
+        """Return a time that has certainly been reached. Use it to check whether a deadline has passed."""
         await self._refresh()
         return self.time()
 
     async def after(self, seconds: float) -> float:
-        """Return a deadline that does not come before `seconds` have passed."""
+        """Return a deadline that is at least `seconds` in the future."""
         await self._refresh()
         return self._local.boottime() + self._later + seconds
 
     def time(self) -> float:
-        """Return `now` as far as it is known without asking. That is enough for a timestamp or a pause."""
-        return self._local.time() if self._asking is None else self._local.boottime() + self._earlier
+        """Estimate `now` without querying other nodes. Accurate enough for a timestamp or a backoff."""
+        return self._local.time() if self._sync_task is None else self._local.boottime() + self._earlier
 
     def invalidate(self) -> None:
-        """Ask again at the next use, since the nodes have changed."""
+        """Resynchronize at the next use, because the set of nodes has changed."""
         self._valid_until = -math.inf
 
     async def close(self) -> None:
-        """Stop asking."""
-        await cancel_and_wait([self._asking] if self._asking else [])
+        """Cancel any synchronization that is in progress."""
+        await cancel_and_wait([self._sync_task] if self._sync_task else [])
 
     async def _refresh(self) -> None:
         elapsed = self._local.boottime()
         own = self._local.time() - elapsed
-        if self._asking is None:
+        if self._sync_task is None:
             self._earlier = self._later = own
-        if self._asking is None or self._asking.done():
+        if self._sync_task is None or self._sync_task.done():
             if elapsed < self._valid_until and abs(own - self._own) <= _MAX_STEP_S:
                 return
             self._own = own
-            self._asking = asyncio.create_task(self._synchronize(), name="coterie-clock")
-        await asyncio.wait([self._asking])  # Whoever gives up waiting does not cancel it.
+            self._sync_task = asyncio.create_task(self._synchronize(), name="coterie-clock")
+        # Unlike a plain await, cancelling a waiter leaves the task running.
+        await asyncio.wait([self._sync_task])
 
     async def _synchronize(self) -> None:
         voters, began = members_of(self._runtime)[:_VOTERS], self._local.boottime()
@@ -97,12 +98,13 @@ class ClusterClock:
         moved = earlier < self._earlier - _MAX_STEP_S or later > self._later + _MAX_STEP_S
         if moved and votes < self._votes:
             return  # After an outage, the node with the wrong clock may be the first to come back.
-        if self._votes > 1:  # Between two medians, what several nodes have agreed on before breaks the tie.
+        # Break the tie between two medians in favour of the time that several nodes agreed on earlier.
+        if self._votes > 1:
             earlier, later = (_clamp(each, earlier, later) for each in (self._earlier, self._later))
         self._earlier, self._later, self._votes, self.agreed = earlier, later, max(votes, self._votes), True
 
     async def _offset(self, member: Member) -> float | None:
-        """Return by how much a node's clock is ahead of `boottime`, or None if it does not say in time."""
+        """Return the offset of a node's clock from `boottime`, or None if it does not respond in time."""
         runtime, began = self._runtime, self._local.boottime()
         if member.id == runtime.id:
             return self._own

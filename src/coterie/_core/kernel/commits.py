@@ -1,4 +1,4 @@
-"""Commits as values: joining several into one, and cutting a large one into parts that the engine takes."""
+"""Helpers that merge several commits into one, or split a large commit to fit the engine's limits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ..ports.store import Check, Commit, Fence, KeyRange, Put, Store
 __all__ = ["EXECUTION_KEYS", "erase", "fitting", "in_parts", "joined", "piece_bytes", "size_of"]
 
 EXECUTION_KEYS = 8
-"""How many keys an execution may add to the commit of an effect. Every effect leaves room for them."""
+"""How many keys an execution may add to an effect's commit. Every effect must leave room for them."""
 
 
 def size_of(commit: Commit) -> int:
@@ -22,18 +22,18 @@ def size_of(commit: Commit) -> int:
 
 
 def fitting(store: Store, *, each: int = 1, reserve: int = 0) -> int:
-    """Return how many items of `each` keys fit into a commit beside `reserve` other keys; at least one."""
+    """Return how many items of `each` keys fit in a commit with `reserve` other keys. Always at least 1."""
     limits = store.guarantees
     return max(1, (limits.max_commit_keys - reserve) // each) if limits.multi_key_commit else 1
 
 
 def piece_bytes(store: Store) -> int:
-    """Return the size of the pieces in which to keep what is large. Each leaves room for an envelope."""
+    """Return the chunk size in bytes for storing large values. Each chunk leaves room for an envelope."""
     return min(256 * 1024, store.guarantees.max_value_bytes // 2)
 
 
 def joined(*commits: Commit) -> Commit:
-    """Return the commit that does what all of these do, or nothing. No two of them may write the same key."""
+    """Merge `commits` into one atomic commit. No two of them may write the same key."""
     puts: list[Put] = []
     deletes: list[str] = []
     checks: list[Check] = []
@@ -50,9 +50,10 @@ def joined(*commits: Commit) -> Commit:
 
 
 def in_parts(store: Store, commit: Commit, *, reserve: int = 0) -> Iterator[Commit]:
-    """Cut writes that need not be atomic into commits that `store` takes, with room for `reserve` more keys.
+    """Split writes that need not be atomic into commits that fit the limits of `store`.
 
-    Each part has all the conditions of `commit`. A commit that writes nothing has no parts.
+    Each part carries all the conditions of `commit`, and leaves room for `reserve` more keys. A commit that
+    writes nothing yields no parts.
     """
     puts, deletes = commit.puts, commit.deletes
     size = fitting(store, reserve=reserve + size_of(commit) - len(puts) - len(deletes))
@@ -63,6 +64,6 @@ def in_parts(store: Store, commit: Commit, *, reserve: int = 0) -> Iterator[Comm
 
 
 async def erase(store: Store, keys: Iterable[str], checks: tuple[Check, ...] = ()) -> None:
-    """Delete any number of keys, in their order. Raises `Conflict` as soon as one of `checks` fails."""
+    """Delete any number of keys, in the given order. Raises `Conflict` as soon as one of `checks` fails."""
     for part in in_parts(store, Commit((), tuple(keys), checks)):
         await store.commit(part)

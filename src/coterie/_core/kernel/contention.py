@@ -1,4 +1,4 @@
-"""Repeats a read and a write until no other write comes between them."""
+"""The retry loop for optimistic concurrency: repeat a read and a write until there is no conflict."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ __all__ = ["Attempts", "Overtaken"]
 
 
 class Overtaken(Conflict):
-    """A `Conflict` that is known to be a lost race, so there is no need to check who owns the work."""
+    """A `Conflict` known to come from a concurrent write, so there is no need to check who owns the work."""
 
 
 class Attempts:
-    """Iterates over the attempts of an operation that reads, and writes if nothing has changed meanwhile.
+    """Iterates over the attempts of a read-modify-write operation that uses optimistic concurrency.
 
         async for _ in Attempts(entropy):
             ...  # Read, and commit with a check; return if that succeeds.
         raise Conflict(...)
 
-    The second attempt follows at once, since most conflicts are over by then. Before each later one there is
-    a pause of random length, so that the losers of a race do not meet again (Brooker, "Exponential Backoff
-    and Jitter", 2015). Raises `DeadlineExceeded`, not applied, when the running call has no time for the
-    pause.
+    The second attempt starts immediately, since most conflicts are over by then. Each later attempt follows a
+    random backoff, so that competing writers do not collide again (Brooker, "Exponential Backoff and Jitter",
+    2015). Raises `DeadlineExceeded` with the outcome "not applied" if the backoff would pass the deadline of
+    the current call.
     """
 
     MAX: ClassVar[int] = 100

@@ -1,8 +1,8 @@
-"""Deadlines: how much time the running call has left, and how a program limits it further.
+"""Deadlines: how much time the current call has left, and how user code can shorten it.
 
-A deadline is an absolute time of the event loop's clock. It belongs to the running call
-(`ports.context.Call`), and all calls made within that one inherit it. It crosses the wire as remaining
-time, so the clocks of different machines are never compared.
+A deadline is an absolute time on the event loop's clock. It belongs to the current call
+(`ports.context.Call`) and is inherited by all nested calls. It is sent over the wire as the remaining time,
+so the clocks of different machines are never compared.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ __all__ = ["deadline", "remaining_s"]
 
 @contextmanager
 def deadline(seconds: float) -> Iterator[float]:
-    """Let the calls within this block take at most `seconds` in all. An earlier deadline still applies.
+    """Limit the calls inside the `with` block to `seconds` in total. An earlier deadline still applies.
 
-    Yields the deadline as a time of the loop's clock. It bounds calls to other nodes, and waits for
-    runs and locks: a call that would begin after it raises `DeadlineExceeded`. Other code that waits is not
-    interrupted: for that there is `asyncio.timeout`.
+    Yields the deadline as a time on the event loop's clock. The deadline limits calls to other nodes, and
+    waiting for runs and locks: a call that would start after it raises `DeadlineExceeded`. Other code that
+    waits is not interrupted; use `asyncio.timeout` for that.
     """
     if not 0 <= seconds < float("inf"):
-        raise InvalidArgument(f"a deadline lies a finite number of seconds ahead, not {seconds!r}")
+        raise InvalidArgument(f"a deadline must be a finite number of seconds ahead, not {seconds!r}")
     until = _now() + seconds
     here = CURRENT.get(None)
     if here is not None and here.deadline is not None and here.deadline < until:
@@ -41,7 +41,7 @@ def deadline(seconds: float) -> Iterator[float]:
 
 
 def remaining_s() -> float | None:
-    """Return the seconds that the running call has left, at least 0, or None if it has no deadline."""
+    """Return the seconds that the current call has left (at least 0), or None if it has no deadline."""
     here = CURRENT.get(None)
     if here is None or here.deadline is None:
         return None
@@ -49,5 +49,5 @@ def remaining_s() -> float | None:
 
 
 def _now() -> float:
-    """Return the time of the node's loop, also in a thread."""
+    """Return the time of the node's event loop. Also works on a thread."""
     return (asyncio.get_running_loop() if has_loop() else current().bindings[ProgramThreads].loop).time()

@@ -1,4 +1,4 @@
-"""What a program declares, by kind and by name. Pure data: a declaration knows no node."""
+"""The registry of an app's declarations, by kind and name. Declarations are data, not tied to any node."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ E = TypeVar("E", bound=type[Exception])
 
 
 class Inventory(list[tuple[str, Any]]):
-    """All declarations of an app, in order, each with what messages call it."""
+    """All declarations of an app in order, each paired with the noun that messages use for it."""
 
 
 class Declarations:
-    """The declarations of one program.
+    """The declarations of one application.
 
-    The subclasses add the methods for tasks, maps and the rest of the core, and `App` joins them. An
-    extension builds on `use`, `declare` and `state`.
+    Subclasses add the methods that declare tasks, maps and the rest of the core, and `App` combines those
+    subclasses. Extensions build on `use`, `declare` and `state`.
     """
 
     def __init__(self, name: str, *, payload_codec: PayloadCodec | None = None) -> None:
         self.name: str = checked_name("an app", name)
         self._authorizer = default_authorizer()
         self.errors: ErrorRegistry = ErrorRegistry()
-        """The exceptions that `error` has declared."""
+        """The exceptions declared with `error`."""
         self.payload_hook: PayloadHook = PayloadHook(payload_codec)
         """Encodes the payloads that the app stores."""
         self.presence: Presence = Presence(self.connect)
-        """Where threads find it running in this process."""
+        """Lets threads find the nodes and connections of this app that run in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
         self._state: dict[type, Any] = {}
 
@@ -60,7 +60,7 @@ class Declarations:
 
     @authorizer.setter
     def authorizer(self, authorizer: Authorizer) -> None:
-        self.presence.disconnect()  # If `.sync` has connected by itself, its next use connects again.
+        self.presence.disconnect()  # If `.sync` has connected automatically, it reconnects at its next use.
         if self.presence.running:
             raise InvalidConfiguration(
                 f"the app {self.name!r} is already running, so it would not enforce a new authorizer",
@@ -69,19 +69,19 @@ class Declarations:
         self._authorizer = authorizer
 
     def state(self, kind: type[T]) -> T:
-        """Return this app's one instance of `kind`, in which an extension keeps what is not a declaration.
+        """Return this app's single instance of `kind`, where an extension can store per-app state.
 
-        The instance is made without arguments at the first call.
+        The instance is created without arguments on the first call.
         """
         if kind not in self._state:
             self._state[kind] = kind()
         return cast("T", self._state[kind])
 
     def declare(self, what: str, declared: D, kind: type | None = None) -> D:
-        """Add `declared` to the program and return it; `what` says in messages what it is, such as "map".
+        """Add `declared` to the app and return it. `what` is the noun for it in messages, such as "map".
 
-        Raises `InvalidConfiguration` if the program has one of the same kind and name already. The `kind` is
-        by default its class.
+        Raises `InvalidConfiguration` if the app already has a declaration of the same kind and name. `kind`
+        defaults to the class of `declared`.
         """
         same_kind = self._declared.setdefault(kind or type(declared), {})
         if declared.name in same_kind:
@@ -98,10 +98,10 @@ class Declarations:
     @overload
     def error(self, *, status: int = 400, name: str | None = None) -> Callable[[E], E]: ...
     def error(self, cls: E | None = None, *, status: int = 400, name: str | None = None) -> Any:
-        """Declare an exception, so that callers on other nodes get it as the same type.
+        """Declare an exception, so that callers on other nodes receive it as the same type.
 
-        `status` is its HTTP status. The types of its `args`, or of its fields if it is a dataclass, must be
-        types that can be sent.
+        `status` is its HTTP status. Its `args`, or its fields if it is a dataclass, must have serializable
+        types.
         """
 
         def declare(cls: E) -> E:
@@ -114,16 +114,16 @@ class Declarations:
         return f"{type(self).__name__}({self.name!r})"
 
     def connect(self) -> AbstractAsyncContextManager[object]:
-        """Join as a caller. Only an `App` can."""
+        """Connect to the cluster as a client. Only `App` implements this."""
         raise NotImplementedError
 
     def declared(self, kind: type[D]) -> Mapping[str, D]:
-        """Return what was declared of this kind, by name, in the order of declaration."""
+        """Return the declarations of this kind by name, in the order in which they were declared."""
         return self._declared.get(kind, {})
 
 
 def checked_name(what: str, name: str) -> str:
-    """Return `name`; raise `InvalidConfiguration` unless it can be part of a key in every engine."""
+    """Return `name`, or raise `InvalidConfiguration` unless it is valid as part of a key in every engine."""
     if type(name) is not str or not _NAME.fullmatch(name):
         raise InvalidConfiguration(
             f"the name of {what} must be a letter followed by up to 63 letters, digits, _ or -, not {name!r}"
@@ -134,7 +134,8 @@ def checked_name(what: str, name: str) -> str:
 def checked_function(what: str, function: Any, first: str = "") -> None:
     """Raise `InvalidConfiguration` unless `function` is `async`.
 
-    If `first` is given, the function must take an argument, which messages call that.
+    If `first` is given, the function must also accept a positional argument. `first` is the name of that
+    argument in the error message.
     """
     if not is_async(function):
         raise InvalidConfiguration(f"{what} must be an `async def` function, not {function!r}")

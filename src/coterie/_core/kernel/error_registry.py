@@ -1,7 +1,7 @@
-"""How errors get from one node to another: as their declared type, or as `RemoteError`.
+"""Serializes errors between nodes. An error arrives as its declared type, or else as `RemoteError`.
 
-Only classes that are registered here are ever built from what another node has sent. Nothing is imported by
-name, and nothing is unpickled.
+Only classes that are registered here are ever instantiated from data sent by another node. Nothing is
+imported by name, and nothing is unpickled.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .telemetry.logs import redact
 __all__ = ["OURS", "ErrorRegistry", "is_confidential", "mark_confidential"]
 
 OURS = __name__.partition(".")[0] + "."
-"""What the names of Coterie's modules begin with."""
+"""The prefix that the names of all Coterie modules share."""
 _CONFIDENTIAL = "_coterie_confidential"
 _TRACEBACK = "_coterie_traceback"
 _BUILT_IN: dict[str, type[CoterieError]] = {
@@ -47,11 +47,11 @@ class _Declared(msgspec.Struct, frozen=True):
     cls: type[Exception]
     status: int
     fields: Codec[Any] | None
-    """For an exception that is a dataclass: a Struct of its fields."""
+    """If the exception is a dataclass, the codec for a Struct with the same fields."""
 
 
 class ErrorRegistry:
-    """The exceptions that a program declares, by name and by class."""
+    """The exceptions that an application declares, indexed by name and by class."""
 
     def __init__(self) -> None:
         self._by_name: dict[str, _Declared] = {}
@@ -78,7 +78,7 @@ class ErrorRegistry:
         return None if declared is None else (declared.name, declared.status)
 
     def fields_as_json(self, error: BaseException) -> bytes | None:
-        """Return the fields of a declared error that is a dataclass; None if that is not possible."""
+        """Return the fields of a declared dataclass error as JSON, or None if that is not possible."""
         declared = self._lookup(type(error))
         if declared is None or (codec := declared.fields) is None:
             return None
@@ -89,7 +89,7 @@ class ErrorRegistry:
             return None
 
     def from_json(self, name: str, fields: bytes) -> Exception | None:
-        """Return the declared error that `fields_as_json` has described, or None if this version cannot."""
+        """Rebuild a declared error from the output of `fields_as_json`. Return None if that fails."""
         declared = self._by_name.get(name)
         if declared is None or declared.fields is None:
             return None
@@ -113,7 +113,7 @@ class ErrorRegistry:
         return None
 
     def to_failure(self, error: BaseException) -> Failure:
-        """Return `error` in the form in which it is sent."""
+        """Convert `error` to the form in which it is sent to other nodes."""
         if isinstance(error, Failure):
             return error
         declared = self._lookup(type(error))
@@ -124,26 +124,27 @@ class ErrorRegistry:
         detail, trace = b"", ""
         if declared is not None:
             code, detail = declared.name, _detail(declared, error)
-        elif isinstance(error, RemoteError):  # It comes from another node, and is passed on unchanged.
+        elif isinstance(error, RemoteError):  # An error from another node is passed on unchanged.
             code, detail, trace = error.code, _encode(error.type_name), error.remote_traceback
         elif isinstance(error, CoterieError):
             code, detail = error.code, _encode((error.retry_after_s, is_confidential(error)))
         else:
             name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
             code, detail = RemoteError.code, _encode(name)
-            message = _text(redact(str(error)))  # Callers and journals may not know this node's secrets.
+            # Redact here, because callers and journals may not know which secrets this node has.
+            message = _text(redact(str(error)))
             trace = _traceback(error)
         return Failure(code, message, hint=hint, outcome=outcome, detail=detail, traceback=trace)
 
     def to_failure_with_traceback(self, error: BaseException) -> Failure:
-        """Do as `to_failure`, but keep the traceback of declared and built-in errors as well."""
+        """Like `to_failure`, but also include the traceback of declared and built-in errors."""
         failure = self.to_failure(error)
         if failure.code != RemoteError.code:
             failure.traceback = vars(error).get(_TRACEBACK) or _traceback(error)
         return failure
 
     def from_failure(self, failure: Failure) -> Exception:
-        """Return the error that `failure` stands for. Unless it is declared, its traceback becomes a note."""
+        """Convert `failure` back to an exception. Undeclared errors get the remote traceback as a note."""
         error = self._rebuilt(failure)
         if failure.traceback and not isinstance(error, RemoteError):
             vars(error)[_TRACEBACK] = failure.traceback  # A declared error may be a frozen dataclass.
@@ -173,17 +174,17 @@ class ErrorRegistry:
         )
 
     def as_received(self, error: Exception) -> Exception:
-        """Return the error that a caller on another node would get, for a caller in the same process."""
+        """Convert `error` to what a remote caller would receive, so that local calls behave the same."""
         if type(error) is RemoteError or type(error) in _BUILT_IN.values():
             return error
         return self.from_failure(self.to_failure(error))
 
 
 def is_confidential(error: CoterieError) -> bool:
-    """Return whether only the app may see the message of `error`. The node that has raised it decides.
+    """Return whether the message of `error` must be hidden from callers outside the app.
 
-    The errors of an engine name its servers and files. An outage may quote them, and parked work quotes an
-    error that the program does not declare.
+    The node that raised the error decides. Engine errors name the engine's servers and files, and an outage
+    error may quote them. A `Parked` error quotes an exception that the application has not declared.
     """
     if (marked := getattr(error, _CONFIDENTIAL, None)) is not None:
         return bool(marked)
@@ -191,13 +192,13 @@ def is_confidential(error: CoterieError) -> bool:
     origin = next((each for each in reversed(modules) if not each.startswith("asyncio.")), OURS)
     is_ours = origin.startswith(OURS) and type(error).__module__.startswith(OURS)
     if not is_ours or ".gateway." in origin:
-        return False  # What the program or the gateway raises is written for the caller.
+        return False  # Errors raised by user code or by the gateway are meant for the caller.
     may_quote = isinstance(error, Unavailable | Parked) and not isinstance(error, NotHereYet)
     return may_quote or ".engines." in origin
 
 
 def mark_confidential(error: CoterieError, is_secret: bool) -> CoterieError:
-    """Return `error`, for which `is_confidential` now returns `is_secret`."""
+    """Set the result of `is_confidential(error)` to `is_secret`, and return `error`."""
     setattr(error, _CONFIDENTIAL, is_secret)
     return error
 
@@ -208,7 +209,7 @@ def _fields_of(cls: type[Exception]) -> Codec[Any] | None:
     hints = get_type_hints(cls)
     fields: list[Any] = []
     for field in dataclasses.fields(cls):
-        # A version that does not know a field does not send it, so the default counts.
+        # Keep the defaults: a version of the application that lacks a field does not send it.
         given = {"default": field.default, "default_factory": field.default_factory}
         default: Any = {name: value for name, value in given.items() if value is not dataclasses.MISSING}
         if field.init:
@@ -217,7 +218,7 @@ def _fields_of(cls: type[Exception]) -> Codec[Any] | None:
 
 
 def _text(text: str) -> str:
-    """Return `text` with characters escaped that UTF-8 cannot encode, as in some file names."""
+    """Escape the characters in `text` that UTF-8 cannot encode, which occur in some file names."""
     return text.encode("utf-8", "backslashreplace").decode()
 
 
@@ -238,7 +239,7 @@ def _detail(declared: _Declared, error: BaseException) -> bytes:
 
 
 def _attributes(error: BaseException) -> dict[str, Any]:
-    """Return the public attributes of an exception that can be sent."""
+    """Return an exception's public attributes, leaving out those that cannot be serialized."""
     sent = {}
     for name, value in getattr(error, "__dict__", {}).items():
         if not name.startswith("_"):
@@ -258,14 +259,14 @@ def _rebuild(declared: _Declared, failure: Failure) -> Exception | None:
         if issubclass(cls, CoterieError) and cls.__init__ is CoterieError.__init__:
             return cls(failure.message, hint=failure.hint or None, outcome=failure.outcome)
         arguments, attributes = _decode_state(failure.detail)
-        # If the class takes other arguments than `args`, it is made without a call of its constructor.
+        # If the constructor does not accept `args`, create the instance without calling it.
         error = cls(*arguments) if _accepts(cls, len(arguments)) else cls.__new__(cls)
         error.args = tuple(arguments)
         for name, value in attributes.items():
             if not name.startswith("_"):
                 setattr(error, name, value)
     except Exception:  # noqa: BLE001 - the program's own code runs here
-        return None  # The other node declares it differently, so the caller gets a RemoteError.
+        return None  # The other node declares the class differently, so the caller gets a RemoteError.
     return error
 
 

@@ -1,4 +1,4 @@
-"""`LogBlock`: a node's recent errors, and log levels that change while it runs."""
+"""The block that reports a node's recent errors and changes its log levels at run time."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ __all__ = ["ERRORS", "LEVELS", "SET_LEVELS", "LevelChange", "LogBlock", "NodeErr
 
 _log = logging.getLogger("coterie.logs")
 _configured: dict[str, int] = {}
-"""The levels that a change has replaced. Global, because the nodes of one process share their loggers."""
+"""The original levels of overridden loggers. Global, because nodes in one process share their loggers."""
 
 
 class LevelChange(msgspec.Struct, frozen=True):
-    """Levels for the next `for_s` seconds. They replace an earlier change; empty ones just end it."""
+    """A log level override for the next `for_s` seconds.
+
+    It replaces any earlier override. If `levels` is empty, it only cancels the earlier override.
+    """
 
     levels: str
     for_s: float
@@ -35,11 +38,11 @@ class NodeLevels(msgspec.Struct, frozen=True):
     node: str
     levels: str
     until: float | None
-    """When the configured levels return, in seconds since 1970; None if they are in force."""
+    """When the configured levels are restored, in Unix time. None if they are already in effect."""
 
 
 class NodeErrors(msgspec.Struct, frozen=True):
-    """A node's error groups, and how many it has dropped to make room."""
+    """A node's error groups, and the number of groups that it has evicted to make room."""
 
     groups: list[ErrorGroup]
     dropped: int
@@ -51,7 +54,7 @@ SET_LEVELS = NodeRequest[LevelChange, NodeLevels]("set_log_levels")
 
 
 class LogBlock(Block):
-    """Answers `coterie logs errors` and `coterie logs level`."""
+    """Serves the commands `coterie logs errors` and `coterie logs level`."""
 
     name = "logs"
 

@@ -1,4 +1,4 @@
-"""The members of the cluster, and what a node makes of their records. No I/O."""
+"""The records of the cluster's members, and the view that a node builds from them. No I/O."""
 
 from __future__ import annotations
 
@@ -16,59 +16,65 @@ T = TypeVar("T")
 
 
 class MemberState(enum.StrEnum):
-    """Whether a member takes calls."""
+    """Whether a member accepts calls."""
 
     STARTING = "starting"
     SERVING = "serving"
     DRAINING = "draining"
-    """It finishes what it accepted and takes nothing new."""
+    """The member finishes the work that it has accepted, and accepts no new work."""
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """A node as the cluster knows it. `id` is new at each start; `name` stays."""
+    """The record that describes a node to the cluster. `id` changes at each start, while `name` is stable."""
 
     id: str
     name: str
     address: str
-    """Where other nodes call it; empty for one that only calls."""
+    """The address at which other nodes call this node. Empty for a node that only makes calls."""
     http: str = ""
-    """The base URL of its HTTP gateway, or empty."""
+    """The base URL of the node's HTTP gateway, or empty."""
     workflows: tuple[str, ...] = ()
-    """Each version by itself: `checkout` and `checkout@2`."""
+    """The workflows that the node runs. Each version is listed separately: `checkout` and `checkout@2`."""
     queues: tuple[str, ...] = ()
-    """The only queues whose runs it takes; empty for all."""
+    """The queues from which the node takes runs. Empty means all queues."""
     units: tuple[str, ...] = ()
-    """The partitioned work in which it takes part. See `Groups`."""
+    """The names of the partitioned work in which the node takes part. See `Groups`."""
     versions: tuple[tuple[str, int], ...] = ()
-    """The parts of its program that should be the same on all nodes, each with a fingerprint."""
+    """The name and fingerprint of each part of the application that should be identical on all nodes."""
     addresses: dict[str, str] = {}
-    """The further ports of its gateway, as `host:port` by protocol."""
+    """The additional ports of the node's gateway, as `host:port` by protocol."""
     announced: dict[str, Any] = {}
-    """What its blocks tell the other nodes. See `Announcement`."""
+    """Values that the node's blocks publish to the other nodes. See `Announcement`."""
     state: MemberState = MemberState.STARTING
     started: float = 0.0
-    """Seconds since 1970, by its own clock; for people."""
+    """When the node started, in Unix time on its own clock. For display only."""
     version: str = ""
     pid: int = 0
     host: str = ""
     machine: str = ""
-    """The same for nodes that share a kernel, its process ids and its network."""
+    """An id that is equal for nodes that share an OS kernel, a PID namespace and a network namespace."""
     unreachable: str = ""
-    """Why nodes on other hosts cannot connect to `address`; empty unless the node has found that out."""
+    """Why nodes on other hosts cannot connect to `address`. Empty unless the node has detected a problem."""
     zone: str = ""
     identity: str = ""
-    """The name in its certificate, which callers expect at its address; empty if it has none."""
+    """The name in the node's certificate, which callers expect at its address.
+
+    Empty without a certificate.
+    """
     doubted: bool = False
-    """Whether another node takes it for crashed, and evicts it unless it rewrites this record at once."""
+    """Whether another node believes that this node has crashed.
+
+    The member is evicted unless it rewrites this record immediately.
+    """
 
     def __hash__(self) -> int:
         return hash(self.id)
 
 
 class Announcement(Generic[T]):
-    """A value that a block puts into its node's member record, where all other nodes can read it.
+    """A value that a block publishes in its node's member record, where all other nodes can read it.
 
-    `default` stands for nodes that announce nothing, or something that this version cannot read.
+    `default` is used for nodes that announce no value, or a value that this version cannot decode.
     """
 
     def __init__(self, name: str, tp: type[T], default: T) -> None:
@@ -81,7 +87,7 @@ class Announcement(Generic[T]):
         runtime.announced[self._name] = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
 
     def of(self, member: Member) -> T:
-        """Return what `member` has announced."""
+        """Return the value that `member` has announced."""
         try:
             return msgspec.convert(member.announced[self._name], self._type)
         except (KeyError, msgspec.ValidationError):
@@ -95,7 +101,7 @@ class EventKind(enum.StrEnum):
 
 
 class MemberEvent(msgspec.Struct, frozen=True):
-    """A change of the view."""
+    """A change to a node's view of the cluster's members."""
 
     kind: EventKind
     member: Member
@@ -129,7 +135,7 @@ class MemberView(msgspec.Struct):
 
 
 def members_of(runtime: Runtime) -> list[Member]:
-    """Return the nodes that hold a lease, in the order of their names."""
+    """Return the members that have an address, and so can be called, sorted by name."""
     members = (each for each in runtime.bindings[MemberView].members.values() if each.address)
     return sorted(members, key=lambda member: (member.name, member.id))
 
@@ -138,7 +144,7 @@ _decode = msgspec.msgpack.Decoder(Member).decode
 
 
 def _read(change: Change) -> Member | None:
-    """Return the member, or None if it has left or its record cannot be read."""
+    """Decode a member record. Return None if the member has left or its record cannot be decoded."""
     try:
         return None if change.value is None else _decode(change.value)
     except (msgspec.DecodeError, UnicodeDecodeError):

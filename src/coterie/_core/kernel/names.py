@@ -1,4 +1,4 @@
-"""How names that a program chooses while it runs become parts of keys."""
+"""Escapes names that user code chooses at run time, so that they can be used as parts of keys."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ __all__ = ["quoted", "unquoted"]
 
 
 def quoted(name: str) -> str:
-    """Return `name` without a slash, so that no name is a part of the path of another."""
+    """Percent-encode the slashes in `name`, so that one name cannot be a parent path of another."""
     return name.replace("%", "%25").replace("/", "%2F")
 
 

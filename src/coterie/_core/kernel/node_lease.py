@@ -1,12 +1,13 @@
-"""A node's lease for all that it holds and waits for.
+"""The shared lease under which a node writes everything that it holds or waits for.
 
-One lease serves all locks of a node, or all its claims of idempotency keys, so taking one costs one commit.
-It is granted when the node first asks for one, and given back when the node has held nothing for a while.
+One lease covers all of a node's locks, or all of its claims on idempotency keys, so acquiring one of those
+costs a single commit. The lease is granted on first use, and revoked when the node has held nothing for a
+while.
 
-A commit without an answer may still reach the Store later, so looking whether its entry is there proves
-nothing. The node therefore uses that lease for nothing new, and revokes it as soon as it holds nothing else
-under it: from then on the Store refuses the commit. Until then it looks for the entry at each
-renewal and deletes it, since it would hold up a lock that nobody uses.
+A commit that got no response may still reach the Store later, so finding its entry absent proves nothing.
+After such a commit, the node writes nothing new under that lease, and revokes the lease as soon as it holds
+nothing else under it. From then on the Store rejects the commit. Until then, the node checks for the entry at
+each renewal and deletes it, because it would block a lock that is not in use.
 """
 
 from __future__ import annotations
@@ -31,17 +32,17 @@ __all__ = ["NodeLease", "NodeLeases"]
 T = TypeVar("T")
 
 _IDLE_RENEWALS = 10
-"""After this many renewals in a row with nothing held, the lease is given back."""
+"""The lease is revoked after this many consecutive renewals during which nothing was held."""
 
 
 class _Member(msgspec.Struct, frozen=True):
     on_lost: Callable[[str], None]
     check: Check | None
-    """If set, each renewal uses it to find out whether somebody has deleted the entry."""
+    """If set, each renewal runs this check to detect that the entry has been deleted by force."""
 
 
 class NodeLease:
-    """One lease, and the entries that live under it, each with a function to call when it is lost."""
+    """A lease and the entries written under it, each with a callback for when the entry is lost."""
 
     def __init__(self, store: Store, lease: StoreLease) -> None:
         self.id: int = lease.id
@@ -49,26 +50,26 @@ class NodeLease:
         """Whether new entries may be written under the lease."""
         self.ended: bool = False
         self.lost: int = 0
-        """How many entries were held or awaited when the lease ended."""
+        """How many entries were held or waited for when the lease ended."""
         self._store = store
         self._lease = lease
         self._members: dict[Hashable, _Member] = {}
         self._deleting: dict[str, int | None] = {}
-        """By key, the version to delete. None for a key that nobody writes again."""
+        """The version to delete, by key. None means any version, for a key that is never written again."""
         self._unconfirmed: list[Put] = []
-        """Writes of commits without an answer. Their entries may appear for as long as the lease lives."""
+        """Writes whose commit got no response. Their entries may appear at any time while the lease lasts."""
         self._wake = asyncio.Event()
         self._timer = self._expire_later()
 
     @property
     def valid(self) -> bool:
-        """Whether the lease certainly lives at this moment."""
+        """Whether the lease is certain not to have ended yet."""
         return not self.ended and self._lease.valid
 
     async def commit(self, key: str, commit: Commit) -> int:
-        """Make a commit that writes `key` under the lease, and return its version.
+        """Apply a commit that writes `key` under the lease, and return the entry's version.
 
-        If the Store does not say whether it was applied, the entry is deleted as soon as it appears.
+        If the outcome of the commit is unknown, the entry is deleted as soon as it appears.
         """
         try:
             return await self._store.commit(commit)
@@ -83,14 +84,17 @@ class NodeLease:
             raise
 
     def attach(self, name: Hashable, on_lost: Callable[[str], None], check: Check | None = None) -> None:
-        """Keep the lease for the entry `name`. Call `on_lost(reason)` if it is lost, or `check` fails."""
+        """Keep the lease alive for the entry `name`.
+
+        `on_lost(reason)` is called if the lease is lost or `check` fails.
+        """
         if self.ended:
             on_lost("its lease was lost")
         else:
             self._members[name] = _Member(on_lost, check)
 
     async def guard(self, key: str, wait: Awaitable[T]) -> T:
-        """Return the result of `wait` for the entry `key`; raise `LeaseLost` as soon as the lease is lost."""
+        """Await `wait` on behalf of the entry `key`. Raises `LeaseLost` as soon as the lease is lost."""
         scope, loop = asyncio.timeout(None), asyncio.get_running_loop()
         try:
             async with scope:
@@ -114,13 +118,13 @@ class NodeLease:
             self._wake.set()
 
     def delete(self, key: str, version: int | None = None) -> None:
-        """Detach the entry, and delete it as soon as the Store answers, if it still has `version`."""
+        """Detach the entry, and delete it in the background if it still has `version`."""
         self.detach(key)
         self._deleting[key] = version
         self._wake.set()
 
     def lose(self, reason: str) -> None:
-        """Stop using the lease, and tell everyone who holds something under it."""
+        """Stop using the lease, and notify the holders of all entries under it."""
         if self.ended:
             return
         self.ended, self.usable = True, False
@@ -132,7 +136,7 @@ class NodeLease:
             member.on_lost(reason)
 
     async def revoke(self) -> None:
-        """End the lease: all that was written under it is gone when this returns."""
+        """Revoke the lease. All entries written under it are gone when this returns."""
         await self._lease.revoke()
 
     def _expire_later(self) -> asyncio.TimerHandle:
@@ -140,14 +144,14 @@ class NodeLease:
 
     def _expire(self) -> None:
         if self.valid:
-            self._timer = self._expire_later()  # The lease was renewed since.
+            self._timer = self._expire_later()  # The lease was renewed after the timer was set.
         else:
             self.lose("its lease could not be renewed in time")
 
     async def keep(self) -> None:
-        """Renew the lease until it is lost or not needed any more; then revoke it."""
+        """Renew the lease until it is lost or no longer needed, and then revoke it."""
         idle = 0
-        self._wake.set()  # After a failure there may be something to delete.
+        self._wake.set()  # If this loop is restarting after a failure, deletions may be pending.
         while not self.ended:
             await wait_at_most(self._wake, self._lease.renewal_in_s)
             self._wake.clear()
@@ -159,15 +163,15 @@ class NodeLease:
             try:
                 if not self._lease.renewal_in_s:
                     await self._lease.renew()
-                    await self._look_for_deleted()
+                    await self._detect_deleted_entries()
                 await self._delete()
             except LeaseLost:
                 self.lose("the Store has expired its lease")
-        with suppress(CoterieError):  # Then it expires.
+        with suppress(CoterieError):  # If revoking fails, the lease expires by itself.
             await self.revoke()
 
-    async def _look_for_deleted(self) -> None:
-        """Tell the holders of entries that somebody has deleted by force."""
+    async def _detect_deleted_entries(self) -> None:
+        """Notify the holders of entries that have been deleted by force."""
         names = {member.check: name for name, member in self._members.items() if member.check is not None}
         checks, size = tuple(names), fitting(self._store)
         for first in range(0, len(checks), size):
@@ -184,13 +188,13 @@ class NodeLease:
     async def _delete(self) -> None:
         for put in tuple(self._unconfirmed):
             entry = await self._store.get(put.key)
-            # An entry with another value or lease is that of another attempt.
+            # An entry with a different value or lease belongs to another attempt.
             if entry is not None and (entry.value, entry.lease) == (put.value, self.id):
                 self._deleting[put.key] = entry.version
         deleting = sorted(self._deleting.items())
         await erase(self._store, [key for key, version in deleting if version is None])
         for key, version in deleting:
-            if not self._lease.renewal_in_s:  # That comes first.
+            if not self._lease.renewal_in_s:  # A renewal is due, and takes priority.
                 return
             if version is not None:
                 with suppress(Conflict):
@@ -200,7 +204,7 @@ class NodeLease:
 
 
 class NodeLeases:
-    """The lease for new entries, and older ones for as long as something is held under them."""
+    """A node's current lease for new entries, and its older leases while they still have entries."""
 
     def __init__(self, store: Store, clock: Clock, entropy: Entropy, lease_s: float) -> None:
         self.store: Store = store
@@ -215,11 +219,11 @@ class NodeLeases:
 
     @property
     def lost(self) -> int:
-        """How many entries were lost with their lease so far."""
+        """How many entries have been lost so far because their lease ended."""
         return self._lost + sum(node_lease.lost for node_lease in self._all)
 
     async def current(self) -> NodeLease:
-        """Return the lease to use now. Raises `Unavailable` when a lease is needed and not granted."""
+        """Return the lease for new entries. Raises `Unavailable` if a new lease cannot be granted."""
         async with self._granting:
             self._check_open()
             if self._all and self._all[-1].usable and self._all[-1].valid:
@@ -228,7 +232,7 @@ class NodeLeases:
             self._all = [node_lease for node_lease in self._all if not node_lease.ended]
             lease = await StoreLease.grant(self.store, self._clock, self._lease_s)
             if self._closed:
-                with suppress(CoterieError):  # Then it expires.
+                with suppress(CoterieError):  # If revoking fails, the lease expires by itself.
                     await lease.revoke()
             self._check_open()
             node_lease = NodeLease(self.store, lease)
@@ -241,13 +245,13 @@ class NodeLeases:
             raise NotRunning("this node is leaving; it takes no more locks or idempotent calls")
 
     async def release(self) -> None:
-        """Give everything back: what this node held is free when this returns."""
+        """Revoke all leases. Everything that this node held is free when this returns."""
         held = [node_lease for node_lease in self._all if not node_lease.ended]
         await self.close()
         await asyncio.gather(*(node_lease.revoke() for node_lease in held))
 
     async def close(self) -> None:
-        """Stop without a word to the Store, as a crash would. Idempotent."""
+        """Stop without contacting the Store, as a crash would. Idempotent."""
         self._closed = True
         node_leases, self._all = self._all, []
         for node_lease in node_leases:

@@ -1,4 +1,4 @@
-"""Questions that nodes ask each other on their own behalf."""
+"""Internal requests that nodes send to each other on their own behalf, such as pings."""
 
 from __future__ import annotations
 
@@ -20,48 +20,48 @@ __all__ = ["PING", "TIMEOUT_S", "NodeRequest", "RequestHandlers"]
 Q = TypeVar("Q")
 A = TypeVar("A")
 
-TIMEOUT_S: ContextVar[float] = ContextVar("coterie.questions.timeout_s", default=2.0)
-"""How long `ask_all` waits by default. The console lowers it, since it asks again in a moment."""
+TIMEOUT_S: ContextVar[float] = ContextVar("coterie.node_requests.timeout_s", default=2.0)
+"""The default timeout of `ask_all`. The console lowers it, because it repeats its requests frequently."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(frozen=True)
 class RequestHandlers(Generic[A]):
-    """What the nodes said, in the order in which they were asked."""
+    """The results of sending a request to several nodes, in the order in which the nodes were listed."""
 
     answered: dict[Member, A]
     failed: dict[Member, str]
-    """Why each of the others gave no answer."""
+    """The reason for the failure, for each node that did not respond."""
 
     @property
     def silent(self) -> list[str]:
-        """The names of the nodes that gave no answer."""
+        """The names of the nodes that did not respond."""
         return [member.name for member in self.failed]
 
 
 class NodeRequest(Generic[Q, A]):
-    """A request with a body of the type `Q` and an answer of the type `A`.
+    """A kind of request between nodes, with a body of type `Q` and a response of type `A`.
 
-    For example: `PING = Question[None, str]("ping")`.
+    For example: `PING = NodeRequest[None, str]("ping")`.
     """
 
     __orig_class__: object
-    """Python sets it to the class with its type arguments."""
+    """Set by Python to the generic class with its type arguments."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.target: str = f"_node.{name}"
-        """Its name on the wire, and for permissions."""
+        """The name of the request on the wire and in permission checks."""
 
     def about(self, subject: str) -> NodeRequest[Q, A]:
-        """Return a question with the same types that each declaration answers by itself."""
+        """Return a request with the same types for one declaration, so that each has its own handler."""
         question = NodeRequest[Q, A](f"{self.name} {subject}")
         question.__orig_class__ = self.__orig_class__
         return question
 
     def answer(self, runtime: Runtime, function: Callable[[Q], A | Awaitable[A]]) -> None:
-        """Let this node answer by calling `function` with the body."""
+        """Register `function` as this node's handler for the request. It is called with the body."""
         decode = msgspec.msgpack.Decoder(get_args(self.__orig_class__)[0]).decode
 
         async def reply(body: bytes) -> bytes:
@@ -71,9 +71,10 @@ class NodeRequest(Generic[Q, A]):
         runtime.answers[self.target] = reply
 
     async def ask(self, channel: Channel, body: Q, *, timeout_s: float) -> A:
-        """Return the answer of the node at the other end of `channel`.
+        """Send the request to the node at the other end of `channel`, and return its response.
 
-        Raises `Unavailable` or `DeadlineExceeded` when it does not answer, or not to this question.
+        Raises `Unavailable` or `DeadlineExceeded` if the node does not respond, or cannot handle this
+        request.
         """
         try:
             reply = await channel.request(self.target, _encode(body), timeout_s=timeout_s)
@@ -97,7 +98,10 @@ class NodeRequest(Generic[Q, A]):
         members: Iterable[Member] | None = None,
         timeout_s: float | None = None,
     ) -> RequestHandlers[A]:
-        """Ask all nodes at once, or only `members`. A node that hangs or fails does not fail the whole."""
+        """Send the request concurrently to all nodes, or only to `members`.
+
+        A node that hangs or fails is reported in the result, and does not make the whole call fail.
+        """
         wait_s = TIMEOUT_S.get() if timeout_s is None else timeout_s
 
         async def one(member: Member) -> A | CoterieError:
@@ -109,7 +113,8 @@ class NodeRequest(Generic[Q, A]):
         asked = members_of(runtime) if members is None else list(members)
         answers = RequestHandlers[A]({}, {})
         for member, answer in zip(asked, await asyncio.gather(*map(one, asked)), strict=True):
-            if isinstance(answer, DeadlineExceeded):  # Its message names the internal question.
+            # The error's own message would name the internal request.
+            if isinstance(answer, DeadlineExceeded):
                 answers.failed[member] = f"timed out after {wait_s:g} s"
             elif isinstance(answer, CoterieError):
                 answers.failed[member] = str(answer)
@@ -119,4 +124,4 @@ class NodeRequest(Generic[Q, A]):
 
 
 PING = NodeRequest[None, str]("ping")
-"""Every node answers with its id."""
+"""A request to which every node responds with its id."""

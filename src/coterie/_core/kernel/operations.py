@@ -1,13 +1,13 @@
-"""The one hook that sees every operation: each step, commit, lock and scheduled run.
+"""The hook through which observers see every operation: each step, commit, lock and scheduled run.
 
-An operation is seen from outside: what kind it is, its name, who asked for it, until when, how it ended and
-how long it took. Metrics and the simulator's recorder get it as an `Observer`.
-Nothing is built for a kind of operation without observers. Permissions are checked by `authorize`.
+An `Operation` describes its kind, name, caller, deadline, outcome and duration. Metrics and the simulator's
+recorder receive operations by implementing `Observer`. No object is allocated for a kind of operation that
+has no observers. Permissions are checked separately, by `Operations.authorize`.
 
     with operations.begin("acquire", "stock", spec) as operation:
         operation.result = await acquire(spec)
 
-These are the kinds of the core. A block may add its own.
+The core has the following kinds of operation. A block may add its own.
 
     read         One entry of a map is read. The subject is its key.
     scan         Entries are read in order. The subject is prefix and limit, and each `Item` is progress.
@@ -16,7 +16,7 @@ These are the kinds of the core. A block may add its own.
     acquire      A wait for a lock, election or semaphore. The subject is the `QueueSpec`, the result a lease.
     run          A scheduled function runs for one tick. The subject is the `Schedule` and the `Tick`.
     lead         The function of a leader runs. The subject is the lease.
-    play         The body of a workflow or task runs until it ends or waits. The result is what it raised.
+    play         The body of a workflow or task runs until it finishes or waits. The result is what it raised.
     step         One attempt at a step or a task. The subject is the function.
     undo         One attempt to undo a step. The subject is the function.
 """
@@ -38,7 +38,7 @@ _log = logging.getLogger("coterie.operations")
 
 
 class Operation:
-    """One operation. As a context manager it tells the observers when it begins and ends."""
+    """An observed operation. As a context manager, it notifies the observers when it begins and ends."""
 
     __slots__ = (
         "_observers",
@@ -64,16 +64,16 @@ class Operation:
     ) -> None:
         self.kind: str = kind
         self.name: str = name
-        """What it is about: the name of a step, a map or a lock."""
+        """The name of the step, map or lock that the operation concerns."""
         self.subject: Any = subject
-        """What it is about in detail. That depends on its kind."""
+        """Details of the operation. The type depends on `kind`."""
         self.call: Call | None = CURRENT.get(None)
-        """Who asked for it, on which node, and until when."""
+        """The call that started the operation, which provides the principal, the node and the deadline."""
         self.began_s: float = time()
-        """By the monotonic clock of the node."""
+        """The start time, on the node's monotonic clock."""
         self.duration_s: float = 0.0
         self.outcome: Literal["ok", "not_applied", "unknown"] | None = None
-        """How it ended; None while it is under way."""
+        """How the operation ended. None while it is in progress."""
         self.error: BaseException | None = None
         self.result: Any = None
         self._observers = observers
@@ -81,24 +81,25 @@ class Operation:
 
     @property
     def deadline(self) -> float | None:
-        """Until when it may take, as a time of the event loop's clock; None for no deadline."""
+        """The operation's deadline on the event loop's clock, or None if it has no deadline."""
         return None if self.call is None else self.call.deadline
 
     def progress(self, detail: Any) -> None:
-        """Tell the observers of a part of it, such as one page of a scan."""
+        """Notify the observers of a partial result, such as one page of a scan."""
         for observer in self._observers:
-            _tell(observer.progress, self, detail)
+            _notify(observer.progress, self, detail)
 
     def __enter__(self) -> Self:
         for count, observer in enumerate(self._observers):
             try:
                 observer.began(self)
-            except CoterieError as error:  # An observer refuses it: those before it learn that it ended.
+            # An observer rejected the operation. Only the observers before it are notified of the end.
+            except CoterieError as error:
                 self._observers = self._observers[:count]
                 self._end(error)
                 raise
             except Exception:  # noqa: BLE001 - an observer's bug must not fail the operation
-                _log.exception("an observer failed at the begin of %s %s", self.kind, self.name)
+                _log.exception("an observer failed at the start of %s %s", self.kind, self.name)
         return self
 
     def __exit__(
@@ -114,11 +115,11 @@ class Operation:
         else:
             self.outcome = "not_applied" if outcome_of(error) is Outcome.NOT_APPLIED else "unknown"
         for observer in reversed(self._observers):
-            _tell(observer.ended, self)
+            _notify(observer.ended, self)
 
 
 class _Unobserved(Operation):
-    """Stands for all operations without observers."""
+    """A shared no-op stand-in for every operation that has no observers."""
 
     __slots__ = ()
 
@@ -140,23 +141,23 @@ _UNOBSERVED = _Unobserved()
 
 
 class Observer:
-    """Follows operations of the `kinds` that it names. Its methods run within the operation: be quick.
+    """Observes operations of the given `kinds`. Its methods run inside the operation, so they must be fast.
 
-    An error of Coterie that `began` raises refuses the operation, which then does not take place. Whatever
-    else an observer raises is logged, and the operation continues.
+    If `began` raises a `CoterieError`, the operation is rejected and does not run. Any other exception from
+    an observer is logged, and the operation continues.
     """
 
     kinds: frozenset[str] | None = None
-    """None stands for all kinds."""
+    """The kinds of operation to observe. None means all kinds."""
 
     def began(self, operation: Operation) -> None:
-        """An operation begins."""
+        """Called when an operation begins."""
 
     def progress(self, operation: Operation, detail: Any) -> None:
-        """A part of it is done. What `detail` is depends on the kind."""
+        """Called when part of an operation is done. The type of `detail` depends on the kind."""
 
     def ended(self, operation: Operation) -> None:
-        """It has ended: `outcome`, `error`, `result` and `duration_s` are known."""
+        """Called when an operation has ended. Its `outcome`, `error`, `result` and `duration_s` are set."""
 
 
 ObserverT = TypeVar("ObserverT", bound=Observer)
@@ -177,7 +178,7 @@ class _ByKind(dict[str, tuple[Observer, ...]]):
 
 
 class Operations:
-    """Tells the observers of one node what happens on it. `time` is the node's monotonic clock."""
+    """Reports a node's operations to its observers. `time` is the node's monotonic clock."""
 
     def __init__(
         self,
@@ -188,26 +189,26 @@ class Operations:
         authorizer = authorizer or default_authorizer()
         self.authorize: Authorize = authorizer.enforce
         self.is_restricted: bool = authorizer.is_restrictive
-        """Whether `authorize` can deny anything. Hot paths skip it otherwise."""
+        """Whether `authorize` can deny anything. If not, hot paths skip it."""
         self._by_kind = _ByKind(observers)
         self._time = time
 
     def observe(self, observer: ObserverT) -> ObserverT:
-        """Tell `observer` from now on. Maps look for observers only when a node opens them."""
+        """Register `observer` and return it. Maps check for observers only when a node opens them."""
         self._by_kind = _ByKind((*self._by_kind.observers, observer))
         return observer
 
     def observed(self, kind: str) -> bool:
-        """Return whether anybody observes operations of this kind."""
+        """Return whether operations of this kind have any observer."""
         return bool(self._by_kind[kind])
 
     def begin(self, kind: str, name: str, subject: Any = None) -> Operation:
-        """Return the operation that now begins, to be used with `with`."""
+        """Return a new operation, to be used as a context manager."""
         observers = self._by_kind[kind]
         return Operation(kind, name, subject, observers, self._time) if observers else _UNOBSERVED
 
 
-def _tell(method: Callable[..., None], *arguments: Any) -> None:
+def _notify(method: Callable[..., None], *arguments: Any) -> None:
     try:
         method(*arguments)
     except Exception:  # noqa: BLE001 - an observer's bug must not fail the operation

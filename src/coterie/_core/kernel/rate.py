@@ -1,7 +1,8 @@
-"""Rate limits, without I/O: time is an input.
+"""Rate limits, without I/O: the current time is an input.
 
-They allow `rate` units per `per` seconds and a burst beyond that, by the generic cell rate algorithm (GCRA,
-ITU-T I.371). It keeps one number, the time at which the next unit is due, and so can say when to come back.
+A limit allows `rate` units per `per` seconds plus a burst, using the generic cell rate algorithm (GCRA, ITU-T
+I.371). The algorithm stores a single number, the time at which the next unit is due, so it can also tell a
+rejected caller when to retry.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ __all__ = ["Rate", "grant_units"]
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True):
-    """How much is allowed: `rate` units per `per` seconds on average, and at most `burst` at once."""
+    """A rate limit: `rate` units per `per` seconds on average, and at most `burst` units at once."""
 
     rate: Annotated[float, Range(above=0, below=1e9)]
     per: Annotated[float, Range(above=0, most=366 * DAY_S, unit="seconds")] = 1.0
@@ -32,19 +33,19 @@ class Rate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _AHEAD_S = 60.0
-"""A due time beyond the burst and this much was written by a node whose clock was wrong. It is ignored."""
+"""A due time this far beyond the burst was written by a node with a wrong clock, and is ignored."""
 
 
 def grant_units(rate: Rate, due: float, now: float, *, least: int, most: int) -> tuple[int, float, float]:
-    """Take `least` to `most` units, as GCRA does, where `due` is the time at which the next one is due.
+    """Take between `least` and `most` units using GCRA. `due` is the time at which the next unit is due.
 
-    Returns how many were taken, the new `due`, and, if none was taken, in how many seconds `least` can be
-    had.
+    Returns the number of units taken, the new `due` and, if none were taken, the seconds until `least` units
+    are available.
     """
     tolerance_s = rate.interval_s * rate.burst
     if due > now + tolerance_s + _AHEAD_S:
         due = now
-    # Seconds since 1970 leave few digits for the fraction, so a thousandth of a unit does not count.
+    # A Unix timestamp leaves few digits for the fraction, so tolerate an error of a thousandth of a unit.
     ahead_s = max(due - now, 0.0)
     units = min(int((tolerance_s - ahead_s) / rate.interval_s + 1e-3), most)
     if units < least:

@@ -1,4 +1,4 @@
-"""Reads of everything under a prefix of the Store: once, or by following its changes."""
+"""Reads all entries under a key prefix in the Store, either once or by watching for changes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def follow(store: Store, prefix: str, apply: Callable[[ChangeBatch], objec
 async def pages(
     store: Store, prefix: str, *, after: str = "", size: int = 200
 ) -> AsyncIterator[Sequence[Entry]]:
-    """Yield the entries under `prefix`, `size` at a time, for when they may not all fit in memory."""
+    """Yield the entries under `prefix` in pages of `size`, for data that may not fit in memory."""
     page = await store.scan(prefix, after=after, limit=size)
     yield page.entries
     while page.more:
@@ -32,5 +32,5 @@ async def pages(
 
 
 async def read_all(store: Store, prefix: str) -> list[Entry]:
-    """Return all entries under `prefix`. More than a thousand need not be of one moment."""
+    """Return all entries under `prefix`. Beyond 1000 entries, the result may not be a consistent snapshot."""
     return [entry async for page in pages(store, prefix, size=1000) for entry in page]

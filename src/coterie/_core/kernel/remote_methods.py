@@ -1,4 +1,4 @@
-"""Lets a method that only forwards a call tell a workflow what it calls, so that it can be a step."""
+"""Lets a proxy method describe the remote method that it calls, so that a workflow can use it as a step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _DESCRIBE = "__coterie_method__"
 
 
 class RemoteMethod(Protocol):
-    """What a method of a proxy object calls. A step is identified by this, and not by the object."""
+    """The target of a proxy method. A step is identified by this target, not by the proxy object."""
 
     @property
     def name(self) -> str:
@@ -24,12 +24,12 @@ class RemoteMethod(Protocol):
 
     @property
     def result(self) -> Codec[Any]:
-        """How the result is recorded."""
+        """The codec with which the result is recorded."""
         ...
 
     @property
     def leading(self) -> tuple[object, ...]:
-        """The arguments that the proxy object sends before those of the caller."""
+        """The arguments that the proxy object sends ahead of the caller's arguments."""
         ...
 
 
@@ -39,6 +39,6 @@ def describe_with(function: object, describe: Callable[[Any], RemoteMethod]) -> 
 
 
 def remote_method(method: object) -> RemoteMethod | None:
-    """Return what `method` calls, or None unless it is a bound method that `describe_with` has marked."""
+    """Return the target of `method`, or None unless it is a bound method marked by `describe_with`."""
     describe: Callable[[object], RemoteMethod] | None = getattr(method, _DESCRIBE, None)
     return describe(method.__self__) if describe is not None and inspect.ismethod(method) else None

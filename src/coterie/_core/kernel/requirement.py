@@ -1,4 +1,4 @@
-"""`Requirement`: what a declaration needs of the engine."""
+"""The guarantees that a declaration requires from the engine."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ __all__ = ["Requirement"]
 
 
 class Requirement(msgspec.Struct, frozen=True, kw_only=True):
-    """What a declaration needs of the engine that keeps the state."""
+    """The guarantees that a declaration requires from the engine that stores its state."""
 
     what: str
-    """Whose need it is, for messages: "the map 'stock'"."""
+    """The declaration as error messages name it, such as "the map 'stock'"."""
     consistency: Consistency = Consistency.LINEARIZABLE
-    """How fresh its reads must be."""
+    """The consistency that reads must have."""
     durability: Durability = Durability.NONE
-    """What its writes must outlive."""
+    """The failures that writes must survive."""
     several_keys: bool = False
-    """Whether it commits several keys at once."""
+    """Whether the declaration needs atomic commits of several keys."""
 
     def check(self, given: StoreGuarantees) -> None:
-        """Raise `Unsupported`, which says what is missing, if an engine guarantees less."""
+        """Raise `Unsupported`, naming the missing guarantee, if the engine does not meet the requirement."""
         if given.consistency < self.consistency:
             missing = (
                 f"{self.consistency} reads, but the engine {given.engine!r} gives only "

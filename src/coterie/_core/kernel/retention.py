@@ -1,4 +1,4 @@
-"""Leases for entries that are kept for a long time and then vanish by themselves."""
+"""Shared leases for entries that are retained for a long time and then expire automatically."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ __all__ = ["Retention"]
 
 _SHARES = 24
 _MAX_USES = 10_000
-"""An engine deletes all entries of a lease at once. Millions of them would stall it."""
+"""The most entries per lease. Engines delete a lease's entries all at once, and millions would stall them."""
 
 
 class Retention:
-    """Leases that keep entries for at least `seconds`.
+    """Provides leases that retain entries for at least `seconds`.
 
-    A lease is used for a 24th of that time, so many entries share it, and live for up to that much longer.
+    Each lease is handed out for 1/24 of that time. So many entries share a lease, and an entry may be
+    retained for up to that much longer.
     """
 
     def __init__(self, store: Store, seconds: float) -> None:
@@ -30,7 +31,7 @@ class Retention:
         self._until = 0.0
 
     async def lease(self) -> int:
-        """Return the lease for an entry that is written now."""
+        """Return the lease for an entry that is about to be written."""
         while not (lease := self.at_hand()):
             stale = self._lease
             async with self._granting:
@@ -40,12 +41,12 @@ class Retention:
         return lease
 
     def at_hand(self) -> int:
-        """Do as `lease` if that need not wait, and otherwise return 0."""
+        """Like `lease`, but return 0 instead of waiting for a new lease to be granted."""
         if self._time() >= self._until or self._uses >= _MAX_USES:
             return 0
         self._uses += 1
         return self._lease
 
     def forget(self) -> None:
-        """Grant another lease for the next entry: the Store no longer knows this one."""
+        """Discard the current lease because the Store no longer has it. The next entry gets a new lease."""
         self._until = 0.0

@@ -1,4 +1,4 @@
-"""`Retry`: how often failed work is attempted, and the backoff between attempts.
+"""The retry setting: how often failed work is attempted, and the backoff between attempts.
 
 Source: Brooker, "Exponential Backoff and Jitter" (AWS, 2015).
 """
@@ -18,22 +18,23 @@ __all__ = [
 
 
 class Retry(msgspec.Struct, frozen=True, kw_only=True):
-    """Which failures are retried, how often, and after what pause.
+    """Specifies which failures are retried, how often, and with what backoff.
 
     `Unavailable` and `Overloaded` are retried if the operation was certainly not applied, or is idempotent.
-    An attempt that took too long, and the errors in `also`, are retried if the operation is idempotent.
+    An attempt that timed out, and the errors in `also`, are retried if the operation is idempotent.
     """
 
     attempts: Annotated[int, Range(1, 100)] = 3
-    """How many attempts there are, including the first one."""
+    """The maximum number of attempts, including the first."""
     base_s: Annotated[float, Range(0, 3600)] | None = None
-    """The longest pause before the first retry. It doubles with each further one, up to `longest_s`.
+    """The maximum backoff before the first retry. It doubles with each further retry, up to `longest_s`.
 
-    By default 0.02 for a call, which somebody is waiting for, and 0.25 for a step or a handler."""
+    The default is 0.02 for a call, whose caller is waiting, and 0.25 for a step or a handler.
+    """
     longest_s: Annotated[float, Range(0, 3600)] | None = None
-    """By default 1 for a call, and 20 for a step or a handler."""
+    """The upper limit of the backoff. The default is 1 for a call, and 20 for a step or a handler."""
     also: tuple[type[Exception], ...] = ()
-    """Errors of other libraries that are retried as well. Their outcome counts as unknown."""
+    """Exception types from other libraries that are also retried. Their outcome is treated as unknown."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -41,7 +42,10 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True):
             Range(0, "longest_s").number("base_s", self.base_s, self)
 
     def applied_to(self, default: RetryPolicy) -> RetryPolicy:
-        """Return `default` with what this sets. Setting only `attempts` leaves the pauses as they are."""
+        """Return `default` overridden by these settings.
+
+        Setting only `attempts` keeps the default backoff.
+        """
         base_s = default.base_s if self.base_s is None else self.base_s
         longest_s = max(base_s, default.longest_s) if self.longest_s is None else self.longest_s
         return RetryPolicy(attempts=self.attempts, base_s=base_s, longest_s=longest_s)

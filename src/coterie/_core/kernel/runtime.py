@@ -1,4 +1,4 @@
-"""`Runtime`, an app at work in this process, and `Block`, the parts that it is made of."""
+"""The `Runtime` that runs an app in this process, and the base class of the blocks that it consists of."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ B = TypeVar("B", bound="Block")
 _log = logging.getLogger("coterie.threads")
 
 _LEAVE_S = 5.0
-"""How long the blocks may take to give back what they hold."""
+"""How long the blocks may take to release what they hold in the Store."""
 
 
 class Ports(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything outside that a node stands on. `engines` are those to report statistics of."""
+    """A node's interfaces to the outside world. `engines` lists the engines whose statistics are reported."""
 
     clock: Clock
     entropy: Entropy
@@ -53,32 +53,35 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     wire: Wire
     engines: Sequence[Engine]
     connected: asyncio.Event | None = None
-    """Only if the node has started without its engine: is set once the engine is open."""
+    """Set once the engine is open. None unless the node has started without its engine."""
     credentials: Credentials | None = None
-    """What the wire uses for mutual TLS, if anything."""
+    """The credentials that the wire uses for mutual TLS, if any."""
     rows: Rows | None = None
-    """An engine of rows that a test gives to the blocks, in place of one that they open by its URL."""
+    """A SQL engine that a test injects into the blocks, replacing the one that they would open by URL."""
 
 
 class Runtime:
-    """The blocks of one node, or of one connection, and what they share.
+    """The blocks of one node or client connection, and the state that they share.
 
-    `node` says whether others can call it. `timeout_s` is the deadline of calls that have none otherwise.
-    `fail` shuts the node down when it must not continue.
+    `node` says whether other nodes can call this runtime. `timeout_s` is the default timeout for calls that
+    have no deadline. `fail` shuts the node down when it must not continue.
     """
 
     address: str = ""
-    """Where other nodes reach this one, once it listens."""
+    """The address at which other nodes reach this node, once it is listening."""
     http_address: str = ""
-    """The base URL of its HTTP gateway, or empty."""
+    """The base URL of the node's HTTP gateway, or empty."""
     workflows: tuple[str, ...] = ()
-    """The names of the workflows that it runs, with their versions."""
+    """The names of the workflows that the node runs, with their versions."""
     units: tuple[str, ...] = ()
-    """What becomes `Member.units`."""
+    """Published as `Member.units`."""
     failure: CoterieError | None = None
-    """Why the node has shut itself down. A server in which it is mounted keeps running."""
+    """The error that made the node shut itself down. A server in which the node is mounted keeps running."""
     left_behind: CoterieError | None = None
-    """What it could not hand over when it stopped. `coterie run` then exits with this error."""
+    """Describes work that the node could not hand over when it stopped.
+
+    `coterie run` exits with this error.
+    """
 
     def __init__(
         self,
@@ -99,28 +102,31 @@ class Runtime:
         self.ports = ports
         self.node = node
         self.serves: bool = node or serves
-        """Whether it answers HTTP, which it may do without being a member."""
+        """Whether this runtime serves HTTP, which it may do without being a cluster member."""
         self.timeout_s = timeout_s
         self.id: str = ports.entropy.identifier()
-        """New at each start; the name stays."""
+        """The node's id, which changes at each start, unlike its name."""
         self.name: str = name or f"{socket.gethostname()[:59]}-{self.id[-4:].lower()}"
         self.lease_s: float = config.lease_s or ports.store.guarantees.lease_s
-        """How long a silent node keeps what it holds. The engine's own default outlives a failover."""
+        """How long an unresponsive node keeps its leases.
+
+        The engine's default outlasts an engine failover.
+        """
         self.addresses: dict[str, str] = {}
-        """What becomes `Member.addresses`."""
+        """Published as `Member.addresses`."""
         self.announced: dict[str, Any] = {}
-        """What becomes `Member.announced`."""
+        """Published as `Member.announced`."""
         self.versions: dict[str, int] = {}
-        """What becomes `Member.versions`. A key names the part in a finding of the doctor."""
+        """Published as `Member.versions`. The doctor uses each key to name that part of the application."""
         self.fail = fail
         self.threads: ProgramThreads = ProgramThreads(config.threads + SPARE_THREADS)
-        """What runs the program's plain functions."""
+        """The thread pool that runs the application's plain (non-async) functions."""
         self.bindings: Bindings = Bindings(
             {Entropy: ports.entropy, Presence: app.presence, ProgramThreads: self.threads}
         )
-        """What handles find on this node."""
+        """The objects that handles look up on this node, by type."""
         self.call: Call = Call(self.name, self.bindings)
-        """The root call: handles work in code for which it is the current one."""
+        """The root call. Handles work in any code for which this is the current call."""
         self.operations: Operations = Operations(observers, ports.clock.monotonic, app.authorizer)
         self.audit: AuditLogger = AuditLogger(ports.clock.monotonic)
         self.bindings[AuditLogger] = self.audit
@@ -128,7 +134,7 @@ class Runtime:
         self.bindings[Operations] = self.operations
         self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
         self.answers: dict[str, Callable[[bytes], Coroutine[Any, Any, bytes]]] = {}
-        """How this node answers each `Question`, by its target."""
+        """This node's handler for each `NodeRequest`, by the request's target."""
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()
         self._stack.push_async_callback(self.channels.close)
@@ -138,8 +144,8 @@ class Runtime:
         self.blocks: tuple[Block, ...] = ()
         blocks = tuple(blocks)
         self.works_offline: bool = any(block.works_offline for block in blocks)
-        """Whether the node is of use while its engine is unreachable."""
-        for block in blocks:  # A block may look for those before it.
+        """Whether the node can do useful work while its engine is unreachable."""
+        for block in blocks:  # Add blocks one at a time, because a constructor may look up earlier blocks.
             self.blocks += (block(self),)
 
     def block(self, kind: type[B]) -> B:
@@ -150,7 +156,7 @@ class Runtime:
         raise LookupError(f"no {kind.__name__} runs here")
 
     async def open(self) -> None:
-        """Make the app's handles work. `close` what was opened, even when this raises."""
+        """Open all blocks, so that the app's handles work. Call `close` afterwards, even if this raises."""
         separate_threads()
         follow_threads()
         for block in self.blocks:
@@ -164,22 +170,22 @@ class Runtime:
         return [block for block in self.blocks if self.node or block.serves_without_a_node]
 
     async def prepare(self) -> None:
-        """Start what answers other nodes, before any of them knows of this one."""
+        """Start the parts that respond to other nodes, before any other node knows about this node."""
         follow_branches()
         for block in self._serving:
             await block.prepare()
 
     async def run(self) -> None:
-        """Enter the cluster, and begin what the node does by itself."""
+        """Join the cluster, and start the node's background work."""
         for block in self._serving:
             await block.run()
         if self.ports.connected is not None:
             self._background.run("joining the cluster", partial(self._catch_up, self.ports.connected))
 
     async def with_engine(self, step: Callable[[], Awaitable[object]]) -> None:
-        """Do a step of the start that needs the engine; later, if the node has started without it.
+        """Run a startup step that needs the engine, or defer it if the node has started without its engine.
 
-        Deferred steps keep their order. One that fails is repeated.
+        Deferred steps run in their original order. A deferred step that fails is retried.
         """
         if self.ports.connected is None:
             await step()
@@ -197,53 +203,54 @@ class Runtime:
 
     @cached_property
     def supervisor(self) -> Supervisor:
-        """What makes the attempts at this node's executions."""
+        """The supervisor that runs and retries this node's executions."""
         return self.bindings[Supervisor]
 
     async def retire(self, timeout_s: float) -> None:
-        """Let every block stop taking new work, for at most `timeout_s`."""
+        """Make every block stop accepting new work. Waits for at most `timeout_s`."""
         await self._background.stop()
         await asyncio.gather(*(_within(timeout_s, block.retire()) for block in self._serving))
 
     async def drain(self, timeout_s: float) -> None:
-        """Wait for what was accepted, for at most `timeout_s`."""
+        """Wait for accepted work to finish, for at most `timeout_s`."""
         await asyncio.gather(*(_within(timeout_s, block.drain(timeout_s)) for block in self._serving))
 
     async def leave(self) -> None:
-        """Give back what the blocks hold, as far as the Store answers in time."""
+        """Release what the blocks hold in the Store, to the extent that the Store responds in time."""
         self.threads.close()
-        if self.node and self.threads.attempts:  # Another node would repeat their work beside them.
+        # Otherwise another node would repeat the work of these threads while they are still running.
+        if self.node and self.threads.attempts:
             _log.warning("threads are still running, so others take over only when the node's lease expires")
         else:
             await _within(_LEAVE_S, self._leave())
 
     async def _leave(self) -> None:
         for block in reversed(self.blocks):
-            with suppress(CoterieError):  # What cannot be given back expires.
+            with suppress(CoterieError):  # Anything that cannot be released expires with its lease.
                 await block.leave()
 
     async def close(self) -> None:
-        """Stop all blocks, the last one first. Idempotent."""
+        """Stop all blocks in reverse order. Idempotent."""
         self.threads.close()
         await self._background.stop()
         await self._stack.aclose()
 
     async def crash(self) -> None:
-        """Stop all blocks, the first one first: those that hold leases can no longer give them back."""
+        """Simulate a crash: stop the blocks in start order, so that they cannot release their leases."""
         self.threads.close()
         for block in self.blocks:
             await block.close()
 
     def pending(self) -> int:
-        """Return how many calls the node is answering, and how many steps it is executing."""
+        """Return the number of calls that the node is serving, plus the steps that it is executing."""
         return sum(block.pending for block in self.blocks)
 
     def not_ready(self) -> list[str]:
-        """Return why no traffic should come now; empty when the node is ready."""
+        """Return the reasons why the node should not receive traffic. Empty when the node is ready."""
         return [reason for block in self._serving for reason in block.not_ready()]
 
     def status(self) -> Mapping[str, Mapping[str, Any]]:
-        """Return what each block says about itself, by its name."""
+        """Return the status of each block, keyed by the block's name."""
         return {block.name: status for block in self.blocks if (status := block.status())}
 
     def collect(self) -> Iterable[Family]:
@@ -254,81 +261,89 @@ class Runtime:
 
 
 class Block:
-    """What one block does on a node, or in a connection, which only calls.
+    """The base class for one feature of a node, or of a client connection, which only makes calls.
 
-    Each node makes one instance of each block, and calls the methods below on all of them by their `order`.
-    A block overrides those that it needs. Blocks outside the core are subclasses of `Extension`.
+    Each node creates one instance of each block, and calls the lifecycle methods below on all blocks, sorted
+    by `order`. A block overrides the methods that it needs. Blocks outside the core subclass `Extension`.
 
         open -> [ prepare -> run -> retire -> drain -> ] leave -> close        [ ]: only on nodes
 
-    A block finds another one with `runtime.block`. Handles find what it offers in `runtime.bindings`.
+    A block finds another block with `runtime.block`. It makes objects available to handles by putting them in
+    `runtime.bindings`.
     """
 
     name: ClassVar[str]
     """The block's name in `coterie status`."""
     order: ClassVar[int] = 50
-    """Blocks with a lower number start earlier and stop later. Membership has 10, maps, locks and schedules
-    20, the port for other nodes 35, tasks 40, and own tables 60."""
+    """Blocks with a lower number start earlier and stop later.
+
+    Membership is 10; maps, locks and schedules are 20; the listener for other nodes is 35; tasks are 40; and
+    the application's SQL tables are 60.
+    """
     works_offline: ClassVar[bool] = False
     """Whether a node with this block stays ready for traffic while it cannot reach the engine."""
     serves_without_a_node: ClassVar[bool] = False
-    """Whether the methods in brackets are also called in a process that answers HTTP but is not a member."""
+    """Whether the node-only lifecycle methods also run in a process that serves HTTP but is not a member."""
     work: ClassVar[tuple[WorkKind, ...]] = ()
-    """The kinds of work in its `readings`."""
+    """The kinds of work that the block reports in `readings`."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
-        """Return what the declarations of `app` need of the engine. A node checks it before it starts."""
+        """Return the guarantees that `app` needs from the engine. A node checks them before it starts."""
         return ()
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        """Return for how long an entry with a lease is kept when the app's data moves to another engine.
+        """Return how long to retain an entry with a lease when the app's data moves to another engine.
 
-        0, the default, is for entries of nodes that run. Entries without a lease always move.
+        The default of 0 is for entries that belong to running nodes. Entries without a lease are always
+        moved.
         """
         return 0.0
 
     async def open(self) -> None:
-        """Make the handles of the app work: put what they lead to into `runtime.bindings`."""
+        """Make the app's handles work, by putting the objects behind them into `runtime.bindings`."""
 
     async def prepare(self) -> None:
-        """Start what answers other nodes. Handles work already; no other node calls this one yet."""
+        """Start the parts that respond to other nodes. Handles already work, but no calls arrive yet."""
 
     async def run(self) -> None:
-        """Begin what the node does by itself. It answers calls from now on."""
+        """Start the block's background work. From now on, the node serves calls."""
 
     async def retire(self) -> None:
-        """Take nothing new, and let others take over. Bounded by the time that the node has to drain."""
+        """Stop accepting new work, and let other nodes take over. Limited by the node's drain timeout."""
 
     async def drain(self, timeout_s: float) -> None:
-        """Wait for what was accepted, at most for `timeout_s`."""
+        """Wait for accepted work to finish, for at most `timeout_s`."""
 
     async def leave(self) -> None:
-        """Give back what the node holds in the Store, so that nobody has to wait for a lease to expire."""
+        """Release what the node holds in the Store, so that other nodes need not wait for its leases."""
 
     async def close(self) -> None:
-        """Stop without a word to anyone, as a crash would. Idempotent; also after `open` has failed."""
+        """Stop without notifying the Store or other nodes, as a crash would.
+
+        Must be idempotent, and must also work after `open` has failed.
+        """
 
     @property
     def calls(self) -> int:
-        """How many calls the block has answered, or is answering."""
+        """How many calls the block has served, including those in progress."""
         return 0
 
     @property
     def pending(self) -> int:
-        """How many calls the block is answering, or how many steps it is executing."""
+        """How many calls or steps the block currently has in progress."""
         return 0
 
     def not_ready(self) -> Iterable[str]:
-        """Return why the node should get no traffic now, one sentence a reason."""
+        """Return the reasons why the node should not receive traffic now, one sentence each."""
         return ()
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:
-        """Return the rate, errors and duration of the block's work. The node asks every few seconds."""
+        """Return the rate, errors and duration of the block's work. Polled every few seconds."""
         return ()
 
     def queues(self) -> Iterable[Usage]:
@@ -336,20 +351,20 @@ class Block:
         return ()
 
     def collect(self) -> Iterable[Family]:
-        """Return the block's other metrics. The node asks only at a scrape or a push."""
+        """Return the block's other metrics. Called only when metrics are scraped or pushed."""
         return ()
 
     def status(self) -> Mapping[str, Any]:
-        """Return what `coterie status` shows of the block: plain values by name."""
+        """Return what `coterie status` shows for the block, as plain values by name."""
         return {}
 
     async def unfinished(self) -> Iterable[str]:
-        """Name each piece of work that is under way or due. Tests wait until there is none."""
+        """Name each piece of work that is in progress or due. Tests wait until the result is empty."""
         return ()
 
 
 async def _within(timeout_s: float, work: Awaitable[object]) -> None:
-    """Await `work` for at most `timeout_s`. A timeout or an error of Coterie is ignored."""
+    """Await `work` for at most `timeout_s`, ignoring a timeout or a `CoterieError`."""
     with suppress(CoterieError, TimeoutError):
         async with asyncio.timeout(timeout_s):
             await work

@@ -15,9 +15,10 @@ _MAX_BYTES = 1024 * 1024
 
 
 def read_secret(what: str, *, file: str | Path = "", env: str = "") -> tuple[str, ...]:
-    """Return the lines of `file`, or else of the variable `env`, without comments, and mask them in logs.
+    """Read a secret from `file`, or else from the environment variable `env`, and mask it in logs.
 
-    Raises `InvalidConfiguration`, which begins with `what`, if the source is missing, unreadable or empty.
+    Returns the lines that are not comments. Raises `InvalidConfiguration` if the source is missing,
+    unreadable or empty. The error message starts with `what`.
     """
     subject = f"{what} from the file {file}" if file else f"{what} from the variable {env}"
     if file:

@@ -1,4 +1,4 @@
-"""`Table`: records of one type under a prefix of the Store."""
+"""Typed records stored under a key prefix in the Store."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ class Row(NamedTuple, Generic[T]):
 
 
 class Table(Generic[T]):
-    """Reads raise `CorruptData` for bytes that are no record of `what`.
+    """A collection of records of one type, stored under a key prefix.
 
-    Writes are values, which the caller commits, alone or `joined` with others. One with `expect` fails unless
-    the record has that version.
+    Reads raise `CorruptData` for an entry that cannot be decoded. `what` names the records in error messages.
+
+    `put` and `delete` do not write: they return a `Commit`, which the caller commits alone or `joined` with
+    others. With `expect`, the commit fails unless the record has that version.
     """
 
     def __init__(self, store: Store, prefix: str, kind: type[T], what: str) -> None:
@@ -49,7 +51,7 @@ class Table(Generic[T]):
         return {row.key: row.value for row in map(self.row, await read_all(self._store, self.prefix + start))}
 
     def row(self, entry: Entry) -> Row[T]:
-        """Return the row in an entry of the Store."""
+        """Decode an entry from the Store into a row."""
         return Row(entry.key.removeprefix(self.prefix), self._decode(entry.value), entry.version)
 
     def put(self, key: str, value: T, *, expect: int | None = None, lease: int = 0) -> Commit:
@@ -68,9 +70,10 @@ class Table(Generic[T]):
         *,
         send: Callable[[Commit], Awaitable[int]] | None = None,
     ) -> None:
-        """Replace a record, or None, by what `change` makes of it. It may run several times.
+        """Replace a record with `change(record)`, where `record` is None if it does not exist.
 
-        `send` makes the commit, in place of the Store.
+        `change` is called again after each conflict. If `send` is given, it is used instead of
+        `Store.commit`.
         """
         async for _ in Attempts(entropy):
             _, before, version = await self.get(key) or (key, None, ABSENT)

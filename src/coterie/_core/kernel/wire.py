@@ -1,4 +1,4 @@
-"""`WireBlock`: the port on which a node answers other nodes."""
+"""The block that listens for requests from other nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _log = logging.getLogger("coterie.node")
 
 
 class WireBlock(Block):
-    """Answers each `Question` and takes gossip. One other block may answer all further targets."""
+    """Serves each `NodeRequest` and receives gossip. One other block may handle all remaining targets."""
 
     name = "wire"
     order = 35
@@ -30,11 +30,11 @@ class WireBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.fallback: Handlers = Handlers(request=self._refuse, stream=self._refuse, failure=self._failure)
-        """What answers a request that is not a question. Set it before this block is prepared."""
+        """The handlers for requests other than a `NodeRequest`. Set this before the block is prepared."""
         self.guard: Callable[[Handlers], Handlers] = lambda handlers: handlers
-        """Wraps all handlers, to decide on each request by the identity of its sender."""
+        """Wraps all handlers, so that each request can be authorized by the identity of its sender."""
         self.drained: asyncio.Event = asyncio.Event()
-        """Set once the node has answered the last request that it has accepted."""
+        """Set once the node has responded to every request that it accepted."""
         self._listener: Listener | None = None
 
     async def prepare(self) -> None:

@@ -1,4 +1,12 @@
-"""`App`, and what runs it as one member of a cluster: the composition root."""
+"""`App`, and the code that runs an app as a member of a cluster or connects to a cluster.
+
+This package is the composition root: it reads the settings, opens the engines that they name, and starts the
+blocks that the app's declarations need. The blocks themselves know only ports, so tests and the simulator can
+run the same app on other engines. `Node` does the app's work, `connect` only makes calls, and `asgi` runs a
+node inside the application's own web server. `data.py` copies an app's data to another engine.
+
+Read `app.py` and `blocks.py` first, and then `opening.py` and `node.py` for the startup sequence.
+"""
 
 from ..gateway.admin.facts import NodeStatus
 from ..kernel import NodeConfig, Ports

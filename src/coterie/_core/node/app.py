@@ -1,4 +1,4 @@
-"""`App`: the declarations of one program."""
+"""The class `App`, which collects the declarations of one application."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ class App(
     LifespanDeclarations,
     Extensible,
 ):
-    """One program: what it declares, without a trace of where it runs.
+    """The declarations of one application, independent of where they run.
 
-    The declarations are handles. They work in any code that runs on a node of this app, or inside
-    `async with app.connect():`. `payload_codec` transforms the data that the app stores, usually to encrypt
-    it: see `PayloadCodec`.
+    The declarations are handles. They work in any code that runs on a node of this app, or inside `async with
+    app.connect():`. `payload_codec` transforms the data that the app stores, usually to encrypt it: see
+    `PayloadCodec`.
     """
 
     @property
     def sync(self) -> forms.BlockingApp:
-        """The app for code that is not `async`: `with app.sync.lock("stock"):`.
+        """The blocking API of the app, for code that is not `async`: `with app.sync.lock("stock"):`.
 
-        `app.sync(function)` makes any `async def` block, and keeps its types.
-        `with app.sync.connect(url):` chooses an engine.
+        `app.sync(function)` turns any `async def` into a blocking function with the same types. `with
+        app.sync.connect(url):` chooses an engine.
 
         Within `with app.sync:`, a thread can use `acting_as` and `deadline`.
         """
@@ -50,18 +50,19 @@ class App(
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None
     ) -> AbstractAsyncContextManager[Connection]:
-        """Join as a caller that serves nothing: within the `async with`, the handles work.
+        """Connect as a client that runs no work. The app's handles work within the `async with`.
 
-        `engine` is the URL of the engine that the nodes run on; by default what `coterie run` would use.
+        `engine` is the URL of the engine that the nodes run on. It defaults to the engine that `coterie run`
+        would use.
         """
         return connect(self, engine=engine, config=config)
 
     def asgi(self, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
-        """Return an ASGI app that runs a node in its lifespan and serves its HTTP gateway.
+        """Return an ASGI app that runs a node in its lifespan and serves the node's HTTP gateway.
 
         Mount it in FastAPI or Starlette, or run it with any ASGI server.
 
-        `member=False` is for AWS Lambda and the like, which freeze a process between requests. It then serves
-        HTTP, but holds no run or leadership. That is left to other nodes.
+        `member=False` is for platforms such as AWS Lambda, which freeze a process between requests. The
+        process then serves HTTP, but leaves runs and leadership to other nodes.
         """
         return asgi(self, config=config, member=member)

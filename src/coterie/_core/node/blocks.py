@@ -51,7 +51,7 @@ def blocks_of_process(
     node: bool,
     serves: bool,
 ) -> list[type[Block]]:
-    """Return all blocks of a node or a connection, in their order. `extra` are those of a test."""
+    """Return all blocks of a node or a connection, in start order. `extra` are blocks that a test adds."""
     blocks = [*_credentials(ports), *([LifespanBlock] if serves else []), *blocks_of(app)]
     if node:
         blocks.append(WireBlock)
@@ -65,6 +65,6 @@ def _credentials(ports: Ports) -> Iterator[type[Block]]:
     if ports.credentials is not None and ports.credentials.from_key:
         yield TlsBlock
     elif ports.credentials is not None:
-        from .certificates import CertificateBlock  # It needs the extra `security`.
+        from .certificates import CertificateBlock  # Imported late because it needs the extra `security`.
 
         yield CertificateBlock

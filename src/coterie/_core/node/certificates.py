@@ -1,4 +1,4 @@
-"""Follows a node's certificate files. Needs the extra `security`."""
+"""Watches a node's certificate files for changes. Needs the extra `security`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _ROOT_WARNING_S = 180 * 86400.0
 
 
 class CertificateBlock(TlsBlock):
-    """Reloads the certificate when its files change, and warns before an expiry."""
+    """Reloads the certificate when its files change, and warns before it expires."""
 
     order = 0
     credentials: FileCredentials
@@ -71,7 +71,7 @@ class CertificateBlock(TlsBlock):
 
     @property
     def _age(self) -> float:
-        """The share of the certificate's lifetime that has passed."""
+        """The fraction of the certificate's lifetime that has passed."""
         certificate = self.credentials.contexts().certificate
         return (self._time() - certificate.not_before) / max(
             1.0, certificate.not_after - certificate.not_before
@@ -83,7 +83,7 @@ class CertificateBlock(TlsBlock):
             yield "the certificate has less than a quarter of its lifetime left"
         leaf = self.credentials.contexts().certificate
         for each in roots_of(self.credentials.chain).values():
-            if each.not_after < leaf.not_after:  # Many a PKI issues certificates that outlive their issuer.
+            if each.not_after < leaf.not_after:  # Many PKIs issue certificates that outlive their issuer.
                 yield f"the intermediate {each.identity} expires first, at {utc(each.not_after)}"
         root = max(self.credentials.contexts().roots.values(), key=lambda each: each.not_after)
         if root.not_after - self._time() < min(_ROOT_WARNING_S, (root.not_after - root.not_before) / 4):
@@ -94,7 +94,7 @@ class CertificateBlock(TlsBlock):
         return self._problems(offline=offline)
 
     def _problems(self, *, offline: bool) -> Iterator[str]:
-        """A node that is `offline` may have an expired certificate: it needs no peers then."""
+        """Yield why the certificate is unusable. An `offline` node needs no peers, so expiry is ignored."""
         try:
             self.credentials.check(self.credentials.contexts().certificate, dates=not offline)
         except PermissionDenied as error:

@@ -1,4 +1,4 @@
-"""`connect`: calls and reads without serving."""
+"""Connects to a cluster as a client that makes calls and reads data, but runs no work."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ __all__ = ["Connection", "connect", "connect_without_engine"]
 
 
 class Connection:
-    """What a caller sees of the cluster."""
+    """A client's view of the cluster."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
 
     async def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
-        """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
+        """Return every member's status, including members that do not respond within `timeout_s`."""
         return await node_statuses(self.runtime, timeout_s=timeout_s)
 
 
@@ -52,8 +52,9 @@ async def connect(
 ) -> AsyncIterator[Connection]:
     """Make the handles of `app` work within the `async with`, as a caller that is not a member.
 
-    The engine is `engine`, else that of `config`, else what `coterie run` would use here. `timeout_s`
-    is a deadline for all that is done inside. `blocks` and `observers` are as for `Node`.
+    The engine is `engine`, else the engine in `config`, else the engine that `coterie run` would use here.
+    `timeout_s` is one deadline for everything inside the `async with`. `blocks` and `observers` are as for
+    `Node`.
     """
     if config is None:
         config, _ = resolve({"engine": engine}, os.environ, extensions=app.extensions)
@@ -80,9 +81,10 @@ async def connect(
 
 @asynccontextmanager
 async def connect_without_engine(app: Extensible, config: NodeConfig, via: str) -> AsyncIterator[Connection]:
-    """Connect only to ask the nodes questions. `app` must declare nothing: its Store holds just the members.
+    """Connect without the engine, only to send requests to the nodes.
 
-    They are those that the node at `via` knows; see `find_members`. Raises `Unavailable` if none answers.
+    `app` must declare nothing, because the connection's in-memory Store holds only the member list. That list
+    comes from the node at `via`; see `find_members`. Raises `Unavailable` if no node responds.
     """
     clock, entropy = SystemClock(), SystemEntropy()
     credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
@@ -111,7 +113,7 @@ async def connect_without_engine(app: Extensible, config: NodeConfig, via: str) 
 
 
 def _is_configured(app: Extensible, config: NodeConfig) -> bool:
-    """Return whether `config` leads to the engine that `coterie run` would use here."""
+    """Return whether `config` names the engine that `coterie run` would use here."""
     return config.engine_url(app.name) == resolve({}, os.environ, extensions=app.extensions)[0].engine_url(
         app.name
     )

@@ -1,7 +1,8 @@
-"""How a command finds the nodes while it cannot reach the engine, which lists them.
+"""Lets a command find the nodes while the engine, which holds the member list, is unreachable.
 
-Each node knows all members, so the address of one is enough. A node that starts leaves a few addresses in its
-data directory. They grant no access: the command connects as always, with the cluster key or a certificate.
+Each node knows all members, so the address of one node is enough. At startup a node saves a few addresses,
+the contacts, in its data directory. The contacts grant no access: the command still authenticates with the
+cluster key or a certificate.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ _MAX_CONTACTS = 8
 class _Contacts(msgspec.Struct, frozen=True):
     engine: str
     addresses: dict[str, str]
-    """By the id of the node."""
+    """The wire addresses, keyed by node id."""
 
 
 def tell_members(runtime: Runtime) -> None:
-    """Let the node answer `find_members`."""
+    """Register the node's handler for `find_members` requests."""
     _MEMBERS.about(runtime.app.name).answer(runtime, lambda _: members_of(runtime))
 
 
 def leave_contacts(runtime: Runtime) -> None:
-    """Write down the addresses of this node and of some others, if the data directory can be written."""
+    """Save the addresses of this node and a few others, if the data directory is writable."""
     app, config = runtime.app.name, runtime.config
     is_alone = runtime.ports.store.guarantees.scope is SharingScope.PROCESS
     if is_alone or getattr(asyncio.get_running_loop(), "virtual_time", False):
@@ -52,13 +53,16 @@ def leave_contacts(runtime: Runtime) -> None:
         draft.write_bytes(msgspec.json.encode(_Contacts(_engine(app, config), addresses)))
         draft.replace(file)
     except OSError as error:
-        _log.info("while the engine is away, commands will need --via to find this node: %s", error)
+        _log.info("while the engine is unreachable, commands will need --via to find this node: %s", error)
         with suppress(OSError):
             draft.unlink()
 
 
 async def find_members(app: str, config: NodeConfig, wire: Wire, via: str) -> list[Member]:
-    """Return the members that the node at `via` knows, or else the contacts. Raises `Unavailable`."""
+    """Return the members known to the node at `via`, or to the saved contacts if `via` is empty.
+
+    Raises `Unavailable` if no node responds.
+    """
 
     async def ask(address: str) -> list[Member]:
         return await _MEMBERS.about(app).ask_at(wire, address, None, timeout_s=TIMEOUT_S.get())
@@ -66,7 +70,8 @@ async def find_members(app: str, config: NodeConfig, wire: Wire, via: str) -> li
     async def ask_contact(id_: str, address: str) -> list[Member]:
         with suppress(CoterieError):
             members = await ask(address)
-            if any(each.id == id_ for each in members):  # Or its port has passed to another cluster.
+            # Otherwise a node of another cluster now uses this port.
+            if any(each.id == id_ for each in members):
                 return members
         return []
 
@@ -87,5 +92,5 @@ def _file(app: str, config: NodeConfig) -> Path:
 
 
 def _engine(app: str, config: NodeConfig) -> str:
-    """Return where the engine is, without the login and the options: an operator may have others."""
+    """Return the engine's location without login or options, since an operator's may differ."""
     return mask_url((config.store or config.engine_url(app)).partition("?")[0]).split("//")[-1]

@@ -1,8 +1,8 @@
 """Copies the data of a stopped app from one engine to another, and verifies the copy.
 
-Leases and what nodes hold under them are not data: locks, memberships, and claims of calls under way. The
-target gets a record of the move, with which nodes continue the versions and offsets of the source (see
-`moved.py`). No node starts on the target until that record says that the copy is complete.
+Leases are not copied, nor is the state that nodes hold under them: locks, memberships, and claims of calls in
+progress. The target gets a record of the move, which lets nodes continue the source's versions and offsets
+(see `moved.py`). No node starts on the target until that record says that the copy is complete.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _PAGE_BYTES = 8 * 1024 * 1024
 _APPEND_RECORDS = 100
 _APPEND_BYTES = 512 * 1024
 _LEASE_KEYS = 1000
-"""How many entries share a lease. Some engines keep the names of all of them in one record."""
+"""How many entries share a lease. Some engines store all keys of a lease in one record."""
 
 
 @dataclass(slots=True)
@@ -90,22 +90,22 @@ class _Data:
         return {topic: topics[topic] for topic in sorted(topics) if topic.startswith(f"{self.app}.")}
 
     async def any_key(self) -> str:
-        """Return the key of one entry, or an empty string if there are none."""
+        """Return the key of any one entry, or an empty string if there are no entries."""
         async for item in self.entries():
             return item.key
         return ""
 
     async def check_stopped(self) -> None:
-        """Raise `Conflict` if a node of the app is a member of the cluster."""
+        """Raise `Conflict` if any node of the app is still a member of the cluster."""
         if (await self.store.scan(f"{self.app}/member/", limit=1)).entries:
             raise Conflict(
                 f"nodes of the app run on {self.name}, or did until a moment ago",
-                hint="stop them; a node that was killed is forgotten after some seconds",
+                hint="stop them; a node that was killed is removed after a few seconds",
             )
 
 
 def _next_limit(sizes: list[int]) -> int:
-    """Return how many items to read next, given the sizes of the last ones in bytes."""
+    """Return how many items to read next, given the sizes in bytes of the items last read."""
     return max(1, min(10_000, _PAGE_BYTES * len(sizes) // (sum(sizes) + 1)))
 
 
@@ -127,14 +127,14 @@ async def copy_data(
 ) -> Copied:
     """Copy the data of `app` from the engines of `config` to the engine at the URL `to`.
 
-    Events go to `events_to`, or else stay in `config.events` if that is set, or else go to `to`. The source
-    is not changed. A copy that was interrupted begins again.
+    Events go to `events_to` if that is given. Otherwise they stay in `config.events` if that is set, or else
+    go to `to`. The source is not changed. An interrupted copy restarts from the beginning.
 
     Raises:
         Conflict: nodes run on either side, or the copy differs because the source has changed meanwhile.
-        AlreadyExists: the target has data of the app.
-        NotFound: the source has none.
-        Unsupported: there are events, and the target cannot keep them.
+        AlreadyExists: the target already has data of the app.
+        NotFound: the source has no data of the app.
+        Unsupported: there are events, and the target cannot store them.
     """
     clock, entropy = SystemClock(), SystemEntropy()
     new = replace(config, engine=to, store="", events=events_to or config.events)
@@ -147,7 +147,8 @@ async def copy_data(
         await _prepare(source, target, topics)
         amount = Copied()
         await _copy_entries(source, target.store, amount, progress)
-        if topics is None:  # The events stay, and so does the record of how earlier moves have shifted them.
+        # The events stay where they are, so carry over the offset shifts of earlier moves.
+        if topics is None:
             ends = move.ends if (move := await read_move(source.store, app.name)) else {}
         else:
             ends = await _copy_topics(source, target, topics, amount, progress)
@@ -164,7 +165,10 @@ async def copy_data(
 
 
 async def _share_a_log(source: _Data, target: _Data) -> bool:
-    """Return whether both sides keep events in the same place. Two different URLs may name one server."""
+    """Return whether source and target use the same Log.
+
+    This creates a probe topic, because two different URLs may name the same server.
+    """
     if source.log is None or target.log is None:
         return source.log is None
     probe = f"copy-{SystemEntropy().identifier()}"
@@ -176,14 +180,14 @@ async def _share_a_log(source: _Data, target: _Data) -> bool:
 
 
 async def _prepare(source: _Data, target: _Data, topics: dict[str, int] | None) -> None:
-    """Mark the target as incomplete. It must be empty, apart from what an interrupted copy has left."""
+    """Mark the target as incomplete. It must be empty, except for leftovers of an interrupted copy."""
     if not (topics or await source.any_key()):
         raise NotFound(
             f"{source.name} has no data of the app {source.app!r}", hint="name its engine with --engine URL"
         )
     if topics and target.log is None:
         raise Unsupported(
-            f"{target.name} cannot keep events, such as those of {min(topics)!r}",
+            f"{target.name} cannot store events, such as those of {min(topics)!r}",
             hint="name an engine for them with --events-to URL",
         )
     left_topics = await target.topics() if topics else {}
@@ -209,11 +213,12 @@ async def _copy_entries(
     retentions: dict[int, Retention] = {}
     puts, size, last_kind = list[Put](), 0, ("", False)
     async for key, value, kept_s in source.entries():
-        # Entries of different kinds get different commits, since the record of a step must not have the same
-        # version as what the step has written.
+        # Entries of different kinds go into different commits, because a step's record must not have the same
+        # version as the data that the step wrote.
         kind = key.split("/", 2)[1], kept_s > 0
         if puts and (kind != last_kind or len(puts) >= fitting(store) or size > piece_bytes(store) // 2):
-            # The commit that completes the move is durable, and with it all earlier ones.
+            # A relaxed commit is safe here: the commit that completes the move is durable, and makes all
+            # earlier commits durable too.
             await store.commit(Commit(tuple(puts), relaxed=True))
             puts, size = [], 0
         if amount.entries % _LEASE_KEYS == 0:

@@ -1,6 +1,6 @@
-"""Opens engines by URL, and checks an app's declarations against what they guarantee.
+"""Opens engines by URL, and checks an app's declarations against the engines' guarantees.
 
-This is the only place that turns a URL into an engine. `coterie.engines` says which there are.
+This is the only place that turns a URL into an engine. `coterie.engines` lists the available engines.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ __all__ = [
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
-    """Open the engine at `url`. Raises `InvalidConfiguration` when there is none for its scheme."""
+    """Open the engine at `url`. Raises `InvalidConfiguration` if no engine handles the URL's scheme."""
     engine = find_storage(url)
     opener: OpenEngine = load_reference(engine, engine.open)
     return await opener(url, clock=clock, entropy=entropy)
 
 
 def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Entropy) -> Credentials | None:
-    """Return what the wire needs for mutual TLS: the host's certificate, or else one from the cluster key."""
+    """Return the Wire's mutual TLS credentials, from certificate files or else from the cluster key."""
     if config.tls == "mesh":
         return None
     directory = config.certificate_directory(app)
@@ -69,7 +69,7 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
 
 
 def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials | None = None) -> Wire:
-    """Return what carries the calls between nodes."""
+    """Return the Wire that carries calls between nodes."""
     only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
     wire_config = WireConfig(
         cluster_key="" if only_tls else config.cluster_key,
@@ -82,7 +82,7 @@ def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials 
 async def open_served(
     app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy
 ) -> Opened:
-    """Like `open_engines`, but check the format of the data, and continue its versions after a move."""
+    """Like `open_engines`, but check the data format, and continue versions and offsets after a move."""
     opened = await open_engines(app, config, stack, clock=clock, entropy=entropy)
     await check_format(opened.store, app)
     store = await serve_moved(opened.store, app)
@@ -92,7 +92,7 @@ async def open_served(
 async def open_engines(
     app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy
 ) -> Opened:
-    """Open the engines that `config` names, to be closed with `stack`: each URL once."""
+    """Open the engines that `config` names, once per URL, and register their cleanup on `stack`."""
     opened: dict[str, Engine] = {}
 
     async def engine(url: str) -> Engine:
@@ -113,7 +113,7 @@ async def open_engines(
 
 
 def check_guarantees(app: Extensible, store: Store, blocks: Iterable[type[Block]] = ()) -> None:
-    """Raise `Unsupported` when the app declares more than the store guarantees."""
+    """Raise `Unsupported` if the app's declarations need more than the Store guarantees."""
     for requirement in (each for block in blocks or blocks_of(app) for each in block.requires(app)):
         try:
             requirement.check(store.guarantees)

@@ -1,4 +1,4 @@
-"""How an app takes on extensions."""
+"""Adds extensions to an app."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ __all__ = ["Extensible"]
 
 
 class Extensible(Declarations):
-    """The part of an app that knows which extensions it uses."""
+    """The part of `App` that tracks which extensions the app uses."""
 
     extensions: tuple[type[Extension], ...] = ()
-    """The extensions that its nodes and connections run, in the order of their first use."""
+    """The extensions that the app's nodes and connections run, in order of first use."""
 
     def use(self, extension: type[Extension]) -> None:
-        """Let the nodes of this app run `extension`. A declaration such as a constructor calls this for you.
+        """Make the nodes of this app run `extension`. An extension's declarations call this for you.
 
-        Raises `InvalidConfiguration` if a node or a connection of the app is running in this process,
-        since that would never learn of the declaration.
+        Raises `InvalidConfiguration` if a node or a connection of the app is already running in this process,
+        because it would never see the new declaration.
         """
-        self.presence.disconnect()  # If `.sync` has connected by itself, its next use connects again.
+        self.presence.disconnect()  # If `.sync` connected implicitly, it reconnects on its next use.
         if self.presence.running:
             raise InvalidConfiguration(
                 f"the app {self.name!r} is already running, so it is too late to declare {extension.name}",

@@ -1,4 +1,4 @@
-"""`@app.lifespan`: what each node opens before it works, and closes afterwards."""
+"""Implements `@app.lifespan`: resources that each node opens at startup and closes at shutdown."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class _Lifespan(NamedTuple):
 
 
 class LifespanDeclarations(Declarations):
-    """The method of an app that declares what its nodes hold."""
+    """The part of `App` that provides `@app.lifespan`."""
 
     def lifespan(self, function: F, /) -> F:
         """Declare a generator that opens pools, clients or models, yields once, and closes them.
 
-        Each node runs it up to the `yield` before it takes any work, and does not start if that raises. The
-        rest runs once the node has drained. Several are opened in the order of their declarations. It may be
-        `async` or plain. Connections and worker processes do not run it.
+        Each node runs the generator up to the `yield` before it takes any work, and does not start if that
+        raises. The rest runs once the node has drained. Several lifespans are opened in declaration order.
+        The generator may be `async` or plain. Connections and worker processes do not run lifespans.
         """
         generator: Any = function
         if inspect.isasyncgenfunction(generator):
@@ -58,7 +58,7 @@ async def _on_threads(generator: Callable[[], Iterator[object]]) -> AsyncIterato
 
 
 class LifespanBlock(Block):
-    """Holds what the lifespans of an app have opened."""
+    """Opens the app's lifespans when the node starts, and closes them when it stops."""
 
     name = "lifespans"
     order = 5

@@ -1,4 +1,4 @@
-"""Gathers the metrics of a node, measures the lag of its event loop, and keeps the last hour."""
+"""Collects a node's metrics, measures its event loop lag, and retains the last hour of history."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ __all__ = ["NodeMetrics"]
 
 _PROBE_S = 0.25
 _FLUSH_S = 3.0
-"""How long a node that stops waits for the collector."""
+"""How long a stopping node waits for the OTLP collector."""
 
 
 class NodeMetrics:
-    """The metrics of all parts of a node. `is_ready` says whether the node should get traffic."""
+    """The metrics of all parts of a node. `is_ready` returns whether the node should get traffic."""
 
     def __init__(self, runtime: Runtime, is_ready: Callable[[], bool]) -> None:
         self._gateway: Gateway | None = None
@@ -61,7 +61,7 @@ class NodeMetrics:
         return self._monotonic() - self._began
 
     def start(self) -> None:
-        """Start the work in the background. A simulated node has none."""
+        """Start sampling and pushing metrics in the background. A simulated node does neither."""
         self._started = True
         if not self._simulated:
             self._background.run("sampling metrics", self._keep_sampling)
@@ -69,7 +69,7 @@ class NodeMetrics:
             self._background.run("pushing metrics", self._keep_pushing)
 
     async def close(self) -> None:
-        """Stop the work in the background, and push for the last time."""
+        """Stop the background tasks, and push the metrics one last time."""
         await self._background.stop()
         if self._export is not None:
             try:
@@ -78,7 +78,7 @@ class NodeMetrics:
                 await aside(self._export.close, _FLUSH_S)
 
     def include(self, gateway: Gateway, server: HttpServer | None = None) -> None:
-        """Report on a gateway too. It opens after the node, and has no server if it is mounted in one."""
+        """Add a gateway's metrics. A gateway opens after the node, and has no `server` if it is mounted."""
         self._gateway, self._server = gateway, server
 
     def collect(self, gateway: Iterable[Family] = ()) -> list[Family]:

@@ -1,4 +1,4 @@
-"""`app.asgi()`: a node inside somebody else's ASGI server."""
+"""Implements `app.asgi()`, which runs a node inside the application's own ASGI server."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def asgi(app: Extensible, *, config: NodeConfig | None = None, member: bool = Tr
     return MountedNode(app, config, member=member)
 
 
-async def _on(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Run a request on the loop of a test's node. Starlette's `TestClient` has a loop of its own."""
+async def _relay(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Run a request on the event loop of a test's node. Starlette's `TestClient` uses a different loop."""
     here, there = asyncio.get_running_loop(), node.call.bindings[ProgramThreads].loop
     if here is there:
         await app(scope, receive, send)
@@ -62,13 +62,15 @@ async def _call_on(
 
 
 class MountedNode:
-    """An ASGI app with a node behind it.
+    """An ASGI app that runs a node.
 
-    A server that runs it by itself starts and drains the node by the lifespan protocol. Frameworks do
-    not pass that on to what is mounted in them: give `lifespan` to theirs, or let the first request
-    start the node, and its lease end it. Requests that come after the lifespan are refused. With
-    `middleware`, handles work in the framework's own endpoints as well, and an error that an endpoint lets
-    through gets the status and the body that the gateway would give it:
+    An ASGI server that runs this app directly starts and drains the node through the lifespan protocol.
+    Frameworks do not forward lifespan events to mounted apps, so pass `lifespan` to the framework. Otherwise
+    the first request starts the node, and the node leaves the cluster only when its lease expires. Requests
+    that arrive after the lifespan has ended are refused.
+
+    With `middleware`, handles also work in the framework's own endpoints, and an error that escapes from an
+    endpoint gets the status and body that the gateway would give it:
 
         node = app.asgi()
         api = FastAPI(lifespan=node.lifespan)
@@ -86,21 +88,24 @@ class MountedNode:
         self._node: Node
         self._call: Call
         self._gateway: Gateway | None = None
-        """Of the node that runs, or of the last one that did. None before the first."""
+        """The gateway of the running node, or of the last node that ran. None before the first start."""
         self._ended = False
-        """Whether a lifespan has ended that node. A request does not start another then: who would end it?"""
+        """Whether a lifespan has stopped the node.
+
+        If so, requests start no new node: nothing would stop it.
+        """
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
-            await self._live(receive, send)
+            await self._serve_lifespan(receive, send)
             return
-        node = self._surrounding()
+        node = self._test_node()
         gateway = self._gateway or await self._start() if node is None else self._open_gateway(node)
-        await (gateway(scope, receive, send) if node is None else _on(node, gateway, scope, receive, send))
+        await (gateway(scope, receive, send) if node is None else _relay(node, gateway, scope, receive, send))
 
     @asynccontextmanager
     async def lifespan(self, _outer: object = None) -> AsyncIterator[None]:
-        """Start the node, and drain it at the end: for the lifespan of the app that this is mounted in."""
+        """Start the node, and drain it on exit. Pass this as the lifespan of the enclosing ASGI app."""
         await self._begin()
         try:
             yield
@@ -108,27 +113,27 @@ class MountedNode:
             await self._stop()
 
     def middleware(self, app: ASGIApp) -> ASGIApp:
-        """Return `app` with every request run under the node, so that the handles work in it."""
+        """Wrap `app` so that every request runs in the node's context, where the handles work."""
 
         async def bound(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] == "lifespan":
                 await app(scope, receive, send)
                 return
-            call, node, run = self._tested(), self._surrounding(), partial(self._run, app)
+            call, node, run = self._test_call(), self._test_node(), partial(self._run, app)
             if call is None or node is None:
                 if self._gateway is None:
                     await self._start()
                 call = self._call
             token = CURRENT.set(msgspec.structs.replace(call, acted=False, changing=0))
             try:
-                await (run(scope, receive, send) if node is None else _on(node, run, scope, receive, send))
+                await (run(scope, receive, send) if node is None else _relay(node, run, scope, receive, send))
             finally:
                 CURRENT.reset(token)
 
         return bound
 
     async def _run(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-        """Run a request. Answer an error that the program declares, or that is one of Coterie's."""
+        """Run a request, and turn a declared error or a Coterie error into a problem details response."""
         begun = scope["type"] != "http"
 
         async def sending(message: MutableMapping[str, Any]) -> None:
@@ -149,13 +154,16 @@ class MountedNode:
             await send({"type": "http.response.start", "status": problem.status, "headers": headers})
             await send({"type": "http.response.body", "body": body})
 
-    def _surrounding(self) -> Node | None:
+    def _test_node(self) -> Node | None:
         """Return the node of the `Cluster` that a test is running, if any."""
-        call = self._tested()
+        call = self._test_call()
         return None if call is None else call.bindings.get((Node, self._app))
 
-    def _tested(self) -> Call | None:
-        """Return the call that leads to that cluster. The thread of a plain test has no current one."""
+    def _test_call(self) -> Call | None:
+        """Return the `Call` that is bound to the `Cluster` of a running test, if any.
+
+        The thread of a synchronous test has no current call, so the app's test clusters are searched too.
+        """
         calls = CURRENT.get(None), *reversed(self._app.presence.tested)
         return next((call for call in calls if call and call.bindings.get((Node, self._app))), None)
 
@@ -177,7 +185,7 @@ class MountedNode:
         )
 
     async def _begin(self) -> None:
-        if self._surrounding() is not None:
+        if self._test_node() is not None:
             return
         if self._ended:
             self._gateway, self._ended = None, False
@@ -191,7 +199,7 @@ class MountedNode:
                 await self._node.drain()
                 await self._node.close()
 
-    async def _live(self, receive: Receive, send: Send) -> None:
+    async def _serve_lifespan(self, receive: Receive, send: Send) -> None:
         while True:
             message = await receive()
             if message["type"] == "lifespan.startup":

@@ -1,4 +1,4 @@
-"""Serves data that was copied from another engine: versions continue where they ended there."""
+"""Serves data that was copied from another engine, with versions that continue from the source's."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ __all__ = ["Ends", "Move", "MovedStore", "read_move", "serve_moved", "stays_behi
 
 
 Ends: TypeAlias = dict[str, list[tuple[int, int]]]
-"""Where a move has ended in each partition of each topic: see `MovedLog`."""
+"""The end offsets of the copy in each partition of each topic: see `MovedLog`."""
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
-    """The record of a move."""
+    """The stored record of a move of an app's data to this engine."""
 
     base: int
-    """The last version that there was before the move."""
+    """The source's last version before the move."""
     done: bool
-    """Whether the data is complete."""
+    """Whether the copy is complete."""
     ends: Ends = {}
 
 
@@ -36,7 +36,7 @@ _decode = record_decoder(Move, "a move")
 
 
 def stays_behind(app: str, key: str) -> bool:
-    """Return whether an entry describes this engine, so that a copy leaves it out."""
+    """Return whether `key` holds metadata about this engine, which a copy must omit."""
     return key in {format_key(app), move_key(app)}
 
 
@@ -52,9 +52,9 @@ async def write_move(store: Store, app: str, move: Move) -> None:
 
 
 async def serve_moved(store: Store, app: str) -> Store:
-    """Return the store for an app, whether or not its data was copied.
+    """Return the Store for an app, wrapped in a `MovedStore` if the app's data was copied.
 
-    Raises `Unavailable` while the move is unfinished: a node would see only a part of the data.
+    Raises `Unavailable` while the move is unfinished, because a node would see only part of the data.
     """
     move = await read_move(store, app)
     if move is None:
@@ -72,7 +72,7 @@ _BEFORE = "is from before the data was copied"
 
 
 def _rebased(commit: Commit, base: int) -> Commit:
-    """Return `commit` with the engine's own versions. Raises `Conflict` for one from before the move."""
+    """Translate `commit` to the engine's own versions. Raises `Conflict` for a pre-move version."""
     if not base or not (commit.checks or commit.ranges):
         return commit
     for check in commit.checks:
@@ -84,11 +84,11 @@ def _rebased(commit: Commit, base: int) -> Commit:
 
 
 class MovedStore:
-    """A `Store` that adds `base` to the versions of another one.
+    """A `Store` that adds `base` to the versions of another Store.
 
-    So each version is greater than all that there were before the move: fencing tokens do not fall, and
-    a version that a client has kept matches no other entry. Leases are not copied. So a fencing token from
-    before belongs to a lease that is over, and is refused.
+    Every version is therefore greater than any version from before the move. Fencing tokens never decrease,
+    and an old version that a client still holds cannot match a different entry. Leases are not copied, so a
+    fencing token from before the move belongs to an expired lease and is refused.
     """
 
     def __init__(self, inner: Store, base: int) -> None:
@@ -127,7 +127,7 @@ class MovedStore:
             raise
 
     async def hosts(self, branch: Branch) -> bool:
-        """See `Host`."""
+        """Implement `Host.hosts` by asking the wrapped Store."""
         return await is_host(self._inner, branch)
 
     def watch(self, prefix: str) -> Watch:

@@ -15,13 +15,13 @@ _HEADER = "coterie-moved"
 
 
 def copied(stored: Stored) -> Record:
-    """Return a record for another engine, with a header that says which offset and time it had."""
+    """Return a record to append to another engine, with a header for its original offset and time."""
     header = _HEADER, f"{stored.offset} {stored.time!r}"
     return Record(stored.record.value, stored.record.key, (*stored.record.headers, header))
 
 
 def original(stored: Stored, base: int) -> Stored:
-    """Return a copied record as it was. Others came after the move: `base` is added to their offsets."""
+    """Restore a copied record's offset and time. A record appended after the move gets `base` added."""
     record = stored.record
     if record.headers and record.headers[-1][0] == _HEADER:
         offset, _, time = record.headers[-1][1].partition(" ")
@@ -30,16 +30,17 @@ def original(stored: Stored, base: int) -> Stored:
 
 
 async def serve_moved_log(log: Log | None, store: Store, app: str) -> Log | None:
-    """Return the log for an app, whose `store` says whether its topics were copied."""
+    """Return the Log for an app, wrapped in a `MovedLog` if `store` records that topics were copied."""
     move = await read_move(store, app) if log is not None and isinstance(store, MovedStore) else None
     return log if log is None or move is None or not move.ends else MovedLog(log, move.ends)
 
 
 class MovedLog:
-    """A `Log` that shows copied records with the offsets and times that they had.
+    """A `Log` that presents copied records with their original offsets and times.
 
-    So whatever names an offset holds after the move, too: how far a group has come, the id of an event.
-    `ends` says where the move ended in each partition: at which offset of the engine, and of the source.
+    Anything that refers to an offset, such as a consumer group's position or an event's id, therefore stays
+    valid after the move. `ends` has a pair for each partition: the offset at which the copy ended in this
+    engine, and in the source.
     """
 
     def __init__(self, inner: Log, ends: Mapping[str, Sequence[tuple[int, int]]]) -> None:
@@ -55,7 +56,7 @@ class MovedLog:
         return self._inner.guarantees
 
     def base(self, topic: str, partition: int) -> int:
-        """Return what is added to the offsets of records that came after the move."""
+        """Return the amount to add to the offsets of records that were appended after the move."""
         end, source_end = self._end(topic, partition)
         return source_end - end
 
@@ -89,12 +90,15 @@ class MovedLog:
         await self._inner.trim(topic, partition, await self._find(topic, partition, before))
 
     async def _find(self, topic: str, partition: int, offset: int) -> int:
-        """Return the engine's offset for one of the source: no earlier record is at `offset` or after it."""
+        """Translate an offset of the source into this engine's offset.
+
+        All records before the result have an original offset that is less than `offset`.
+        """
         end, source_end = self._end(topic, partition)
         if offset >= source_end:
             return offset - source_end + end
         low, high = 0, end
-        middle = max(0, offset - source_end + end)  # Right at once, unless the source had gaps.
+        middle = max(0, offset - source_end + end)  # This first guess is correct unless the source had gaps.
         while low < high:
             found = (await self._inner.read(topic, partition, middle, limit=1)).records
             known = original(found[0], source_end - end).offset if found else source_end

@@ -1,4 +1,4 @@
-"""`Node`: runs an app as one member of a cluster."""
+"""Runs an app as one member of a cluster."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from .settings import configured
 __all__ = ["Node"]
 
 _SHUTDOWN_DELAY_S = 8.0
-"""By default, HAProxy takes a server out after three failed checks that are two seconds apart."""
+"""Long enough for HAProxy, which by default removes a server after three failed checks 2 s apart."""
 
 
 class Node:
-    """One member: it does the app's work, and answers other nodes on the wire and people over HTTP.
+    """A cluster member: it runs the app's work, and serves other nodes on the Wire and clients over HTTP.
 
-    Call `start`, then `drain` when it is to stop, then `close`. With `close` alone it leaves at once, and
-    calls under way are cut off. `ports` are opened from `config` when they are not given; given ones
-    stay open when the node closes. `observers` and `blocks` are added to those of the app. If it is not a
-    `member`, it only answers HTTP; see `App.asgi`.
+    Call `start` to run the node, and `drain` followed by `close` to stop it. With `close` alone the node
+    leaves immediately, and calls in progress are cut off. If `ports` are not given, they are opened from
+    `config`; given ports stay open when the node closes. `observers` and `blocks` are added to the app's own.
+    A node that is not a `member` only serves HTTP; see `App.asgi`.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Node:
         self._member = member
         self.config: NodeConfig = configured(app, config or NodeConfig())
         self.runtime: Runtime
-        """The blocks at work, from `start` on."""
+        """The node's running blocks. Set by `start`."""
         self.metrics: NodeMetrics
         self._given = ports
         self._blocks = tuple(blocks)
@@ -72,8 +72,8 @@ class Node:
     async def start(self) -> None:
         """Open the engine, start the blocks, join the cluster and serve.
 
-        Raises `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which
-        says what to do; whatever was opened is closed again.
+        Raises `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which says what
+        to do. After a failure, everything that was opened is closed again.
         """
         opening = open_runtime(
             self.app,
@@ -116,7 +116,10 @@ class Node:
             )
 
     def open_gateway(self, config: GatewayConfig, *, mounted: bool = True) -> Gateway:
-        """Return an ASGI app with the node's HTTP routes. A `mounted` one runs in somebody else's server."""
+        """Return an ASGI app with the node's HTTP routes.
+
+        If `mounted`, it runs in the application's server.
+        """
         extensions = extensions_of(self.runtime)
         pages = ConsoleParts(
             tuple(module for each in extensions for module in each.commands),
@@ -147,10 +150,10 @@ class Node:
         return advertised_http(listener.address, self.config.advertise)
 
     async def drain(self, timeout_s: float | None = None) -> int:
-        """Finish what was accepted, and return how many calls were not finished in time.
+        """Finish the accepted work, and return how many calls did not finish in time.
 
-        `/readyz` says 503 at once. The node works as usual during the shutdown delay, so that load balancers
-        have time to notice. The delay counts towards `timeout_s`.
+        `/readyz` returns 503 immediately. The node works as usual during the shutdown delay, so that load
+        balancers have time to notice. The delay counts towards `timeout_s`.
         """
         if self._draining or not self._started:
             return self.pending
@@ -181,8 +184,9 @@ class Node:
     async def wait_failed(self) -> NoReturn:
         """Wait until the node has shut itself down, and raise the reason.
 
-        That is `AlreadyExists` if another node took its name while it was cut off from the Store, or
-        `InvalidConfiguration` if it started without its engine and cannot work with what it finds there.
+        The error is `AlreadyExists` if another node took this node's name while it was cut off from the
+        Store. It is `InvalidConfiguration` if the node started without its engine, and the engine later turns
+        out to be incompatible.
         """
         await self._failed.wait()
         assert self._failure is not None  # noqa: S101 - it is set before the event
@@ -203,23 +207,23 @@ class Node:
         try:
             if self._started:
                 await self.runtime.leave()
-        finally:  # Whatever the engine does, and also when the caller is cancelled.
+        finally:  # Clean up even if the engine fails or the caller is cancelled.
             await self._stack.aclose()
 
     async def crash(self) -> None:
-        """Stop as `kill -9` would, as far as that can be done within a process: nothing is said to anyone."""
+        """Imitate `kill -9` as closely as possible within a process: stop without notifying other nodes."""
         self._closed = True
         await self.runtime.crash()
         await self._stack.aclose()
 
     @property
     def id(self) -> str:
-        """New at each start; empty before the first."""
+        """The node's id, which is new at each start. Empty before the first start."""
         return self.runtime.id if self._started else ""
 
     @property
     def wire_address(self) -> str:
-        """Where other nodes reach this one."""
+        """The address at which other nodes reach this node."""
         return self.runtime.address if self._started else ""
 
     @property
@@ -243,7 +247,7 @@ class Node:
         return self.runtime.call
 
     def facts(self) -> NodeFacts:
-        """Return the node's account of itself."""
+        """Return the status that the node reports about itself."""
         reasons = tuple(self.ready())
         return NodeFacts(
             id=self.id,
@@ -268,7 +272,7 @@ class Node:
         return self.runtime.ports.clock
 
     def ready(self) -> Sequence[str]:
-        """Return why the node should get no traffic now: empty when it is ready."""
+        """Return the reasons why the node should get no traffic now. Empty means that the node is ready."""
         if self._failure is not None:
             return [self._failure.message]
         if self._draining or self._closed:

@@ -36,7 +36,7 @@ async def open_runtime(
     timeout_s: float | None = None,
     fail: Callable[[CoterieError], None] = lambda _error: None,
 ) -> AsyncGenerator[Runtime, None]:
-    """Make the handles of `app` work, and close at the end what was opened.
+    """Open the engines and blocks of `app` so that its handles work, and close them on exit.
 
     A process that `serves` answers HTTP, even if it is not a `node`. Given `ports` stay open. Raises
     `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which says what to do.

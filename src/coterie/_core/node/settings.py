@@ -42,7 +42,7 @@ class Setting(msgspec.Struct, frozen=True):
 
 
 def settings_of(extensions: Iterable[type[Extension]]) -> list[type[Settings]]:
-    """Return the types of the settings that these extensions have, each once."""
+    """Return the settings classes of `extensions`, without duplicates."""
     return list(dict.fromkeys(each.settings for each in extensions if each.settings is not None))
 
 
@@ -57,9 +57,9 @@ def all_options(extensions: Iterable[type[Extension]] = ()) -> dict[str, Option]
 
 
 def configured(app: Extensible, config: NodeConfig) -> NodeConfig:
-    """Return `config` with what follows from the settings of the app's extensions.
+    """Return `config`, adjusted by the `configure` method of each of the app's extensions.
 
-    Raises `InvalidConfiguration` if it has settings of an extension that the app does not use.
+    Raises `InvalidConfiguration` if `config` has settings of an extension that the app does not use.
     """
     for each in config.extensions:
         if type(each) not in settings_of(app.extensions) and each != type(each)():
@@ -82,9 +82,9 @@ def resolve(
 ) -> tuple[NodeConfig, list[Setting]]:
     """Return the configuration, with the settings of `extensions`, and each setting's source.
 
-    `command_line` has the options that were given, by name; None stands for not given. Raises
-    `InvalidConfiguration` for unknown keys and for values that cannot be right, naming the source.
-    Unless `strict`, unknown tables are ignored, for a caller that does not know the extensions.
+    `command_line` has the options by name; None means that an option was not given. Raises
+    `InvalidConfiguration`, naming the source, for unknown keys and invalid values. With `strict=False`,
+    unknown tables are ignored, for a caller that does not know the app's extensions.
     """
     path, options = (directory or Path()) / CONFIG_FILE, all_options(extensions)
     for name, value in command_line.items():
@@ -141,7 +141,7 @@ def _build(
 
 
 def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) -> InvalidConfiguration:
-    """Return the error with the source of each setting that it names."""
+    """Return a copy of `error` that also gives the source of each setting named in its message."""
     words = re.findall(r"\w+", error.message)
     given = {name: each.source for name, each in settings.items() if each.source != "default"}
     sources = "; ".join(f"{name} from {source}" for name, source in given.items() if name in words)
@@ -151,7 +151,7 @@ def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) 
 def _secret_file(
     option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path
 ) -> Path | None:
-    """Return the file that holds a setting, if it comes from one."""
+    """Return the path of the file that holds a setting's value, or None if no such file is configured."""
     if not option.file_key:
         return None
     keys = (option.name, option.file_key)
@@ -176,7 +176,7 @@ def _read_setting(option: Option, file: Path) -> str:
 
 
 def _parsed(option: Option, value: object, source: str) -> object:
-    """Return a value in the type of its setting, if it can be one. `NodeConfig` checks the numbers."""
+    """Convert a value to its setting's type, if possible. `NodeConfig` validates the numbers."""
     if isinstance(value, str) or (option.values.kind is float and type(value) is int):
         return option.values.parse(option.name, str(value))
     if option.values.kind is str:
@@ -195,20 +195,20 @@ def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
 def read_file(
     path: Path, extensions: Sequence[type[Extension]] = (), *, strict: bool = True
 ) -> Mapping[str, Any]:
-    """Return the settings by their keys, taken out of their tables, beside what remains of `[gateway]`."""
+    """Read `coterie.toml` into a flat mapping. The gateway's remaining keys stay under `"gateway"`."""
     try:
         content: dict[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
-    places = _places(extensions)
+    places = _tables_by_key(extensions)
     tables = tuple(dict.fromkeys(filter(None, places.values())))
     for key, value in content.items():
         if key in tables:
             continue
         if key in places or not isinstance(value, dict):
-            _check_place(key, "", places, tables, path)
+            _check_key_table(key, "", places, tables, path)
         elif strict:
             problem = (
                 f"{path} has an unknown table [{key}], or that of an extension which the app does not use"
@@ -219,13 +219,13 @@ def read_file(
     for name, table in given.items():
         for key in list(table):
             if key in places or name != "gateway":  # The gateway checks its other keys when it starts.
-                _check_place(key, name, places, (), path)
+                _check_key_table(key, name, places, (), path)
                 found[key] = table.pop(key)
     return found | {"gateway": given["gateway"]}
 
 
-def _places(extensions: Sequence[type[Extension]]) -> dict[str, str]:
-    """Return the table of each key that the file may have. It may also name the program."""
+def _tables_by_key(extensions: Sequence[type[Extension]]) -> dict[str, str]:
+    """Map each valid key of `coterie.toml`, including `program`, to the table that it belongs in."""
     places = {"program": ""}
     for option in all_options(extensions).values():
         places |= dict.fromkeys(filter(None, (option.name, option.file_key)), option.table)
@@ -234,7 +234,7 @@ def _places(extensions: Sequence[type[Extension]]) -> dict[str, str]:
     return places
 
 
-def _check_place(
+def _check_key_table(
     key: str, table: str, places: Mapping[str, str], others: tuple[str, ...], path: Path
 ) -> None:
     """Raise `InvalidConfiguration` unless `key` is a setting of `table`. The error may suggest `others`."""

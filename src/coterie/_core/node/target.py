@@ -1,4 +1,4 @@
-"""Finds an app by what a person types: `module:attribute` or `path/to/file.py:attribute`."""
+"""Loads an app from a target string: `module:attribute` or `path/to/file.py:attribute`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from .app import App
 
 __all__ = ["load_app", "module_of"]
 
-_PACKAGE = Path(__file__).resolve().parents[1]
+_PACKAGE = Path(__file__).resolve().parents[2]
 
 
 def load_app(target: str) -> App:
     """Return the app that `target` names; `:app` may be left out.
 
-    Raises `InvalidConfiguration` that says which part of the target was wrong. An error in the
-    program itself passes through with its own traceback.
+    Raises `InvalidConfiguration` that says which part of the target was wrong. An error in the application
+    itself propagates with its own traceback.
     """
     where, _, attribute = target.partition(":")
     attribute = attribute or "app"
@@ -76,7 +76,8 @@ def _load_file(path: Path) -> ModuleType:
             raise InvalidConfiguration(f"{path} is a folder, not a program", hint=hint)
         hint = f"did you mean {path.with_name(near)}?" if near else f"seen from {Path.cwd()}"
         raise InvalidConfiguration(f"there is no file {path}", hint=hint)
-    # The file's folder comes first on the path, as when Python runs a script, so that it can import its own.
+    # Put the file's folder first on `sys.path`, as Python does for a script, so that the file can import its
+    # sibling modules.
     name, folder = module_of(path)
     if folder not in sys.path:
         sys.path.insert(0, folder)
@@ -96,13 +97,13 @@ def _load_file(path: Path) -> ModuleType:
         spec.loader.exec_module(module)
     except BaseException as error:
         sys.modules.pop(name, None)
-        _note_place(error)
+        _add_location_note(error)
         raise
     return module
 
 
-def _note_place(error: BaseException) -> None:
-    """Add to an error of ours, which a declaration raised, where in the program it stands."""
+def _add_location_note(error: BaseException) -> None:
+    """Add a note to a `CoterieError` with the line of user code whose declaration raised it."""
     if not isinstance(error, CoterieError):
         return
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
@@ -125,11 +126,11 @@ def _load_module(name: str) -> ModuleType:
     try:
         return importlib.import_module(name)
     except CoterieError as error:
-        _note_place(error)
+        _add_location_note(error)
         raise
     except ModuleNotFoundError as error:
         if error.name is None or not (name == error.name or name.startswith(f"{error.name}.")):
-            raise  # The program was found; something that it imports was not.
+            raise  # The application was found, but a module that it imports was not.
         hint = (
             f"did you mean {name}.py?"
             if Path(f"{name}.py").is_file()

@@ -1,4 +1,4 @@
-"""Mutual TLS as a node runs it."""
+"""The block that links a node's mutual TLS credentials to the member list."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ __all__ = ["TlsBlock"]
 
 
 class TlsBlock(Block):
-    """Tells the wire which member to expect at an address. A node with a cluster key needs no more."""
+    """Tells the Wire which member to expect at an address.
+
+    A node that uses a cluster key needs only this block. `CertificateBlock` extends it for certificate files.
+    """
 
     name = "tls"
     order = 0

@@ -1,6 +1,15 @@
-"""The contracts between the blocks and the engines: value types, guarantees and protocols.
+"""The interfaces between blocks and engines: protocols, value types and guarantees.
 
-Each port lies in a file of its own with everything that belongs to it.
+A port is a protocol that an engine implements. The main ports are `Store` (versioned keys), `Log`
+(append-only records) and `Wire` (calls between nodes). Blocks reach storage, the network, time and randomness
+through ports, so the same code runs on every engine and in the simulator. Each port has its own module, which
+states the port's contract and holds its value types.
+
+This is the lowest layer of the core, so it also holds what both engines and blocks need: the codec (`codec`),
+the context of the current call (`context`), background tasks, thread pools and the validation of settings
+(`ranges`).
+
+Read `store.py` first, then `context.py`.
 """
 
 from .clock import Clock

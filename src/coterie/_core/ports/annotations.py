@@ -1,4 +1,4 @@
-"""Reads a program's signatures and types in the same way on every version of Python."""
+"""Reads the signatures and annotations of user code in the same way on every Python version."""
 
 from __future__ import annotations
 
@@ -23,22 +23,24 @@ if sys.version_info >= (3, 14):
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return the signature of `function`, even if its annotations name what is not defined.
+    """Return the signature of `function`, even if its annotations refer to undefined names.
 
-    From Python 3.14 on that needs no quotes, and `inspect.signature` raises `NameError` for it.
+    Since Python 3.14 such annotations need no quotes, and `inspect.signature` raises `NameError` for them.
     """
     return inspect.signature(function, follow_wrapped=follow_wrapped, **_LENIENTLY)
 
 
 def type_of(function: Callable[..., object], name: str) -> Any:
-    """Return the type of the parameter `name`, or for "return" that of the result; `Any` if it has none.
+    """Return the annotated type of the parameter `name`, or the return type if `name` is "return".
 
-    Raises `InvalidConfiguration` if the type does not exist at run time. The other annotations need not.
+    Returns `Any` if there is no annotation. Raises `InvalidConfiguration` if the type does not exist at run
+    time. The function's other annotations are not evaluated, so they may refer to undefined names.
     """
     function = inspect.unwrap(function, stop=inspect.isroutine)
     if isinstance(function, partial):
         return type_of(function.func, name)
-    if not hasattr(function, "__qualname__"):  # The annotations of such an object are those of its fields.
+    # A callable object: its own annotations describe its fields, not its parameters.
+    if not hasattr(function, "__qualname__"):
         function = type(function).__call__
     annotations = _annotations_of(function)
     if name not in annotations or getattr(function, "__no_type_check__", False):
@@ -58,16 +60,17 @@ def type_of(function: Callable[..., object], name: str) -> Any:
 
 
 def unaliased(tp: Any) -> Any:
-    """Return the type that `tp` stands for, if a `type` statement has made it; otherwise `tp`."""
+    """Resolve an alias that was made by a `type` statement. Return any other `tp` unchanged."""
     alias = get_origin(tp) or tp
-    if type(alias).__name__ != "TypeAliasType":  # Of `typing` from 3.12 on, or of `typing_extensions`.
+    # Compare by name: the class comes from `typing` (Python 3.12 and later) or from `typing_extensions`.
+    if type(alias).__name__ != "TypeAliasType":
         return tp
     typevars = dict(zip(alias.__type_params__, get_args(tp), strict=False))
     return unaliased(with_types(alias.__value__, typevars))
 
 
 def with_types(hint: Any, typevars: Mapping[Any, Any]) -> Any:
-    """Return `hint` with those of its type variables replaced that `typevars` has a type for."""
+    """Return `hint` with its type variables substituted from `typevars`. Unmapped variables remain."""
     if isinstance(hint, TypeVar):
         return typevars.get(hint, hint)
     parameters = getattr(hint, "__parameters__", ())

@@ -1,4 +1,4 @@
-"""Background tasks of a node: they run again when they fail, until they are stopped."""
+"""A node's background tasks, which are restarted after a failure until they are stopped."""
 
 from __future__ import annotations
 
@@ -19,15 +19,16 @@ T = TypeVar("T")
 Work = Callable[[], Awaitable[object]]
 
 AT_ONCE = 1000
-"""How many entries a task works on before other tasks have their turn."""
+"""How many entries a task processes before it yields to other tasks."""
 
 
 class Background:
-    """The background tasks of one part of a node.
+    """The background tasks of one component of a node.
 
-    A task that fails is logged and run again after a pause, which doubles with each failure in a row up to
-    `longest_pause_s`. A `CancelledError` that nobody asked the task for is a failure like any other.
-    `random` returns floats in [0, 1); it keeps nodes that fail together from trying again together.
+    When a task fails, the error is logged and the task is restarted after a backoff, which doubles with each
+    consecutive failure up to `longest_pause_s`. A `CancelledError` counts as a failure if the task itself was
+    not cancelled. `random` returns floats in [0, 1) and adds jitter, so that nodes that fail together do not
+    retry together.
     """
 
     def __init__(self, random: Callable[[], float], *, longest_pause_s: float = 1.0) -> None:
@@ -36,14 +37,14 @@ class Background:
         self._tasks: list[asyncio.Task[None]] = []
 
     def run(self, name: str, work: Work) -> asyncio.Task[None]:
-        """Call `work` until it returns without an error, or until `stop`. `name` is for logs."""
+        """Run `work` in a task, and retry until it succeeds or `stop` is called. `name` is for logs."""
         task = asyncio.create_task(self._run(name, work), name=name)
         self._tasks.append(task)
         task.add_done_callback(self._tasks.remove)
         return task
 
     def every(self, name: str, seconds: float, work: Work) -> None:
-        """Wait for `seconds` and call `work`, again and again, until `stop`."""
+        """Call `work` repeatedly until `stop` is called, waiting `seconds` before each call."""
 
         async def repeat() -> None:
             while True:
@@ -53,9 +54,9 @@ class Background:
         self.run(name, repeat)
 
     async def start(self, name: str, work: Callable[[Callable[[], None]], Awaitable[object]]) -> None:
-        """Run `work(ready)` as `run` does, and return once it has called `ready`.
+        """Run `work(ready)` in the background like `run`, and return once it has called `ready`.
 
-        What `work` raises before that is raised here, and `work` is not run again.
+        If `work` raises before it has called `ready`, the error is raised here and `work` is not retried.
         """
         started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -110,7 +111,7 @@ class Background:
 
 
 def backoff_s(failures: int, *, first_s: float, longest_s: float) -> float:
-    """Return the pause after `failures` in a row: it doubles with each one, up to `longest_s`."""
+    """Return the backoff after this many consecutive `failures`. It doubles each time, up to `longest_s`."""
     # An outage may last for thousands of failures, and 2.0 ** 1024 overflows.
     return min(longest_s, first_s * 2.0 ** min(failures, 60))
 
@@ -126,21 +127,21 @@ async def cancel_and_wait(tasks: Collection[asyncio.Task[Any]]) -> None:
 
 
 def ignore_error(future: asyncio.Future[Any]) -> None:
-    """Keep the loop from logging the error of a done future that nobody may wait for."""
+    """Stop asyncio from logging the exception of a finished future that might never be awaited."""
     if not future.cancelled():
         future.exception()
 
 
 async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
     """Return when `event` is set, or after `seconds`."""
-    # Before Python 3.12, asyncio.wait_for swallows a cancellation that comes together with the event.
+    # Before Python 3.12, asyncio.wait_for swallows a cancellation that arrives just as the event is set.
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
 
 
 async def collect(items: Iterable[T]) -> tuple[T, ...]:
-    """Return `tuple(items)`, but let other tasks run in between if there are many."""
+    """Return `tuple(items)`, yielding to other tasks after every `AT_ONCE` items."""
     rest = iter(items)
     found = list(islice(rest, AT_ONCE))
     while part := list(islice(rest, AT_ONCE)):

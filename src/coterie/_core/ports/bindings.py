@@ -1,4 +1,4 @@
-"""`Bindings`: what one node has made of the declarations of its app, found by type."""
+"""A node's registry of the runtime objects that it has built for its app, looked up by type."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ __all__ = ["Bindings", "Key"]
 T = TypeVar("T")
 
 Key: TypeAlias = type[T] | tuple[type[T], object]
-"""`Catalog` finds the node's one `Catalog`. `(MapBinding, stock)` finds the `MapBinding` of a declaration."""
+"""A type, or a pair of a type and a declaration.
+
+`Runs` finds the node's only `Runs`. `(MapBinding, stock)` finds the `MapBinding` for the declaration
+`stock`.
+"""
 
 
 class Bindings:
-    """Blocks put in what handles, and other blocks, look up. A key names the type of what it finds."""
+    """The objects that blocks register for handles and other blocks. A key includes the type of its value."""
 
     __slots__ = ("_entries", "_refusals", "_thread")
 
@@ -30,10 +34,10 @@ class Bindings:
         self._entries[key] = value
 
     def __getitem__(self, key: Key[T]) -> T:
-        """Return the entry. Raises `NotRunning` if there is none, or what `refuse` was given."""
+        """Return the entry. If there is none, raise the error registered by `refuse`, or `NotRunning`."""
         if (found := self._entries.get(key)) is not None:
             return cast("T", found)
-        self.get(key)  # It may refuse.
+        self.get(key)  # Raises the error that `refuse` registered for this key, if any.
         if isinstance(key, tuple):
             raise NotRunning(
                 f"{key[1]!r} is not declared by the app that runs here",
@@ -42,14 +46,14 @@ class Bindings:
         raise NotRunning(f"no node runs here that has a {key.__name__}")
 
     def get(self, key: Key[T]) -> T | None:
-        """Return the entry, or None. Raises what `refuse` was given."""
+        """Return the entry. If there is none, raise the error registered by `refuse`, or return None."""
         found = self._entries.get(key)
         if found is None and (error := self._refusals.get(key[1] if isinstance(key, tuple) else key)):
             raise error()
         return cast("T | None", found)
 
     def check_loop(self) -> None:
-        """Raise `InvalidArgument` unless the running code is in the thread of the node's event loop."""
+        """Raise `InvalidArgument` unless the caller is on the thread of the node's event loop."""
         if get_ident() != self._thread:
             raise InvalidArgument(
                 "this handle was used in another thread than that of its node",
@@ -61,5 +65,5 @@ class Bindings:
         return Bindings(self._entries)
 
     def refuse(self, subject: object, error: Callable[[], Exception]) -> None:
-        """Raise `error()` at each look-up of a type or a declaration that this node cannot offer."""
+        """Make every lookup of `subject`, a type or declaration that this node lacks, raise `error()`."""
         self._refusals[subject] = error

@@ -1,8 +1,8 @@
-"""The `Clock` port: Coterie reads all time from here.
+"""The `Clock` port, through which Coterie reads the time.
 
-Timers are those of asyncio, which use the clock of the event loop; a simulation controls both. Measure
-durations with `monotonic`. `time` is only for people and for stored timestamps: never use it to decide about
-order or ownership.
+Timers are ordinary asyncio timers, which use the event loop's clock. The simulator controls both that clock
+and this port. Measure durations with `monotonic`. `time` is only for display and for stored timestamps: never
+use it to decide ordering or ownership.
 """
 
 from __future__ import annotations
@@ -13,14 +13,16 @@ __all__ = ["Clock"]
 
 
 class Clock(Protocol):
+    """A source of monotonic time, boot time and wall-clock time."""
+
     def monotonic(self) -> float:
-        """Return seconds since an arbitrary moment. Never goes back; stops while the machine sleeps."""
+        """Return seconds since an arbitrary moment. Never decreases; stops while the machine is suspended."""
         ...
 
     def boottime(self) -> float:
-        """Return seconds since the boot of this machine. Goes on while the machine sleeps.
+        """Return seconds since this machine booted, including time spent suspended.
 
-        All processes of a machine read the same value, so they can agree on when a lease ends.
+        All processes on a machine read the same value, so they can agree on when a lease expires.
         """
         ...
 

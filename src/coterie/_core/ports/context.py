@@ -1,8 +1,8 @@
-"""Where a handle finds the node it runs on: the context variable `CURRENT`.
+"""The context variable `CURRENT`, through which a handle finds the node that it runs on.
 
-Module-level handles, such as tasks and maps, are declarations without state. At each use they ask `bound`
-what the node of the running call has made of them. So several nodes can live in one process, in tests and in
-simulation.
+Module-level handles, such as tasks and maps, are stateless declarations. On each use, a handle calls `bound`
+to get the object that the current node has built for it. This lets several nodes share one process, in tests
+and in the simulator.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ __all__ = [
 T = TypeVar("T")
 
 Carrier: TypeAlias = dict[str, str]
-"""The context that work inherits from its cause: the trace, the principal and the request id.
+"""The context that work inherits from the code that caused it: trace, principal and request id.
 
-Calls send it, and runs and outbox rows store it, without looking inside. The trace is in the headers that
-an OpenTelemetry propagator writes. `context_of` makes a carrier.
+Calls send the carrier, and runs and outbox rows store it, without interpreting it. The trace consists of the
+headers that an OpenTelemetry propagator writes. `context_of` builds a carrier.
 """
 
 _PRINCIPAL = "coterie-principal"
@@ -56,19 +56,22 @@ _REQUEST_ID = "coterie-request-id"
 
 
 class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who a call is made for. The gateway finds that out from credentials, never from an argument."""
+    """The identity on whose behalf a call is made.
+
+    The gateway derives the principal from credentials, never from an argument.
+    """
 
     kind: str
     """`user`, `service` (an API key), `cert`, `app` (another app), `anonymous`, or `node`."""
     name: str
     groups: tuple[str, ...] = ()
-    """The groups that the identity provider names."""
+    """The principal's groups, as reported by the identity provider."""
     roles: tuple[str, ...] = ()
-    """The roles that its credential carries, in addition to those that the app grants."""
+    """The roles that the principal's credential carries, in addition to the roles that the app grants."""
 
     @property
     def identity(self) -> tuple[str, str]:
-        """What tells it from all others, and stays the same when its groups or roles change."""
+        """The kind and name, which identify the principal even when its groups or roles change."""
         return self.kind, self.name
 
     def __str__(self) -> str:
@@ -78,7 +81,10 @@ class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def context_of(
     trace: Carrier | None, principal: Principal | None = None, request_id: str | None = None
 ) -> Carrier | None:
-    """Return a carrier with these parts, or None if all are empty. Only the trace of `trace` is kept."""
+    """Build a carrier from these parts, or return None if all are empty.
+
+    Only the trace headers of `trace` are used. Its principal and request id are dropped.
+    """
     context = trace_in(trace) or {}
     if principal is not None:
         context[_PRINCIPAL] = msgspec.json.encode(principal).decode()
@@ -95,7 +101,7 @@ def trace_in(context: Carrier | None) -> Carrier | None:
 
 
 def principal_in(context: Carrier | None) -> Principal | None:
-    """Return who the work of a carrier is done for, or None for the app itself."""
+    """Return the principal in a carrier, or None if the work is done for the app itself."""
     encoded = context.get(_PRINCIPAL) if context else None
     return None if encoded is None else _decode_principal(encoded)
 
@@ -109,23 +115,23 @@ _decode_principal = lru_cache(maxsize=1024)(msgspec.json.Decoder(Principal).deco
 
 
 class Caller(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The execution that makes a call.
+    """The execution that makes a call, as described to the callee.
 
-    Without a `prefix`, the caller may have no effects, nor may the callee.
+    If `prefix` is empty, neither the caller nor the callee may have effects.
     """
 
     prefix: str = ""
-    """Where the callee keeps its journal: within that of the caller, so that it lasts exactly as long."""
+    """The key prefix of the callee's journal. It is inside the caller's, so both last equally long."""
     checks: tuple[Check, ...] = ()
     fences: tuple[Fence, ...] = ()
-    """The callee's commits must pass these, which only holds during the caller's present attempt."""
+    """The callee's commits must pass `checks` and `fences`, which hold only in this attempt of the caller."""
     lease: int = 0
     resent: bool = False
     """Whether an earlier attempt may have made the same call."""
 
 
 class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """What travels with a call besides its arguments and its deadline."""
+    """The data that is sent with a call in addition to its arguments and deadline."""
 
     context: Carrier | None = None
     """The trace, the principal and the request id."""
@@ -136,17 +142,17 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     """How many attempts were made before this one."""
 
     message: str | None = None
-    """Identifies the call in all attempts to deliver it, for a receiver that deduplicates by itself."""
+    """An id that is the same in every delivery attempt, for a receiver that deduplicates calls itself."""
 
     callers: tuple[str, ...] = ()
-    """The exclusive sections that wait for this call, outermost first. A receiver detects deadlocks by it."""
+    """The exclusive sections that are waiting for this call, outermost first. Used to detect deadlocks."""
 
     caller: Caller | None = None
-    """The execution that makes the call. It is not passed on."""
+    """The execution that makes the call. It is not propagated to further calls."""
 
     @property
     def principal(self) -> Principal | None:
-        """Who the call is made for; None for the app itself."""
+        """The principal on whose behalf the call is made, or None for the app itself."""
         return principal_in(self.context)
 
     def with_principal(self, principal: Principal | None) -> Metadata:
@@ -161,32 +167,32 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
 
 class RunInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The run of a task or a workflow that some code belongs to. See `coterie.current_run`."""
+    """Describes the task or workflow run that the current code belongs to. See `coterie.current_run`."""
 
     name: str
     """The name of the task or the workflow, without its version."""
     id: str
-    """The id of the run, as `handle(id)` takes it. For an input of a batch, this is the run of its chunk."""
+    """The run's id, as accepted by `handle(id)`. For a batch input, the id of the run for its chunk."""
     attempt: int
-    """The number of the attempt at the task or the step, from 1. Outages and crashed nodes do not count."""
+    """The attempt number of the task or step, starting at 1. Outages and node crashes do not count."""
 
 
 class Scope(Protocol):
-    """What decides how the operations of some code are recorded. See `coterie._core.kernel.executions`."""
+    """Decides how the current code's operations are recorded. See `coterie._core.kernel.executions`."""
 
     def scope(self) -> object:
-        """Return the execution that records the next step, or that step itself. None if nothing does."""
+        """Return the execution that records the next step, or the step itself. None if it is not recorded."""
         ...
 
     def forked(self, task: asyncio.Future[Any]) -> None:
-        """Note that the code has created a task."""
+        """Record that the code in this scope has created the asyncio task `task`."""
         ...
 
 
 class Call(msgspec.Struct, eq=False):
-    """The call that the running code serves, or the root call of a node or of a connection.
+    """The call that the current code is serving, or the root call of a node or connection.
 
-    `deadline` is an absolute time of the event loop's clock in seconds, or None for no deadline.
+    `deadline` is an absolute time in seconds on the event loop's clock, or None for no deadline.
     """
 
     node: str
@@ -194,20 +200,25 @@ class Call(msgspec.Struct, eq=False):
     deadline: float | None = None
     metadata: Metadata | None = None
     key: str | None = None
-    """The idempotency key of the calls that the running code makes; that of its own is in `metadata`."""
+    """The idempotency key for outgoing calls. The key of this call itself is in `metadata`."""
     acted: bool = False
-    """Whether the running code has changed something through a handle, or may have: then an error that it
-    lets through does not say that the whole call had no effect."""
+    """Whether the current code has, or may have, changed something through a handle.
+
+    If so, an error that propagates out of the code does not prove that the whole call had no effect.
+    """
     execution: Scope | None = None
-    """The scope of the running code, if its effects are to happen once, or not at all."""
+    """The scope of the current code, if its effects must happen only once or are forbidden."""
     work: object = None
-    """The unit of work that the running code belongs to, such as the step of a workflow."""
+    """The unit of work that the current code belongs to, such as a workflow step."""
     changing: int = 0
-    """How many of its changes are under way. They continue if another task of the running code fails."""
+    """How many changes by this call are in flight.
+
+    They continue even if another of its asyncio tasks fails.
+    """
 
     @property
     def principal(self) -> Principal | None:
-        """Who the call is made for; None for the app itself."""
+        """The principal on whose behalf the call is made, or None for the app itself."""
         return None if self.metadata is None else self.metadata.principal
 
     def __repr__(self) -> str:
@@ -221,7 +232,7 @@ _NOWHERE = Call("", Bindings())
 
 
 def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, Token[Call]]:
-    """Begin a part of the running code that has another deadline or another key. `leave` ends it."""
+    """Enter a nested call with a different deadline or idempotency key. Pass the result to `leave`."""
     here = CURRENT.get(_NOWHERE)
     until = here.deadline if deadline is None else deadline
     inner = Call(
@@ -231,7 +242,7 @@ def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, 
 
 
 def leave(inner: Call, token: Token[Call]) -> None:
-    """End what `enter` has begun. If the inner call has acted, so has the one around it."""
+    """Leave a nested call from `enter`. If it may have had an effect, mark the outer call as `acted`."""
     CURRENT.reset(token)
     outer = CURRENT.get(None)
     if (inner.acted or inner.changing) and outer is not None:
@@ -239,7 +250,7 @@ def leave(inner: Call, token: Token[Call]) -> None:
 
 
 def current() -> Call:
-    """Return the call that the running code serves; raise `NotRunning` outside of any node."""
+    """Return the call that the current code is serving. Raises `NotRunning` outside a node."""
     try:
         return CURRENT.get()
     except LookupError:
@@ -251,19 +262,23 @@ def current() -> Call:
 
 
 def bound(kind: type[T], handle: object) -> T:
-    """Return the `kind` that the running node has made of `handle`. Raises `NotRunning` if there is none."""
+    """Return the object of type `kind` that the current node has built for `handle`.
+
+    Raises `NotRunning` if there is none.
+    """
     return current().bindings[kind, handle]
 
 
 def own_context() -> Context:
     """Return a copy of the current context, in which code can set variables without affecting other code."""
     context = copy_context()
-    context.run(decimal.setcontext, decimal.getcontext().copy())  # Programs change this one in place.
+    # User code mutates the decimal context in place, so that context needs a copy of its own.
+    context.run(decimal.setcontext, decimal.getcontext().copy())
     return context
 
 
 class Isolated(Generator[Any, Any, T]):
-    """Awaits the coroutine `work` in a context of its own, without making a task for it."""
+    """Awaits the coroutine `work` in a copy of the current context, without creating a task."""
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
         self.work: Coroutine[Any, Any, T] = work
@@ -273,20 +288,21 @@ class Isolated(Generator[Any, Any, T]):
         return self
 
     def __next__(self) -> object:
-        # The inherited one would add a foreign frame to tracebacks, which `came_through_a_handle` reads.
+        # The inherited `__next__` would add a frame from outside Coterie to tracebacks, which would mislead
+        # `came_through_a_handle`.
         return self._context.run(self.work.send, None)
 
     def send(self, value: object, /) -> object:
-        """Continue `work` until it waits or ends."""
+        """Resume `work` until it suspends or finishes."""
         return self._context.run(self.work.send, value)
 
     def throw(self, *error: Any) -> object:
-        """Raise an error in `work`, where it waits."""
+        """Raise an exception inside `work`, at the point where it is suspended."""
         return self._context.run(self.work.throw, *error)
 
 
 async def acting(change: Awaitable[T]) -> T:
-    """Await a change, and note that the running code has acted, unless it has certainly done nothing."""
+    """Await `change` and mark the current call as `acted`, unless the change certainly had no effect."""
     call = current()
     call.changing += 1
     try:

@@ -1,4 +1,4 @@
-"""What an engine is to the node: a bundle of the ports that it offers, opened by URL."""
+"""An engine as the node sees it: a bundle of ports that is opened by URL."""
 
 from __future__ import annotations
 
@@ -28,15 +28,19 @@ __all__ = [
 
 _HOST = r"(?:[\w.%-]*+|\[[\w:.%]++\])(?::\d++)?"
 _URL = re.compile(rf"(?:[^/?#]*@)?(?P<place>{_HOST}(?:,{_HOST})*+(?:/[^?#@=]*+)?)(?:[?#][^@]*+)?")
-"""What follows `://`. An `@` after the host may end a password with `/` or `?` in it, so it never matches."""
+"""Matches the part of a URL after `://`.
+
+A URL with an `@` after the host never matches, because that `@` may end a password that contains `/` or `?`.
+"""
 _ADDRESS = re.compile(r"[^@=]*|unix:/[^:=]*")
-"""A string that is not a URL and has neither a login nor options, such as `127.0.0.1:8000` or `memory:`."""
+"""Matches an address that is not a URL and has no login or options: `127.0.0.1:8000` or `memory:`."""
 
 
 def mask_url(text: str) -> str:
-    """Return only the scheme, the hosts and the path of a URL.
+    """Strip the secrets from a URL, leaving only its scheme, hosts and path.
 
-    What cannot be parsed, such as a libpq string, becomes `(secret)`, since any part may be a password.
+    Input that cannot be parsed, such as a libpq connection string, becomes `(secret)`, because any part of it
+    may be a password.
     """
     scheme = re.match(r"[\w+.-]+://", text)
     if scheme is None:
@@ -46,7 +50,7 @@ def mask_url(text: str) -> str:
 
 
 class Engine(Protocol):
-    """An open engine. A port that it does not offer is None."""
+    """An open engine. Each port that the engine does not implement is None."""
 
     @property
     def name(self) -> str:
@@ -74,62 +78,69 @@ class OpenEngine(Protocol):
     async def __call__(self, url: str, *, clock: Clock, entropy: Entropy) -> Engine:
         """Open the engine at `url`.
 
-        Raises `InvalidConfiguration` when the URL or the settings behind it cannot be right,
-        `CorruptData` when the data cannot be read, `Unavailable` when it cannot be reached.
+        Raises `InvalidConfiguration` if the URL or the settings behind it are invalid, `CorruptData` if the
+        data cannot be read, and `Unavailable` if the engine cannot be reached.
         """
         ...
 
 
 class DescribeEngine(Protocol):
-    """The function that asks a server about itself, and changes nothing there."""
+    """The function that queries a server's properties without changing anything on the server."""
 
     async def __call__(self, url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, ConnectionUsage | None]:
-        """Return what its Store guarantees, and its limit if it has one. Raises as `OpenEngine` does."""
+        """Return the guarantees of the engine's Store, and the server's connection limit if it has one.
+
+        Raises the same errors as `OpenEngine`.
+        """
         ...
 
 
 class OpenTopic(Protocol):
-    """The function that opens a topic which belongs to programs that know nothing of Coterie."""
+    """The function that opens an external topic, which belongs to applications that do not use Coterie."""
 
     def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic | ExternalQueue:
-        """Return the topic that `url` names. It connects when it is first used."""
+        """Return the topic at `url`. The topic connects on first use."""
         ...
 
 
 Guarantees = tuple[StoreGuarantees | LogGuarantees | WireGuarantees, ...]
-"""What each port of an engine guarantees, in one configuration."""
+"""The guarantees of each of an engine's ports, for one configuration of the engine."""
 
 
 class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that others need to know about an engine before they import it.
+    """Describes an engine, so that Coterie can find and list it without importing it.
 
-    A *reference* is a string `package.module:name`. It is imported when it is first needed, so that the
-    client library of an engine need be installed only where the engine is used.
+    A *reference* is a string of the form `package.module:name`. It is imported on first use, so an engine's
+    client library has to be installed only where that engine is used.
     """
 
     name: str
-    """The engine's name, which is also a scheme of its URLs."""
+    """The engine's name, which is also a URL scheme for the engine."""
     aliases: tuple[str, ...] = ()
-    """Other schemes of its URLs, for instance for TLS."""
+    """Further URL schemes for the engine, for instance for TLS."""
     open: str = ""
-    """Reference to the function that opens it: an `OpenEngine`. Empty if it has no Store or Log."""
+    """Reference to an `OpenEngine` function. Empty if the engine has no Store or Log."""
     describe: str = ""
     """Reference to a `DescribeEngine`, if `open` creates something on the server. `coterie check` uses it."""
     purpose: str = ""
-    """If it has no Store or Log: what to use it for instead, as a hint for whoever names it as the engine."""
+    """For an engine without a Store or Log: what it is for. Shown as a hint if it is used as the engine."""
     open_participant: str = ""
-    """Reference to the function that opens a database of this kind which is not the engine of the app, but
-    commits together with it: an `OpenParticipant`. Empty if there is none."""
-    open_topic: str = ""
-    """Reference to the function that opens topics of other programs: an `OpenTopic`. Empty if it has none."""
-    open_rows: str = ""
-    """Reference to what opens its rows: an `OpenRows`. Empty if it has none."""
-    cloudevents_prefix: str = "ce-"
-    """What the headers with the attributes of a CloudEvent begin with in those topics."""
-    guarantees: str = ""
-    """Reference to a mapping from configurations, in words such as "with three members", to `Guarantees`.
+    """Reference to an `OpenParticipant` function, or empty if there is none.
 
-    The strongest comes first. The words are empty for the default configuration.
+    The function opens a database of this kind that is not the app's engine, but commits together with that
+    engine.
+    """
+    open_topic: str = ""
+    """Reference to an `OpenTopic` function. Empty if the engine has no external topics."""
+    open_rows: str = ""
+    """Reference to an `OpenRows` function. Empty if the engine does not implement `Rows`."""
+    cloudevents_prefix: str = "ce-"
+    """The prefix of the headers that hold CloudEvents attributes in the engine's external topics."""
+    guarantees: str = ""
+    """Reference to a mapping from descriptions of configurations to their `Guarantees`.
+
+    A description is a phrase such as "with three members", or empty for the default configuration. The
+    strongest configuration comes first.
     """
     requirement: str = ""
     """What to install with pip when a module is missing, such as `coterie[redis]`."""

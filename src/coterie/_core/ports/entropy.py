@@ -1,4 +1,4 @@
-"""The `Entropy` port: Coterie takes all random numbers and identifiers from here."""
+"""The `Entropy` port, from which Coterie gets all random numbers and identifiers."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ __all__ = ["Entropy"]
 
 
 class Entropy(Protocol):
+    """A source of random numbers, unique identifiers and secrets."""
+
     def random(self) -> float:
-        """Return a float in [0, 1), for jitter and choice. Not for secrets."""
+        """Return a float in [0, 1), for jitter and random choices. Not for secrets."""
         ...
 
     def randbelow(self, bound: int) -> int:
@@ -17,10 +19,10 @@ class Entropy(Protocol):
         ...
 
     def identifier(self) -> str:
-        """Return 26 characters that no other call returns.
+        """Return a unique identifier of 26 characters.
 
-        They have the form of a ULID: 48 bits for the time in milliseconds and 80 random bits, in base 32.
-        That they sort by time is a convenience for people: do not rely on it.
+        The identifier has the form of a ULID: a 48-bit time in milliseconds and 80 random bits, in base 32.
+        Identifiers sort by time, but only as a convenience for humans: do not rely on it.
         """
         ...
 

@@ -1,12 +1,12 @@
-"""The `ExternalTopic` port: one topic that belongs to programs that know nothing of Coterie.
+"""The `ExternalTopic` port: a topic that belongs to applications that do not use Coterie.
 
-It is read by offset, like a topic of the `Log`. But its owner decides how many partitions it has, which key
-goes to which, and how long records are kept.
+An external topic is read by offset, like a topic of the `Log`. However, its owner decides how many partitions
+it has, how keys map to partitions, and how long records are retained.
 
-Other programs write things that a `Record` has no place for. Engines map them like this:
+Other applications can write data that a `Record` cannot represent. Engines convert such data as follows:
 
-* Keys and headers that are not text go through `as_text` and `as_bytes`.
-* A record without a value has an empty one, and the header `TOMBSTONE`.
+* Binary keys and headers go through `as_text` and `as_bytes`.
+* A record without a value gets an empty value and the header `TOMBSTONE`.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ __all__ = [
 ]
 
 ESCAPE = "\N{REPLACEMENT CHARACTER}"
-"""The first character of text that stands for something else."""
+"""The first character of a string that encodes binary data. See `as_text`."""
 TOMBSTONE = ("coterie-tombstone", "true")
-"""The header of a record without a value, which says that its key was deleted."""
+"""The header that marks a record without a value, which means that the record's key was deleted."""
 _BINARY = re.compile(f"{ESCAPE}(?:[0-9a-f]{{2}})+")
 
 Rebalance = Callable[[frozenset[int]], Coroutine[None, None, None]]
-"""Takes all partitions that a member now has, and returns when it has stopped working on any others."""
+"""A callback that receives a member's new set of partitions, and returns once work on all others stops."""
 
 
 def as_text(data: bytes) -> str:
-    """Return `data` decoded as UTF-8 if it is text. Otherwise return `ESCAPE` and its hexadecimal digits."""
+    """Return `data` decoded as UTF-8 if it is text. Otherwise return `ESCAPE` followed by `data` in hex."""
     text = data.decode(errors="replace")  # Puts `ESCAPE` in place of invalid bytes.
     return ESCAPE + data.hex() if ESCAPE in text or "\0" in text else text
 
 
 def as_bytes(text: str) -> bytes:
-    """Return the bytes from which `as_text` made `text`."""
+    """Return the original bytes of a string that `as_text` produced."""
     return bytes.fromhex(text[1:]) if ESCAPE in text and _BINARY.fullmatch(text) else text.encode()
 
 
 class ExternalTopic(Protocol):
-    """A topic of other programs. Its methods have the contracts and errors of their namesakes in `Log`."""
+    """A topic of other applications. Its methods have the same contracts and errors as those of `Log`."""
 
     @property
     def guarantees(self) -> LogGuarantees: ...
@@ -60,7 +60,7 @@ class ExternalTopic(Protocol):
         ...
 
     def partition_of(self, key: str, partitions: int) -> int:
-        """Return the partition to which the broker's usual clients send `key`."""
+        """Return the partition to which the broker's standard clients send `key`."""
         ...
 
     async def append(self, partition: int, records: Sequence[Record]) -> int: ...
@@ -75,10 +75,10 @@ class ExternalTopic(Protocol):
 
 
 class GroupMember(Protocol):
-    """A member of one of the broker's own consumer groups. It gets partitions, and reads nothing itself."""
+    """A member of a broker's native consumer group. It is assigned partitions, but does not read records."""
 
     async def run(self, rebalance: Rebalance) -> None:
-        """Join the group, and stay in it until cancelled. It may be called again after an error."""
+        """Join the group and stay in it until cancelled. May be called again after an error."""
         ...
 
     async def committed(self, partition: int) -> int | None:
@@ -86,7 +86,7 @@ class GroupMember(Protocol):
         ...
 
     async def commit(self, partition: int, offset: int) -> None:
-        """Tell the group that all records below `offset` are handled. Raises `Unavailable` if it refuses."""
+        """Mark all records below `offset` as handled. Raises `Unavailable` if the group refuses."""
         ...
 
 

@@ -1,7 +1,8 @@
-"""Sockets, locks and signal handlers that a forked child must not keep.
+"""Keeps forked children from holding on to the parent's sockets, locks and signal handlers.
 
-A child that a process pool forks has a copy of every open descriptor. While the child lives, its parent's
-ports stay bound and its connections open, even if the parent has died. So the child closes its copies.
+A child that a process pool forks inherits a copy of every open file descriptor. As long as the child lives,
+the parent's ports stay bound and its connections stay open, even after the parent has died. So the child
+closes its copies.
 """
 
 from __future__ import annotations
@@ -21,25 +22,28 @@ __all__ = [
     "return_to_children",
 ]
 
-_kept: set[int] = set()
-"""Global because a fork copies the whole process."""
+_parent_only: set[int] = set()
+"""The descriptors that children must close. This is global because a fork copies the whole process."""
 _transports: list[asyncio.BaseTransport] = []
 _signals: set[int] = set()
 _forking = threading.local()
 
 
 def keep_from_children(descriptor: int) -> None:
-    """Have every child that is forked from now on close its copy of `descriptor`."""
-    _kept.add(descriptor)
+    """Make every child that is forked from now on close its copy of `descriptor`."""
+    _parent_only.add(descriptor)
 
 
 def return_to_children(descriptor: int) -> None:
-    """Undo `keep_from_children`: call it before `descriptor` is closed, since its number is used again."""
-    _kept.discard(descriptor)
+    """Undo `keep_from_children`. Call this before closing `descriptor`, because its number will be reused."""
+    _parent_only.discard(descriptor)
 
 
 def own_descriptor(transport: asyncio.BaseTransport) -> int:
-    """Keep the socket of `transport` from children, and return its descriptor for `return_to_children`."""
+    """Apply `keep_from_children` to the socket of `transport`, and return the socket's descriptor.
+
+    Pass the descriptor to `return_to_children` before closing the transport.
+    """
     socket = transport.get_extra_info("socket")
     descriptor = -1 if socket is None else socket.fileno()
     keep_from_children(descriptor)
@@ -47,18 +51,20 @@ def own_descriptor(transport: asyncio.BaseTransport) -> int:
 
 
 def keep_transport_from_children(transport: asyncio.BaseTransport) -> None:
-    """Keep the socket of `transport` from children until it is closed, by whomever.
+    """Make forked children close the socket of `transport`, for as long as the transport is open.
 
-    This is for the few connections of client libraries, which do not say when they close one.
+    This is for the few connections that client libraries own, because a library does not report when it
+    closes a connection.
     """
     _transports[:] = [each for each in _transports if not each.is_closing()]
     _transports.append(transport)
 
 
 def keep_signals_from_children(numbers: Iterable[int]) -> None:
-    """Have every child that is forked from now on treat these signals as a new Python process does.
+    """Make every child that is forked from now on reset these signals to Python's default handlers.
 
-    Otherwise a child would ignore them, and report them to its parent's event loop through the wakeup socket.
+    Otherwise the child would ignore the signals, and report them to the parent's event loop through the
+    wakeup socket.
     """
     _signals.update(numbers)
 
@@ -88,12 +94,13 @@ def _close_in_child() -> None:
             own_descriptor(transport)
     _transports.clear()
     nothing = os.open(os.devnull, os.O_RDWR)
-    for descriptor in _kept:
+    for descriptor in _parent_only:
         with suppress(OSError):
-            # Replaced, not closed: the child has copies of the objects that will close this number, too.
+            # Redirect the descriptor instead of closing it: the child inherits objects that will close this
+            # descriptor number too.
             os.dup2(nothing, descriptor, inheritable=False)
     os.close(nothing)
-    _kept.clear()
+    _parent_only.clear()
 
 
 os.register_at_fork(after_in_child=_close_in_child)

@@ -1,6 +1,6 @@
-"""The levels in which an engine says what it guarantees and a declaration says what it needs.
+"""The levels that describe what an engine guarantees and what a declaration requires.
 
-The levels of consistency follow Viotti and Vukolić, "Consistency in Non-Transactional Distributed Storage
+The consistency levels follow Viotti and Vukolić, "Consistency in Non-Transactional Distributed Storage
 Systems" (2016).
 """
 
@@ -17,36 +17,36 @@ class _Ordered(enum.IntEnum):
 
 
 class Consistency(_Ordered):
-    """What a read may return, weakest first."""
+    """The consistency levels of reads, weakest first."""
 
     EVENTUAL = 1
     """A read may be stale. When there are no new writes, all replicas converge."""
 
     SEQUENTIAL = 2
-    """All clients see writes in the same order, which keeps the order of each client. A read may be stale."""
+    """All clients see writes in one order, which preserves each client's own order. A read may be stale."""
 
     LINEARIZABLE = 3
-    """A read returns the newest acknowledged write: as if there were one copy."""
+    """A read returns the latest acknowledged write, as if there were only one copy of the data."""
 
 
 class Durability(_Ordered):
-    """What an acknowledged write survives, weakest first."""
+    """The failures that an acknowledged write survives, weakest level first."""
 
     NONE = 0
-    """Nothing: it is in the memory of one process."""
+    """The write survives no failure: it exists only in the memory of one process."""
 
     PROCESS_CRASH = 1
-    """`kill -9` of any process, but not a loss of power."""
+    """The write survives `kill -9` of any process, but not a power loss."""
 
     POWER_LOSS = 2
-    """A loss of power of the machine: the write was synced to the disk before it was acknowledged."""
+    """The write survives a power loss: it was synced to disk before it was acknowledged."""
 
     MACHINE_LOSS = 3
-    """The loss of any minority of the machines: a majority synced the write before it was acknowledged."""
+    """The write survives the loss of any minority of the machines: a majority synced it before the ack."""
 
 
 class SharingScope(_Ordered):
-    """How far apart the clients of one engine may be."""
+    """How widely an engine can be shared: within a process, on one machine, or across a network."""
 
     PROCESS = 1
     MACHINE = 2

@@ -1,13 +1,13 @@
 """The `Log` port: durable, partitioned, append-only sequences of records.
 
-Consumer groups, committed offsets and retries are not part of it. They are built on the Store,
-so that they work the same on every engine, and an offset can be committed together with other writes.
+Consumer groups, committed offsets and retries are not part of this port. They are built on the Store, so that
+they work the same on every engine, and so that an offset can be committed together with other writes.
 
-A conformance suite (see docs/new-engine.md) checks the contract:
+A conformance suite checks the contract:
 
 * `append` returns after the records are as durable as `guarantees.durability` says. It appends all records
-  or none, in order and next to each other.
-* The offsets of a partition only rise and are never reused. There may be gaps.
+  or none, in order and contiguously.
+* The offsets of a partition only increase and are never reused. There may be gaps.
 * `read` returns records in the order of their offsets, and skips no record that was not trimmed.
 * A record never changes, and stays readable until it is trimmed.
 * After `trim` has returned, no client can read the trimmed records.
@@ -49,7 +49,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
 
 
 class Stored(msgspec.Struct, frozen=True, gc=False):
-    """A record in a partition. `time` is when it was appended, in seconds since 1970, for people."""
+    """A record in a partition. `time` is when it was appended, in seconds since 1970, for display only."""
 
     offset: int
     record: Record
@@ -71,7 +71,7 @@ class Bounds(msgspec.Struct, frozen=True, gc=False):
 
 
 class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
-    """What a log guarantees. When a node starts, it compares this with what the app declares."""
+    """The guarantees and limits of a Log. A starting node checks them against the app's declarations."""
 
     engine: str
     durability: Durability
@@ -84,10 +84,10 @@ class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Log(Protocol):
-    """Durable partitioned append; see the module for the contract.
+    """Durable, partitioned, append-only storage. The module docstring states the contract.
 
-    Every method may raise `Unavailable`, `NotFound` for a topic or partition that does not exist,
-    and `InvalidArgument` or `TooLarge`.
+    Every method may raise `Unavailable`, `NotFound` for a topic or partition that does not exist, and
+    `InvalidArgument` or `TooLarge`.
     """
 
     @property
@@ -96,7 +96,7 @@ class Log(Protocol):
     async def create(self, topic: str, partitions: int) -> None:
         """Create `topic` with `partitions` partitions (at least 1), unless it exists.
 
-        Raises `Conflict` if it has another number of partitions.
+        Raises `Conflict` if the topic exists with a different number of partitions.
         """
         ...
 
@@ -109,9 +109,9 @@ class Log(Protocol):
         ...
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
-        """Return up to `limit` records (1 to 10,000) from `offset` on. Does not wait for new ones.
+        """Return up to `limit` records (1 to 10,000), starting at `offset`. Does not wait for new records.
 
-        If the record at `offset` was trimmed, the first is the oldest that there is.
+        If the record at `offset` was trimmed, reading starts at the oldest remaining record.
         """
         ...
 
@@ -132,7 +132,7 @@ class Log(Protocol):
         ...
 
     async def close(self) -> None:
-        """Release all resources. Calls under way raise `Unavailable`. Idempotent."""
+        """Release all resources. Calls in flight raise `Unavailable`. Idempotent."""
         ...
 
 
@@ -148,7 +148,8 @@ def validate_records(records: Sequence[Record], guarantees: LogGuarantees) -> No
         if type(record.key) is not str:
             raise InvalidArgument(f"a record's key must be a str, not {record.key!r}")
         size = len(record.value)
-        if record.key.isascii() and "\0" not in record.key:  # Almost every key, and it needs no call.
+        # Fast path: almost every key is valid ASCII, so avoid the function call.
+        if record.key.isascii() and "\0" not in record.key:
             size += len(record.key)
         else:
             validate_key(record.key, guarantees.max_record_bytes)
@@ -160,7 +161,7 @@ def validate_records(records: Sequence[Record], guarantees: LogGuarantees) -> No
 
 
 def validate_topic(topic: str, partitions: int, guarantees: LogGuarantees) -> None:
-    """Raise `InvalidArgument` or `TooLarge` unless there can be such a topic."""
+    """Raise `InvalidArgument` or `TooLarge` unless the topic name and partition count are valid."""
     validate_key(topic, 255)
     if type(partitions) is not int or not 1 <= partitions <= guarantees.max_partitions:
         raise InvalidArgument(
@@ -176,7 +177,7 @@ def validate_limit(limit: int) -> None:
 
 
 def validate_partition(topic: str, partition: int) -> None:
-    """Raise `InvalidArgument` if no topic can have this name, `NotFound` if no partition has this number."""
+    """Raise `InvalidArgument` for an invalid topic name, or `NotFound` for an impossible partition number."""
     try:
         topic.encode()
     except (AttributeError, UnicodeEncodeError):
@@ -186,14 +187,14 @@ def validate_partition(topic: str, partition: int) -> None:
 
 
 def no_partition(topic: str, partition: int, partitions: int) -> NotFound:
-    """Return the error for a partition that is not there; `partitions` is 0 if there is no such topic."""
+    """Return the error for a missing partition. `partitions` is 0 if the topic itself does not exist."""
     if not partitions:
         return NotFound(f"there is no topic {topic!r}", hint="create it first")
     return NotFound(f"the topic {topic!r} has partitions 0 to {partitions - 1}, not {partition}")
 
 
 def clamp_offset(offset: int) -> int:
-    """Return the nearest offset that every engine can store. No partition has that many records."""
+    """Clamp `offset` to the range that every engine can store. No partition reaches the upper limit."""
     if type(offset) is not int:
         raise InvalidArgument(f"an offset must be an int, not {offset!r}")
     return max(0, min(offset, 2**52))

@@ -1,8 +1,8 @@
-"""The `Participant` port: another database, which commits together with the Store in two phases.
+"""The `Participant` port: another database that commits together with the Store, by two-phase commit.
 
-The terms are those of X/Open XA. A *branch* is the part of a transaction in one database. Once it is
-prepared, the database can commit it whatever happens, and keeps its locks until it is told how to end it.
-A branch in the Store's own database need not prepare: see `HostingStore`.
+The terms are those of X/Open XA. A *branch* is the part of a transaction that runs in one database. Once a
+branch is prepared, the database can commit it whatever happens, and holds its locks until told to commit or
+roll back. A branch in the Store's own database does not need to be prepared: see `HostingStore`.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ __all__ = [
 
 
 class SqlConnection(Protocol):
-    """A connection to an SQL database, within a transaction: that of the database's own client library."""
+    """A connection to an SQL database, inside a transaction. It comes from the database's client library."""
 
     async def execute(self, query: str, *args: Any) -> str:
-        """Run a statement, and return the server's account of it, such as `UPDATE 1`."""
+        """Run a statement and return the server's status string, such as `UPDATE 1`."""
         ...
 
     async def executemany(self, command: str, args: Any) -> None:
@@ -48,7 +48,7 @@ class SqlConnection(Protocol):
         ...
 
     def transaction(self) -> AbstractAsyncContextManager[Any]:
-        """Begin a savepoint: if an error leaves the `async with`, only what was done within is undone."""
+        """Create a savepoint. If the `async with` block raises, only the block's changes are rolled back."""
         ...
 
 
@@ -59,33 +59,36 @@ class Branch(Protocol):
     def connection(self) -> SqlConnection: ...
 
     async def number(self) -> str:
-        """Finish the program's part, and return the database's permanent id of the transaction.
+        """Finish the application's part of the transaction, and return the database's permanent id for it.
 
-        That is empty if it has written nothing.
+        The id is empty if the transaction has written nothing.
         """
         ...
 
     async def prepare(self, name: str) -> None:
-        """Make the transaction durable, to be ended by `Participant.end` under this name."""
+        """Prepare the transaction durably under `name`, for `Participant.end` to commit or roll back."""
         ...
 
     async def close(self) -> None:
-        """Roll back what is not prepared, and give the connection back. Idempotent; raises nothing."""
+        """Roll back the transaction unless it is prepared, and release the connection.
+
+        Idempotent, and never raises.
+        """
         ...
 
     def meaning(self, error: Exception) -> Exception:
-        """Return what to raise for an error that has ended the transaction.
+        """Translate an error that aborted the transaction into the error to raise.
 
-        It is `Conflict` if the transaction may succeed when it runs again, `Unavailable` if the connection
-        was lost, and else mostly `error` itself.
+        The result is `Conflict` if a retry of the transaction may succeed, `Unavailable` if the connection
+        was lost, and otherwise usually `error` itself.
         """
         ...
 
 
 class HostedCommit(Commit, frozen=True, kw_only=True):
-    """A commit that the Store makes within the transaction of `branch`: both commit, or neither.
+    """A commit that the Store makes inside the transaction of `branch`, so that both commit or neither.
 
-    After a `Conflict` the branch is as before. Only a Store that `hosts` the branch may be given this.
+    A `Conflict` leaves the branch unchanged. Pass this commit only to a Store that `hosts` the branch.
     """
 
     branch: Branch
@@ -93,10 +96,10 @@ class HostedCommit(Commit, frozen=True, kw_only=True):
 
 @runtime_checkable
 class HostingStore(Protocol):
-    """A Store whose database may also hold the tables of the program."""
+    """A Store whose database may also hold the application's SQL tables."""
 
     async def hosts(self, branch: Branch) -> bool:
-        """Return whether it can make a `HostedCommit` with a branch that has its `number`."""
+        """Return whether this Store can make a `HostedCommit` with `branch`. Call `branch.number` first."""
         ...
 
 
@@ -113,15 +116,16 @@ class Participant(Protocol):
         ...
 
     async def end(self, name: str, number: str, *, commit: bool) -> bool | None:
-        """Commit or roll back what was prepared under `name`, and return whether it has committed.
+        """Commit or roll back the transaction prepared under `name`, and return whether it committed.
 
-        If it was ended before, by whomever, nothing happens, and the database's own record of the transaction
-        `number` says how: None if that is too old. Raises `Unavailable` while it has not ended.
+        If any client has already finished the transaction, nothing is changed, and the result comes from the
+        database's own record of the transaction id `number`. The result is None if the transaction is too old
+        for that. Raises `Unavailable` while the transaction has not finished.
         """
         ...
 
     async def prepared(self, prefix: str) -> list[str]:
-        """Return the names that begin with `prefix` of transactions which are prepared and have not ended."""
+        """Return the names of the prepared, unfinished transactions that start with `prefix`."""
         ...
 
     async def close(self) -> None:
@@ -130,8 +134,8 @@ class Participant(Protocol):
 
 
 class OpenParticipant(Protocol):
-    """The function that makes a `Participant`, which connects when it is first used."""
+    """The function that creates a `Participant`. The participant connects on first use."""
 
     def __call__(self, url: str, *, entropy: Entropy) -> Participant:
-        """Raises `InvalidConfiguration` when the URL cannot be right."""
+        """Return the participant at `url`. Raises `InvalidConfiguration` if the URL is invalid."""
         ...

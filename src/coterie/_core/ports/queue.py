@@ -1,11 +1,11 @@
-"""The `ExternalQueue` port: a queue of another program, whose broker hands each message to one consumer.
+"""The `ExternalQueue` port: another application's queue, which delivers each message to one consumer.
 
 Unlike a `Log`, a queue has no offsets and cannot be read again. The contract:
 
-* `send` returns after the broker has confirmed all messages. It keeps their order.
-* The broker keeps a message until a consumer acknowledges it. If that consumer disappears first, the broker
+* `send` returns after the broker has confirmed all messages, and preserves their order.
+* The broker retains a message until a consumer acknowledges it. If that consumer disappears first, the broker
   delivers the message again, to any consumer and in any order.
-* An acknowledgement can be lost. Then the message is delivered again, too.
+* An acknowledgement can be lost. In that case the message is also delivered again.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ class QueueMessage(msgspec.Struct, frozen=True, gc=False):
 
 @runtime_checkable
 class ExternalQueue(Protocol):
-    """One existing queue; see the module for the contract. Only one task at a time receives from it.
+    """An existing queue on a broker. The module docstring states the contract.
 
-    It connects when it is first used, and again after an outage. Methods may raise `Unavailable`,
-    `PermissionDenied`, and `InvalidConfiguration` if the queue does not exist.
+    Only one task at a time may receive from the queue. The queue connects on first use, and reconnects after
+    an outage. Methods may raise `Unavailable`, `PermissionDenied`, and `InvalidConfiguration` if the queue
+    does not exist.
     """
 
     async def check(self) -> None:
@@ -53,12 +54,12 @@ class ExternalQueue(Protocol):
     async def acknowledge(self, *, leave: Collection[QueueMessage] = ()) -> None:
         """Tell the broker to delete all messages that `receive` and `pause` have returned.
 
-        Those in `leave` stay unacknowledged, also in later calls.
+        The messages in `leave` stay unacknowledged, even in later calls.
         """
         ...
 
     async def pause(self) -> Sequence[QueueMessage]:
-        """Stop deliveries until the next `receive`, and return the messages that were already on the way."""
+        """Stop deliveries until the next `receive`, and return the messages that were already in flight."""
         ...
 
     async def release(self) -> None:

@@ -1,4 +1,4 @@
-"""What a setting or an option may be: said once, in its type, and checked in one way.
+"""Validation of settings and options, whose allowed values are declared once, in their annotations.
 
     class Retry(msgspec.Struct, frozen=True):
         attempts: Annotated[int, Range(1, 100)] = 3
@@ -8,8 +8,8 @@
         def __post_init__(self) -> None:
             check_fields(self)
 
-A `Literal` lists what is allowed, too. An argument of a function is checked by `Range.number` or
-`Range.whole`. We do not use `msgspec.Meta`: it checks only what is decoded, and its errors have no units.
+A `Literal` also declares the allowed values. Function arguments are checked with `Range.number` or
+`Range.whole`. We do not use `msgspec.Meta`, because it checks only decoded data and its errors have no units.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ _SWITCHES = {"on": True, "off": False, "yes": True, "no": False}
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """The numbers from `least` to `most`, or those strictly `above` and `below` a bound.
+    """A range of numbers, with inclusive bounds `least` and `most`, or exclusive `above` and `below`.
 
-    In a field, a bound may be the name of another field whose own bounds are numbers. Bools and NaN are
-    refused, and so is infinity unless `most` is infinite.
+    In the annotation of a field, a bound may be the name of another field whose own bounds are numbers. Bools
+    and NaN are rejected, and so is infinity unless `most` is infinite.
     """
 
     least: float | str | None = None
@@ -60,21 +60,24 @@ class Range:
     below: float | str | None = None
     or_zero: bool = False
     unit: str = ""
-    """Needed only if the name does not end in its unit, as `timeout_s` does."""
+    """The unit for error messages. Not needed if the name ends in its unit, as `timeout_s` does."""
     error: type[CoterieError] = InvalidConfiguration
 
     def number(self, name: str, value: object, owner: object = None) -> float:
-        """Return `value` if it is in the range. The error calls it `name`: `per_s of the queue 'mail'`."""
+        """Return `value` if it is a number in the range. Otherwise raise `self.error`.
+
+        `name` describes the value in the error message, for example `per_s of the queue 'mail'`.
+        """
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise self._wrong_kind("a number", name, value, owner)
         if isinstance(value, float) and not math.isfinite(value) and value != self.most:
             raise self._wrong_kind("a finite number", name, value, owner)
-        if not (self._holds(value, owner) or (self.or_zero and value == 0)):
+        if not (self._contains(value, owner) or (self.or_zero and value == 0)):
             raise self.error(f"{name} must be {self.describe(name, owner)}, not {value!r}")
         return value
 
     def whole(self, name: str, value: object, owner: object = None) -> int:
-        """Do as `number`, for an integer."""
+        """Like `number`, but `value` must be an integer."""
         if isinstance(value, bool) or not isinstance(value, int):
             raise self._wrong_kind("a whole number", name, value, owner)
         self.number(name, value, owner)
@@ -89,7 +92,7 @@ class Range:
             bounds = {"at least": self.least, "above": self.above}
             bounds |= {"and at most": most, "and below": self.below}
         given = [(words, bound) for words, bound in bounds.items() if bound is not None]
-        text = " ".join(f"{words} {_shown(bound, owner)}" for words, bound in given)
+        text = " ".join(f"{words} {_format_bound(bound, owner)}" for words, bound in given)
         unit, last = self.unit or unit_of(name), given[-1][1]
         if unit and not isinstance(last, str):
             text += f" {unit.removesuffix('s') if last == 1 else unit}"
@@ -99,10 +102,10 @@ class Range:
 
     @property
     def is_relative(self) -> bool:
-        """Whether a bound is another field."""
+        """Whether any bound refers to another field."""
         return any(isinstance(bound, str) for bound in (self.least, self.most, self.below))
 
-    def _holds(self, value: float, owner: object) -> bool:
+    def _contains(self, value: float, owner: object) -> bool:
         return (
             (self.least is None or value >= _bound(self.least, owner))
             and (self.most is None or value <= _bound(self.most, owner))
@@ -119,14 +122,14 @@ def _bound(bound: float | str, owner: object) -> float:
     return getattr(owner, bound) if isinstance(bound, str) else bound
 
 
-def _shown(bound: float | str, owner: object) -> str:
+def _format_bound(bound: float | str, owner: object) -> str:
     if isinstance(bound, str):
-        return f"`{bound}`" if owner is None else f"{bound} ({_shown(_bound(bound, owner), None)})"
+        return f"`{bound}`" if owner is None else f"{bound} ({_format_bound(_bound(bound, owner), None)})"
     return f"{bound:,.12g}" if bound >= 10_000 else f"{bound:g}"
 
 
 def unit_of(name: str) -> str:
-    """Return the unit that the first word of `name` ends in; empty if there is none."""
+    """Return the unit implied by the suffix of the first word in `name`, or "" if there is none."""
     name = name.partition(" ")[0]
     if name.endswith("per_s"):
         return "per second"
@@ -135,7 +138,10 @@ def unit_of(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The texts that match `pattern`, which `words` describe. Not for secrets: the error shows the text."""
+    """A rule that a string must match `pattern`. `words` describes the pattern in error messages.
+
+    Do not use this rule for secrets, because the error message shows the string.
+    """
 
     pattern: str
     words: str
@@ -149,17 +155,17 @@ Timeout = Annotated[float, Range(above=0, most=3600)]
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """What the annotation of a field says about its values."""
+    """The type and validation rule of a field, as read from its annotation."""
 
     kind: object
     """The type, without None and without the rule."""
     rule: Range | Form | tuple[object, ...] | None
-    """A tuple has the values of a `Literal`."""
+    """The validation rule, if any. A tuple holds the values of a `Literal`."""
     optional: bool
 
     @classmethod
     def of(cls, annotation: object) -> Field:
-        """Return what an annotation such as `Annotated[int, Range(1)] | None` says."""
+        """Parse an annotation such as `Annotated[int, Range(1)] | None`."""
         kinds = get_args(annotation) if get_origin(annotation) in {Union, UnionType} else (annotation,)
         kind, *others = (each for each in kinds if each is not NoneType)
         optional = NoneType in kinds
@@ -173,7 +179,7 @@ class Field:
         return cls(kind, None, optional)
 
     def check(self, name: str, value: object, owner: object = None) -> None:
-        """Raise `InvalidConfiguration` unless the rule allows `value`. `owner` has the other fields."""
+        """Raise `InvalidConfiguration` unless the rule allows `value`. `owner` holds the other fields."""
         rule = self.rule
         if rule is None or (value is None and self.optional):
             return
@@ -185,7 +191,7 @@ class Field:
             raise InvalidConfiguration(f"{name} must be {rule.words}, not {value!r:.80}")
 
     def parse(self, name: str, text: str) -> object:
-        """Return the value that `text` stands for. If it is not a number, `check` will say so."""
+        """Convert `text` to the field's type. An invalid number is returned as is, for `check` to report."""
         if self.kind is bool:
             check_choice(name, text, tuple(_SWITCHES))
             return _SWITCHES[text]
@@ -195,9 +201,9 @@ class Field:
             return text
 
     def describe(self, name: str) -> str:
-        """Return what is allowed in words; empty if there is no rule."""
+        """Return a description of the allowed values, or "" if there is no rule."""
         if isinstance(self.rule, tuple):
-            return _either(self.rule)
+            return _join_with_or(self.rule)
         if isinstance(self.rule, Range):
             return self.rule.describe(name)
         return self.rule.words if self.rule else ""
@@ -210,15 +216,18 @@ def field_rules(cls: type) -> Mapping[str, Field]:
 
 
 def check_fields(config: object, of: str = "") -> None:
-    """Raise `InvalidConfiguration` for a field that breaks its rule. `of` says whose it is: `a queue`."""
+    """Raise `InvalidConfiguration` if a field of `config` violates its rule.
+
+    `of` names the owner of the fields in the error message, for example `a queue`.
+    """
     cls: type = type(config)
-    for name, field in _ruled_fields(cls):
+    for name, field in _fields_with_rules(cls):
         field.check(f"{name} of {of}" if of else name, getattr(config, name), config)
 
 
 @cache
-def _ruled_fields(cls: type) -> list[tuple[str, Field]]:
-    """Return the fields that have a rule. Those that are bounded by others come after them."""
+def _fields_with_rules(cls: type) -> list[tuple[str, Field]]:
+    """Return the fields that have a rule. Fields whose bounds refer to other fields come last."""
     ruled = [(name, field) for name, field in field_rules(cls).items() if field.rule is not None]
     return sorted(ruled, key=lambda each: isinstance(each[1].rule, Range) and each[1].rule.is_relative)
 
@@ -228,19 +237,19 @@ def check_choice(name: str, value: object, allowed: tuple[object, ...]) -> None:
     if isinstance(value, bool) or value not in allowed:
         near = most_similar(str(value), map(str, allowed))
         raise InvalidConfiguration(
-            f"{name} must be {_either(allowed)}, not {value!r:.60}",
+            f"{name} must be {_join_with_or(allowed)}, not {value!r:.60}",
             hint=f"did you mean {near!r}?" if near else None,
         )
 
 
 def check_known(name: str, known: Collection[str], problem: str) -> None:
-    """Raise `InvalidConfiguration` for `problem` unless `name` is `known`, with the name that was meant."""
+    """Raise `InvalidConfiguration(problem)` unless `name` is in `known`. The hint suggests a valid name."""
     if name not in known:
         near = most_similar(name, known)
         hint = f"did you mean {near!r}?" if near else f"there are: {', '.join(known)}"
         raise InvalidConfiguration(problem, hint=hint)
 
 
-def _either(values: tuple[object, ...]) -> str:
+def _join_with_or(values: tuple[object, ...]) -> str:
     *first, last = map(str, values)
     return f"{', '.join(first)} or {last}"

@@ -1,4 +1,4 @@
-"""`Repeats`: decides which log lines are written and which are only counted. No I/O."""
+"""Rate-limits repeated log lines. No I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ __all__ = ["Repeats"]
 class Repeats:
     """Admits each key once a minute, and at most `limit` keys a minute.
 
-    It guards the lines that strangers can cause at will, which must not flood a program's own handlers.
+    Use this for log lines that untrusted clients can trigger at will, so that they cannot flood the
+    application's log handlers.
     """
 
     def __init__(self, limit: int = 100) -> None:
@@ -19,7 +20,7 @@ class Repeats:
         self._until = float("-inf")
 
     def admit(self, key: Hashable, now: float) -> bool:
-        """Return whether to log the line that `key` stands for. `now` is in seconds."""
+        """Return whether to log the line identified by `key`. `now` is in seconds."""
         if now >= self._until:
             self._seen, self._until = set(), now + 60
         if key in self._seen or len(self._seen) >= self._limit:

@@ -1,7 +1,8 @@
-"""`Rows`: a sharded, replicated table without transactions, for maps that are too large to copy.
+"""The `Rows` port: a sharded, replicated table without transactions, for maps too large to copy.
 
-A key has one row for each path and writer. Of two such rows, the one with the higher number wins. A removal
-also has a number, and wins a tie. So a write may arrive twice, late or out of order.
+A key has one row for each pair of path and writer. When two rows have the same path and writer, the row with
+the higher number wins. A removal also has a number, and wins a tie. So writes may safely arrive twice, late
+or out of order.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ Row: TypeAlias = tuple[bytes, int, int, bytes]
 
 
 class Rows(Protocol):
-    """Without `quorum`, one replica answers. A read at a quorum sees every write at a quorum.
+    """A replicated table of rows, grouped by key. The module docstring describes how writes merge.
 
-    Methods raise `Unavailable`, and `InvalidConfiguration` if the server refuses the login.
+    Without `quorum`, a single replica responds. A quorum read sees every quorum write. Methods raise
+    `Unavailable`, or `InvalidConfiguration` if the server rejects the login.
     """
 
     @property
     def place(self) -> str:
-        """Where the data is, in words. It has no address, since that may change."""
+        """A description of where the data is stored. It omits the server's address, which may change."""
         ...
 
     async def read(self, key: str, *, quorum: bool) -> list[Row]:
@@ -31,7 +33,7 @@ class Rows(Protocol):
         ...
 
     async def write(self, key: str, added: Sequence[Row], removed: Sequence[Row], *, quorum: bool) -> None:
-        """Add and remove rows of a key. Each replica does all of that or nothing."""
+        """Add and remove rows of a key. Each replica applies the write atomically."""
         ...
 
     async def close(self) -> None:
@@ -40,8 +42,8 @@ class Rows(Protocol):
 
 
 class OpenRows(Protocol):
-    """The function that opens such an engine."""
+    """The function that opens an engine's `Rows`."""
 
     def __call__(self, url: str) -> Rows:
-        """Return the rows at `url`. It connects when it is first used. Raises `InvalidConfiguration`."""
+        """Return the `Rows` at `url`, which connect on first use. May raise `InvalidConfiguration`."""
         ...

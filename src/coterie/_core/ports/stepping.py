@@ -1,4 +1,4 @@
-"""Bounds the time of a coroutine, without a timer if it never suspends."""
+"""Applies a deadline to a coroutine, and avoids creating a timer if the coroutine never suspends."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ async def within(
     late: Callable[[], Exception],
     waiting: dict[asyncio.Timeout, None] | None = None,
 ) -> T:
-    """Return the result of `work`; cancel it at `until`, a time of the loop's clock, and raise `late()`.
+    """Return the result of `work`, or cancel it at the deadline `until` and raise `late()`.
 
-    A `TimeoutError` that `work` itself raises is passed on. None is for any time. While `work` is
-    suspended, its timeout is in `waiting`, where others can reschedule it.
+    `until` is a time on the event loop's clock, or None for no deadline. A `TimeoutError` that `work` itself
+    raises propagates unchanged. While `work` is suspended, its timeout is registered in `waiting`, so that
+    other code can reschedule it.
     """
     try:
         awaited = work.send(None)
@@ -45,7 +46,7 @@ async def within(
 
 @coroutine
 def resume(work: Coroutine[Any, Any, T], awaited: Any) -> Generator[Any, Any, T]:
-    """Go on with `work`, which was started by `send` and waits for `awaited`."""
+    """Continue the coroutine `work`, which was started with `send` and has yielded `awaited`."""
     while True:
         sent: Any = None
         thrown: BaseException | None = None

@@ -7,22 +7,22 @@ rest on these versions.
 
 There is no single order of all commits, so that commits that share no key can run in parallel:
 
-* The version of a key only rises, even if the key is deleted and written again.
-* A commit that begins after another one was acknowledged has the greater revision, also on other keys.
+* The version of a key only increases, even if the key is deleted and written again.
+* A commit that begins after another was acknowledged has a greater revision, even if their keys differ.
 * Commits that overlap in time may become visible in any order, whatever their revisions.
 * Commits are strictly serializable: they take effect one after the other, in an order that agrees with
   their checks and with real time.
 
-A conformance suite (see docs/new-engine.md) checks the contract:
+A conformance suite checks the contract:
 
-* A commit is atomic, and is durable as `guarantees.durability` says before it returns.
+* A commit is atomic, and is as durable as `guarantees.durability` says before it returns.
 * `get` after an acknowledged commit, by any client, returns that commit's entry or a later one.
 * A failed `Check`, `KeyRange` or `Fence` has no effect: `Conflict` or `Fenced`, outcome `not_applied`.
 * The `outcome` of any other error says truthfully whether the call may have been applied.
-* Every call but a watch ends, with its result or with `Unavailable` after the engine's timeout.
-* When a lease ends, its entries are deleted as by a commit, or by several if there are more than
-  half of `max_commit_keys`. No lease ends before its time.
-* A watch always shows the newest state of each key in the end, and the changes of a commit together.
+* Every call except a watch finishes, with its result or with `Unavailable` after the engine's timeout.
+* When a lease expires or is revoked, its entries are deleted as if by one commit, or by several commits if
+  the entries number more than half of `max_commit_keys`. No lease expires early.
+* A watch eventually shows the latest state of each key, and shows the changes of a commit together.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ ABSENT = 0
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """The value and version of a key. `lease` is the lease that the entry is deleted with, or 0."""
+    """The value and version of a key. `lease` is the lease that the entry is attached to, or 0."""
 
     key: str
     value: bytes
@@ -73,7 +73,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
 
 def version_of(entry: Entry | None) -> int:
-    """Return the version for a `Check` of what `get` has returned."""
+    """Return the version to use in a `Check` for a result of `get`: `ABSENT` if `entry` is None."""
     return ABSENT if entry is None else entry.version
 
 
@@ -96,8 +96,9 @@ class KeyRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Require that a range of keys has the entries that a `scan` has returned, and no others.
 
     The range is all keys that start with `prefix` and do not come after `last` (empty for no bound). The
-    commit must also have a `Check` for each entry that the scan returned. So only new entries remain to be
-    found: `count` is the number of entries that there were, and `revision` that of the page.
+    commit must also have a `Check` for each entry that the scan returned, so this condition only has to
+    detect new entries. `count` is the number of entries that the scan returned, and `revision` is the
+    revision of its page.
     """
 
     prefix: str
@@ -109,9 +110,9 @@ class KeyRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Require that no commit with the fence `name` has had a greater token.
 
-    The store remembers the greatest token of each fence. So it refuses the holder of a lock that was paused
-    for longer than its lease, once the next holder has committed (Kleppmann, 2016). Fences and keys may have
-    the same names.
+    The store remembers the greatest token of each fence. So once a lock's next holder has committed, the
+    store rejects a previous holder that was paused for longer than its lease (Kleppmann, 2016). A fence may
+    have the same name as a key.
     """
 
     name: str
@@ -121,11 +122,11 @@ class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Commit(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """Checks and writes that succeed or fail together. No key may appear twice among `puts` and `deletes`.
 
-    Deleting an absent key is allowed and changes nothing. A commit that only checks is a linearizable read
-    of versions.
+    Deleting an absent key is allowed and changes nothing. A commit that only checks is a linearizable read of
+    versions.
 
-    A `relaxed` commit may be lost if the machine of the engine loses power; then all later commits are lost,
-    too. An engine may acknowledge it before it is on the disk.
+    An engine may acknowledge a `relaxed` commit before the commit is on disk. Such a commit may be lost if
+    the engine's machine loses power, in which case all later commits are lost too.
     """
 
     puts: tuple[Put, ...] = ()
@@ -147,9 +148,10 @@ class Change(msgspec.Struct, frozen=True, gc=False):
 class ChangeBatch(msgspec.Struct, frozen=True, gc=False):
     """The changes of one or more whole commits. `revision` is at least the greatest version among them.
 
-    A `snapshot` has every entry under the prefix: all other keys are absent. The first batch of a watch is a
-    snapshot. So is the next batch after the reader was too slow, or the engine could not resume the watch.
-    Between snapshots the versions of each key rise. Commits that overlapped in time may come in any order.
+    A `snapshot` batch has every entry under the prefix: all other keys are absent. A watch sends a snapshot
+    as its first batch, after the reader has fallen behind, and after the engine has failed to resume the
+    watch. Between snapshots, the versions of each key increase. Commits that overlapped in time may arrive in
+    any order.
     """
 
     revision: int
@@ -158,40 +160,40 @@ class ChangeBatch(msgspec.Struct, frozen=True, gc=False):
 
 
 class Page(msgspec.Struct, frozen=True, gc=False):
-    """Entries, ordered by the code points of their keys. `more` says whether others follow."""
+    """A page of entries, ordered by the code points of their keys. `more` is true if more entries follow."""
 
     entries: tuple[Entry, ...]
     revision: int
-    """The page shows every commit that was acknowledged before one with this revision began."""
+    """The page reflects every commit that was acknowledged before a commit with this revision began."""
     more: bool
 
 
 class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
-    """What a store guarantees. When a node starts, it compares this with what the app declares."""
+    """The guarantees and limits of a Store. A starting node checks them against the app's declarations."""
 
     engine: str
     consistency: Consistency
     durability: Durability
     scope: SharingScope
     multi_key_commit: bool = True
-    """Commits of several keys are atomic; otherwise a commit with more than one key is refused."""
+    """Whether commits of several keys are atomic. If false, a commit that writes several keys is rejected."""
     max_key_bytes: int = 1024
     max_value_bytes: int = 1024 * 1024
     max_commit_keys: int = 128
-    """How many puts, deletes, checks, ranges and fences one commit may have in all."""
+    """The maximum total number of puts, deletes, checks, ranges and fences in one commit."""
     min_lease_s: float = 1.0
     lease_s: float = 3.0
-    """The default lease of nodes. It is longer than a failover of the engine."""
+    """The default duration of a node's lease. It is longer than a failover of the engine takes."""
     max_keys: int = 0
-    """How many keys the engine carries well; 0 for no such limit. `coterie doctor` warns of more."""
+    """How many keys the engine handles well, or 0 for no limit. `coterie doctor` warns above this number."""
     notes: tuple[str, ...] = ()
-    """What else users should know, one sentence each."""
+    """Further facts that users should know about the engine, one sentence each."""
 
 
 class Watch(Protocol):
-    """An endless iterator over batches. `aclose` ends it, even while `__anext__` waits.
+    """An endless iterator of `ChangeBatch` objects. `aclose` stops it, even while `__anext__` is waiting.
 
-    An engine subclasses it and writes these two methods.
+    An engine subclasses this protocol and implements those two methods.
     """
 
     async def __anext__(self) -> ChangeBatch: ...
@@ -211,10 +213,10 @@ class Watch(Protocol):
 
 
 class Store(Protocol):
-    """Linearizable versioned keys; see the module for the contract.
+    """Linearizable versioned keys. The module docstring states the contract.
 
-    Every method may raise `Unavailable` (whose outcome says whether a write may have been applied)
-    and, for arguments that can never be right, `InvalidArgument` or `TooLarge`.
+    Every method may raise `Unavailable` (whose outcome says whether a write may have been applied) and, for
+    invalid arguments, `InvalidArgument` or `TooLarge`.
     """
 
     @property
@@ -227,7 +229,7 @@ class Store(Protocol):
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
         """Return up to `limit` entries (1 to 10,000) whose keys start with `prefix` and come after `after`.
 
-        A page shows the store at one moment. The next page may show it at a later one.
+        Each page is a snapshot of one moment. The next page may be from a later moment.
         """
         ...
 
@@ -241,15 +243,15 @@ class Store(Protocol):
         ...
 
     async def grant(self, ttl_s: float) -> int:
-        """Create a lease that ends after `ttl_s` seconds unless it is renewed; return its id (> 0)."""
+        """Create a lease that expires after `ttl_s` seconds unless it is renewed. Return its id (> 0)."""
         ...
 
     async def renew(self, lease: int) -> None:
-        """Let the lease last for its full time from now on. Raises `LeaseLost` if it has ended."""
+        """Extend the lease to its full duration from now. Raises `LeaseLost` if it expired or was revoked."""
         ...
 
     async def revoke(self, lease: int) -> None:
-        """End the lease now, and delete its entries. Does nothing if it has ended."""
+        """End the lease now and delete its entries. Does nothing if the lease has already ended."""
         ...
 
     def watch(self, prefix: str) -> Watch:
@@ -257,21 +259,24 @@ class Store(Protocol):
         ...
 
     async def close(self) -> None:
-        """Release all resources. Calls and watches under way raise `Unavailable`. Idempotent."""
+        """Release all resources. Calls and watches in progress raise `Unavailable`. Idempotent."""
         ...
 
 
 @runtime_checkable
 class RemembersFailure(Protocol):
-    """A `Store` that can tell the doctor why commits fail. The work that retries them tells nobody."""
+    """A `Store` that can tell `coterie doctor` why commits fail. Code that retries a commit does not."""
 
     def failure(self, within_s: float) -> str:
-        """Return the error of the last commit that raised `Unavailable`, if that was recent; or else ""."""
+        """Return the error message of the last commit that raised `Unavailable`.
+
+        Returns an empty string if no commit has done so in the last `within_s` seconds.
+        """
         ...
 
 
 def validate_key(key: str, max_bytes: int) -> None:
-    """Raise `InvalidArgument` or `TooLarge` unless `key` is one that every engine can hold."""
+    """Raise `InvalidArgument` or `TooLarge` unless every engine can store `key`."""
     if type(key) is not str or not key:
         raise InvalidArgument(f"a key must be a non-empty str, not {key!r}")
     if key.isascii():
@@ -288,7 +293,7 @@ def validate_key(key: str, max_bytes: int) -> None:
 
 
 def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
-    """Raise `InvalidArgument` or `TooLarge` unless `commit` is one that the engine can hold."""
+    """Raise `InvalidArgument` or `TooLarge` unless `commit` is well formed and within the engine's limits."""
     puts, deletes, checks = commit.puts, commit.deletes, commit.checks
     fences, ranges = commit.fences, commit.ranges
     max_key, max_value = guarantees.max_key_bytes, guarantees.max_value_bytes
@@ -298,7 +303,7 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     keys += [check.key for check in checks] if checks else ()
     keys += [fence.name for fence in fences] if fences else ()
     for key in keys:
-        # Almost every key is right, and is seen to be so without a call.
+        # Fast path: almost every key is valid ASCII, so avoid the function call.
         if type(key) is not str or not (key and key.isascii()) or len(key) > max_key or "\0" in key:
             validate_key(key, max_key)
     for put in puts:
@@ -337,7 +342,7 @@ def validate_scan(prefix: str, after: str, limit: int) -> None:
 
 
 def validate_ttl(ttl_s: float, guarantees: StoreGuarantees) -> None:
-    """Raise `InvalidArgument` unless a lease of `ttl_s` seconds is one that the engine can keep."""
+    """Raise `InvalidArgument` unless the engine supports a lease of `ttl_s` seconds."""
     if not (guarantees.min_lease_s <= ttl_s < math.inf):
         raise InvalidArgument(
             f"a lease of {guarantees.engine} must last at least {guarantees.min_lease_s} s and not forever, "

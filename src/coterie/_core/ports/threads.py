@@ -1,7 +1,7 @@
-"""Threads: a pool for the program's code on each node, and one for Coterie's own work.
+"""Thread pools: one per node for user code, and one per process for Coterie's own work.
 
-The two never share a thread, so a program that blocks cannot keep its node from the engine. The threads are
-daemons: when a node's process ends, the work that it has given up ends with it.
+The pools never share a thread, so user code that blocks cannot cut its node off from the engine. All threads
+are daemon threads, so work that a node has abandoned stops when the process exits.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ _Job: TypeAlias = tuple[Future[Any], Callable[[], object]]
 _log = logging.getLogger("coterie.threads")
 
 SPARE_THREADS = 8
-"""How many threads a node has beyond those for tasks, so that those cannot starve its methods."""
+"""A node's threads in addition to those for tasks, so that tasks cannot starve method calls."""
 _IDLE_S = 60.0
 _OWN_THREADS = 32
 _MAX_WAITING = 100_000
 _OVERDUE_S = 5.0
-"""After this time, a thread that its attempt has to wait for is worth a warning."""
+"""Log a warning when an attempt has waited this long for one of its threads to finish."""
 
 
 class Threads(Executor):
-    """Runs up to `size` functions at a time. Threads start on demand, and end when they are idle."""
+    """A pool that runs up to `size` functions concurrently. Threads start on demand and exit when idle."""
 
     def __init__(self, size: int, name: str) -> None:
         self.size: int = size
@@ -78,13 +78,13 @@ class Threads(Executor):
         return future
 
     def resize(self, by: int) -> None:
-        """Change how many functions run at a time."""
+        """Add `by`, which may be negative, to the number of functions that can run concurrently."""
         with self._lock:
             self.size += by
             self._dispatch()
 
     def close(self) -> None:
-        """Let each thread end as soon as it is idle. This does not wait."""
+        """Make each thread exit as soon as it is idle. Does not wait for the threads."""
         with self._lock:
             self.is_closed = True
             while self._idle:
@@ -105,7 +105,8 @@ class Threads(Executor):
                 if not self._run(jobs.get(timeout=_IDLE_S), jobs):
                     return
             except Empty:
-                with self._lock, suppress(ValueError):  # It may have been given a job just now.
+                # ValueError: the thread was given a job just as it timed out.
+                with self._lock, suppress(ValueError):
                     self._idle.remove(jobs)
                     return
 
@@ -119,7 +120,8 @@ class Threads(Executor):
                 tell = partial(future.set_result, function())
             except BaseException as error:  # noqa: BLE001 - whoever awaits it gets it
                 tell = partial(future.set_exception, error)
-        with self._lock:  # First, so that whoever hears of the result finds the thread free.
+        # Mark the thread as idle before publishing the result, so that the waiter finds a free thread.
+        with self._lock:
             self.busy -= 1
             self._idle.append(jobs)
             self._dispatch()
@@ -130,24 +132,24 @@ class Threads(Executor):
 
 
 class ProgramThreads(Threads):
-    """The threads on which one node runs the program's code."""
+    """The thread pool on which one node runs user code."""
 
     def __init__(self, size: int) -> None:
         super().__init__(size, "coterie-program")
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.pid: int = os.getpid()
         self.serving: set[asyncio.Task[Any] | None] = set()
-        """The tasks that one of the threads is waiting for."""
+        """The asyncio tasks that a thread of this pool is blocked on."""
         self.attempts: set[Future[Any]] = set()
-        """The functions that have not ended, and that belong to work which would be repeated."""
+        """The futures of unfinished functions that belong to an attempt, which another node would repeat."""
         self.on_room: Callable[[], None] = lambda: None
-        """Called when a thread has lent its place to another; see `lending`."""
+        """Called when a blocked thread has lent its slot in the pool to other work. See `lending`."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         return self.noted(super().submit(carrying(partial(fn, *args, **kwargs))))
 
     def noted(self, future: Future[T]) -> Future[T]:
-        """Let the attempt that the running code belongs to, if any, last until `future` is done."""
+        """Register `future` with the current attempt, if any, so that the attempt lasts until it is done."""
         if (started := STARTED.get()) is not None:
             started.add(self, future)
             self.attempts.add(future)
@@ -155,12 +157,16 @@ class ProgramThreads(Threads):
         return future
 
     def owns_this_thread(self) -> bool:
-        """Return whether the running code is on a thread of such a pool."""
+        """Return whether the caller is running on a thread of any `ProgramThreads` pool."""
         return threading.current_thread().name == self._name
 
     @contextmanager
     def lending(self) -> Generator[None, None, None]:
-        """If a thread waits for the running task, let another take its place: the task may need that one."""
+        """Grow the pool by one thread for this block, if a pool thread is blocked on the current task.
+
+        The task may need a thread itself, and could otherwise wait forever for the thread that is waiting for
+        it.
+        """
         if not self.serving or asyncio.current_task() not in self.serving:
             yield
             return
@@ -173,9 +179,9 @@ class ProgramThreads(Threads):
 
 
 def carrying(function: Callable[[], T]) -> Callable[[], T]:
-    """Return `function` as a part of the running execution, if there is one, for another thread to call.
+    """Wrap `function` so that it runs as part of the current execution, if any, on another thread.
 
-    No other variables of the context are passed on: they may hold connections.
+    No other context variables are propagated, because they may hold connections.
     """
     if (call := CURRENT.get(None)) is None or call.execution is None:
         return function
@@ -191,7 +197,10 @@ def carrying(function: Callable[[], T]) -> Callable[[], T]:
 
 
 class Started:
-    """The threads that one attempt has started. Nothing can stop them, so it lasts until they end."""
+    """The functions that one attempt has started on threads.
+
+    A thread cannot be interrupted, so the attempt lasts until these functions have finished.
+    """
 
     __slots__ = ("_futures", "_pool")
 
@@ -200,18 +209,18 @@ class Started:
         self._pool: Threads | None = None
 
     def add(self, pool: Threads, future: Future[Any]) -> None:
-        """Note a function that was given to `pool`."""
+        """Track the future of a function that was submitted to `pool`."""
         self._pool = pool
         self._futures.add(future)
         future.add_done_callback(self._futures.discard)
 
     @property
     def are_running(self) -> bool:
-        """Whether any has not ended, while its node is running."""
+        """Whether any of the functions is unfinished. False once the node has closed its pool."""
         return bool(self._futures) and self._pool is not None and not self._pool.is_closed
 
     async def outlast(self, within_s: float) -> None:
-        """Wait until they have ended, for up to `within_s`. A cancellation takes effect only afterwards."""
+        """Wait up to `within_s` for the functions to finish. Cancellation is deferred until afterwards."""
         time, polls = asyncio.get_running_loop().time, 0
         began, warned, cancelled = time(), False, None
         while self.are_running and time() < began + within_s:
@@ -229,33 +238,33 @@ class Started:
 
 
 STARTED: ContextVar[Started | None] = ContextVar("coterie_threads", default=None)
-"""The threads of the attempt that the running code belongs to."""
+"""The threads started by the current attempt."""
 
 
-_own: dict[int, Threads] = {}
-"""By process, since a fork has none of the threads."""
+_own_pools: dict[int, Threads] = {}
+"""Coterie's own thread pool, keyed by process id because a forked child inherits no threads."""
 
 
 def _own_threads() -> Threads:
-    return _own.get(os.getpid()) or _own.setdefault(os.getpid(), Threads(_OWN_THREADS, "coterie"))
+    return _own_pools.get(os.getpid()) or _own_pools.setdefault(os.getpid(), Threads(_OWN_THREADS, "coterie"))
 
 
 def end_idle_threads() -> None:
-    """End Coterie's own threads if none is at work. Python warns of a fork while threads are left."""
-    if (pool := _own.get(os.getpid())) is not None and not pool.busy:
+    """Stop Coterie's own threads if all are idle. Python warns about a fork while other threads exist."""
+    if (pool := _own_pools.get(os.getpid())) is not None and not pool.busy:
         threads = [each for each in threading.enumerate() if each.name == "coterie"]
-        _own.pop(os.getpid(), pool).close()
+        _own_pools.pop(os.getpid(), pool).close()
         for thread in threads:
             thread.join(0.1)
 
 
 def aside(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-    """Run a blocking part of Coterie's own work on a thread that the program cannot occupy."""
+    """Run a blocking function of Coterie's own on a thread that user code cannot occupy."""
     return asyncio.get_running_loop().run_in_executor(_own_threads(), partial(function, *args, **kwargs))
 
 
-class _Noted(Executor):
-    """An executor of the program, whose functions count as threads of the attempt that submits them."""
+class _TrackedExecutor(Executor):
+    """Wraps an application's executor, so that each function is tracked by the attempt that submits it."""
 
     def __init__(self, executor: Executor, pool: ProgramThreads) -> None:
         self._executor, self._pool = executor, pool
@@ -265,21 +274,21 @@ class _Noted(Executor):
 
 
 def _executor_for(given: Executor | None, function: Callable[..., object]) -> Executor | None:
-    """Send `asyncio.to_thread` to the threads of the running node, and look-ups of names to Coterie's."""
+    """Route `asyncio.to_thread` to the current node's pool, and DNS lookups to Coterie's own pool."""
     if given is None and "getaddrinfo" in getattr(function, "__name__", ""):
         return _own_threads()
     pool = None if (here := CURRENT.get(None)) is None else here.bindings.get(ProgramThreads)
     is_ours = isinstance(given, Threads) or str(getattr(function, "__module__", "")).startswith("coterie.")
     if pool is None or (given is not None and is_ours):
         return given
-    return pool if given is None else _Noted(given, pool)
+    return pool if given is None else _TrackedExecutor(given, pool)
 
 
 _separated: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 def separate_threads() -> None:
-    """Let the running loop keep the program's threads apart from Coterie's, and note those of attempts."""
+    """Patch the running loop to keep user code off Coterie's threads, and to track each attempt's threads."""
     if (loop := asyncio.get_running_loop()) in _separated:
         return
     _separated.add(loop)
@@ -288,4 +297,5 @@ def separate_threads() -> None:
     def run_in_executor(executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         return run(_executor_for(executor, func), func, *args)
 
-    vars(loop)["run_in_executor"] = run_in_executor  # A default executor would not see the program's own.
+    # Setting a default executor is not enough: it would miss calls that pass the application's own executor.
+    vars(loop)["run_in_executor"] = run_in_executor

@@ -1,4 +1,4 @@
-"""The `Credentials` port: the certificate that a wire presents, and the peers that it accepts."""
+"""The `Credentials` port: the certificate that a Wire presents, and the peers that it accepts."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ __all__ = ["Certificate", "Contexts", "Credentials", "strict_tls"]
 
 
 def strict_tls(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Return `context`, which now refuses certificates that break RFC 5280, as is usual from Python 3.13."""
+    """Make `context` reject certificates that violate RFC 5280, as Python 3.13 does by default. Return it."""
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     return context
 
 
 class Certificate(msgspec.Struct, frozen=True, gc=False):
-    """What an X.509 certificate says. Times are seconds since 1970."""
+    """The relevant fields of an X.509 certificate. Times are seconds since 1970."""
 
     identity: str
     """The subject's URI, such as a SPIFFE ID; otherwise its first DNS name, or its common name."""
@@ -30,7 +30,7 @@ class Certificate(msgspec.Struct, frozen=True, gc=False):
 
 
 class Contexts(msgspec.Struct, frozen=True, eq=False):
-    """One certificate and its trusted roots, ready for mutual TLS. Each rotation makes a new object."""
+    """The SSL contexts for mutual TLS with one certificate and its trusted roots. Rotation replaces them."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -42,21 +42,24 @@ class Contexts(msgspec.Struct, frozen=True, eq=False):
 
 
 class Credentials(Protocol):
-    """OpenSSL verifies a peer's chain once, in a full handshake. These checks can run at any time."""
+    """The TLS identity of this end of a connection, and the checks that it applies to peers.
+
+    OpenSSL verifies a peer's chain only once, during a full handshake. The checks here can run at any time.
+    """
 
     identity: str
     """The name in this end's certificate. Rotation does not change it."""
     from_key: bool
     """Whether the certificate is derived from the cluster key."""
     watchers: dict[Callable[[], None], None]
-    """Called after a rotation."""
+    """Callbacks that are called after each certificate rotation."""
 
     def contexts(self) -> Contexts:
         """Return the contexts for a new connection. Raises `InvalidConfiguration` if there are none."""
         ...
 
     def parse(self, der: bytes) -> Certificate:
-        """Return what a verified certificate says. Raises `PermissionDenied` if it cannot be read."""
+        """Parse a verified certificate. Raises `PermissionDenied` if it cannot be read."""
         ...
 
     def check(self, certificate: Certificate, address: str = "") -> None:

@@ -1,4 +1,4 @@
-"""How full queues and pools are. Engines may report that, and do not have to."""
+"""Optional reporting of how full an engine's queues and pools are."""
 
 from __future__ import annotations
 
@@ -11,17 +11,20 @@ __all__ = ["ConnectionUsage", "HasQueues", "Usage", "queues_of"]
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How full one queue or pool is. Of several with the same names, a node reports the fullest."""
+    """How full a queue or pool is.
+
+    If several have the same `queue` and `name`, a node reports the fullest.
+    """
 
     queue: str
-    """What kind it is, such as `engine`. docs/metrics.md lists the kinds."""
+    """The kind of queue or pool, such as `engine`."""
     name: str
     used: float
     limit: float
 
     @property
     def ratio(self) -> float:
-        """0 when it is empty, 1 when it is full."""
+        """The fraction in use: 0 when empty, 1 when full."""
         return self.used / self.limit if self.limit else 0.0
 
 
@@ -30,7 +33,7 @@ class HasQueues(Protocol):
     """An engine, `Store`, `Log`, `Listener` or `Participant` that reports its queues and pools."""
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full each one is now, without I/O."""
+        """Return the current usage of each queue and pool, without I/O."""
         ...
 
 
@@ -43,7 +46,7 @@ class ConnectionUsage(NamedTuple):
 
 
 def queues_of(*parts: object) -> Iterator[Usage]:
-    """Yield the queues of those `parts` that report any."""
+    """Yield the queue usage of each of `parts` that implements `HasQueues`."""
     for part in parts:
         if isinstance(part, HasQueues):
             yield from part.queues()

@@ -1,8 +1,8 @@
 """The `Wire` port: requests, streams and datagrams between nodes.
 
-A body is one msgpack value. To the wire it is only bytes: its sender and receiver know its type.
+A body is one msgpack value. The Wire treats it as opaque bytes: only the sender and receiver know its type.
 
-A conformance suite (see docs/new-engine.md) checks the contract:
+A conformance suite checks the contract:
 
 * A request reaches its handler at most once.
 * Each request ends in exactly one way: a reply, a `Failure` that the handler or the peer sent,
@@ -11,8 +11,8 @@ A conformance suite (see docs/new-engine.md) checks the contract:
 * If the caller of a request is cancelled, or the connection is lost, the handler is cancelled.
 * The deadline is sent as remaining time, and checked again before the handler starts.
 * Items of a stream arrive in order and without gaps. The sender waits for a slow reader: no more than
-  a fixed number of items is under way.
-* A malformed or oversized frame closes its own connection, with a reason, and affects no other.
+  a fixed number of items is in flight.
+* A malformed or oversized frame closes its own connection, with a reason, and affects no other connection.
 """
 
 from __future__ import annotations
@@ -41,11 +41,12 @@ __all__ = [
 
 
 class Failure(Exception):
-    """An error on the wire. `code` is that of a `CoterieError`, or the name of a declared error.
+    """An error as it is sent over the Wire. A handler raises it, and the caller catches it.
 
-    `detail` is a msgpack value that the declared error is rebuilt from. Handlers raise it to send it,
-    callers catch it; the `ErrorRegistry` turns it into the declared type on both sides. `refused` says that
-    the call has reached no method, so that another node may be asked.
+    `code` is the code of a `CoterieError`, or the name of a declared error. `detail` is a msgpack value from
+    which the declared error is rebuilt; the `ErrorRegistry` converts between a `Failure` and the declared
+    type on both sides. `refused` means that the call never reached a method, so the caller may try another
+    node.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class Failure(Exception):
 
 
 def to_failure(error: BaseException) -> Failure:
-    """Return an error as it crosses the wire, if nothing more is known about its type."""
+    """Convert `error` to a `Failure`. This is the default conversion, which knows no declared errors."""
     if isinstance(error, Failure):
         return error
     if isinstance(error, CoterieError):
@@ -79,10 +80,10 @@ def to_failure(error: BaseException) -> Failure:
 
 
 class Request(Protocol):
-    """A request as its handler gets it."""
+    """A request as its handler receives it."""
 
     target: str
-    """What is called, such as the name of a `Question`."""
+    """The name of the operation to call, such as the name of a `NodeRequest`."""
     body: bytes
     deadline: float | None
     """A time on the clock of the event loop, or None for no limit."""
@@ -94,22 +95,22 @@ class Request(Protocol):
 
 
 class Handlers(msgspec.Struct, frozen=True, kw_only=True):
-    """The functions of a listener that handle what it receives."""
+    """The callbacks with which a listener handles incoming requests, streams and datagrams."""
 
     request: Callable[[Request], Coroutine[Any, Any, bytes]]
-    """Answers a request. The wire runs it up to its first await, and makes a task only if it has one."""
+    """Handles a request. The Wire runs the coroutine inline, and creates a task only if it suspends."""
     stream: Callable[[Request], AsyncGenerator[bytes, None]]
-    """Answers a request for a stream. The wire closes it when the caller leaves."""
+    """Handles a request for a stream. The Wire closes the generator when the caller goes away."""
     datagram: Callable[[bytes, str], None] | None = None
-    """Handles a datagram, given the address of its sender. Must not raise or wait."""
+    """Handles a datagram, given its body and the sender's address. Must not raise or block."""
     takes_datagrams_of: Callable[[str], bool] = lambda _identity: True
     """Given the `identity` of a peer, returns whether its datagrams are handled."""
     failure: Callable[[BaseException], Failure] = to_failure
-    """Returns what the caller gets to see of an error that a handler has raised."""
+    """Converts an error that a handler has raised into the `Failure` that the caller sees."""
 
 
 class WireGuarantees(msgspec.Struct, frozen=True, kw_only=True):
-    """What a wire guarantees."""
+    """The guarantees and limits of a Wire."""
 
     engine: str
     scope: SharingScope
@@ -120,20 +121,20 @@ class WireGuarantees(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Channel(Protocol):
-    """Sends calls to one address. It connects for the first call, and again after the connection was lost."""
+    """Sends calls to one address. It connects on the first call, and reconnects after a lost connection."""
 
     @property
     def address(self) -> str: ...
 
     @property
     def pending(self) -> int:
-        """How many requests and streams are under way."""
+        """The number of requests and streams in flight."""
         ...
 
     async def request(
         self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None = None
     ) -> bytes:
-        """Call `target`, and return the body of the reply. The docstring of the module has the errors."""
+        """Call `target` and return the body of the reply. The module docstring lists the errors."""
         ...
 
     def stream(
@@ -150,16 +151,16 @@ class Channel(Protocol):
         ...
 
     async def wait_lost(self) -> None:
-        """Return once the other end is not connected, which is at once when its process dies."""
+        """Wait until the peer is disconnected. This happens immediately when the peer's process dies."""
         ...
 
     async def close(self) -> None:
-        """Close the connection. Calls under way raise `Unavailable`. Idempotent."""
+        """Close the connection. Calls in flight raise `Unavailable`. Idempotent."""
         ...
 
 
 class Listener(Protocol):
-    """Answers calls at one address."""
+    """Serves calls at one address."""
 
     @property
     def address(self) -> str:
@@ -168,36 +169,36 @@ class Listener(Protocol):
 
     @property
     def pending(self) -> int:
-        """How many requests and streams are being answered."""
+        """The number of requests and streams that are being handled."""
         ...
 
     async def drain(self, timeout_s: float) -> int:
-        """Refuse new calls, and wait for those under way.
+        """Reject new calls, and wait for the calls in flight.
 
-        New requests raise `Unavailable`, outcome `not_applied`. Returns how many calls were still
-        under way when the time was over.
+        New requests raise `Unavailable` with the outcome `not_applied`. Returns the number of calls that were
+        still in flight when the timeout expired.
         """
         ...
 
     async def close(self) -> None:
-        """Close all connections at once, and cancel the handlers. Idempotent."""
+        """Close all connections immediately and cancel the handlers. Idempotent."""
         ...
 
 
 class Wire(Protocol):
-    """Carries calls between nodes; see the module for the contract."""
+    """Carries calls between nodes. The module docstring states the contract."""
 
     @property
     def guarantees(self) -> WireGuarantees: ...
 
     async def listen(self, address: str, handlers: Handlers) -> Listener:
-        """Answer calls at `address`, whose form depends on the wire.
+        """Serve calls at `address`, whose format depends on the Wire.
 
-        Over sockets it is `host:port` (port 0 for any free one) or `unix:/path`, in memory
+        Over sockets, the address is `host:port` (port 0 for any free port) or `unix:/path`. In memory, it is
         `memory:NAME` (`memory:0` for any free name).
 
-        Raises `InvalidConfiguration` if the address is invalid for this wire, is in use, or may not be
-        bound: over sockets, anything beyond loopback needs mutual TLS or a cluster key.
+        Raises `InvalidConfiguration` if the address is invalid for this Wire, is in use, or may not be bound:
+        over sockets, any address other than loopback needs mutual TLS or a cluster key.
         """
         ...
 

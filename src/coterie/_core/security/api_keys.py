@@ -1,4 +1,4 @@
-"""Random bearer secrets that the Store knows only by their hash: API keys, sessions and login links."""
+"""API keys, sessions and login links: random bearer secrets of which only a hash is stored."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from ..ports.store import ABSENT
 __all__ = ["ApiKey", "ApiKeys"]
 
 _PREFIXES = {"API key": "ck", "session": "cs", "login link": "cl"}
-_NOTE_USE_S = 3600.0
+_LAST_USED_INTERVAL_S = 3600.0
 
 
 class ApiKey(msgspec.Struct, frozen=True):
-    """What is stored of a key. Times are in seconds since 1970; `last_used` may be an hour behind."""
+    """The stored record of a key. Times are in seconds since 1970; `last_used` may lag by an hour."""
 
     id: str
     digest: bytes
@@ -36,7 +36,10 @@ class ApiKey(msgspec.Struct, frozen=True):
 
 
 class ApiKeys:
-    """The keys of one kind. A key is `ck_ID_SECRET`. Nothing is cached, so a revocation applies at once."""
+    """Creates, verifies and revokes the keys of one kind. An API key looks like `ck_ID_SECRET`.
+
+    Nothing is cached, so a revocation takes effect immediately.
+    """
 
     def __init__(
         self, runtime: Runtime, kind: Literal["API key", "session", "login link"] = "API key"
@@ -50,7 +53,7 @@ class ApiKeys:
         self._format = re.compile(_PREFIXES[kind] + "_([0-9a-f]{16})_[0-9a-f]{64}")
 
     async def create(self, principal: Principal, ttl_s: float) -> str:
-        """Return a new key. Nobody can look it up later."""
+        """Create a key and return it. Only its hash is stored, so the key cannot be retrieved later."""
         id_, now = self._ports.entropy.secret(8).hex(), self._ports.clock.time()
         text = f"{_PREFIXES[self._kind]}_{id_}_{self._ports.entropy.secret(32).hex()}"
         key = ApiKey(id_, _digest(text), principal, now, now + ttl_s)
@@ -75,26 +78,30 @@ class ApiKeys:
                 await self._store.commit(self._keys.delete(row.key, expect=row.version))
             except Conflict:
                 raise unknown from None
-        elif self._kind == "API key" and now - key.last_used > _NOTE_USE_S:
+        elif self._kind == "API key" and now - key.last_used > _LAST_USED_INTERVAL_S:
             used = msgspec.structs.replace(key, last_used=now)
-            with suppress(Conflict, Unavailable):  # The check keeps this from restoring a revoked key.
+            # The version check keeps this write from restoring a revoked key.
+            with suppress(Conflict, Unavailable):
                 await self._store.commit(self._keys.put(row.key, used, expect=row.version))
         return key
 
     async def renew(self, place: str) -> float | None:
-        """Let the key at `place` last its whole lifetime again, if that is due. Return its new end if so."""
+        """Extend the key stored at `place` to its full lifetime if a renewal is due.
+
+        Returns the new expiry time, or None if the key was not renewed.
+        """
         row, now = await self._keys.get(place.removeprefix(self._keys.prefix)), self._ports.clock.time()
         if row is not None and now < (key := row.value).expires:
             since = key.renewed or key.created
             if now - since > min(DAY_S / 2, (lifetime_s := key.expires - since) / 10):
                 renewed = msgspec.structs.replace(key, expires=now + lifetime_s, renewed=now)
-                with suppress(Conflict):  # The check keeps this from restoring a revoked key.
+                with suppress(Conflict):  # The version check keeps this write from restoring a revoked key.
                     await self._store.commit(self._keys.put(row.key, renewed, expect=row.version))
                     return renewed.expires
         return None
 
     def place(self, key: ApiKey) -> str:
-        """Return where the Store keeps a key until it is revoked. This is no secret."""
+        """Return the Store key that holds the record until it is revoked. The Store key is not secret."""
         return self._keys.prefix + key.id
 
     async def all(self) -> list[ApiKey]:

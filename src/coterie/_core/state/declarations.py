@@ -1,4 +1,4 @@
-"""How an app declares shared state."""
+"""The methods of `App` that declare shared state."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ V = TypeVar("V")
 
 
 class StateDeclarations(Declarations):
-    """The methods of an app that declare shared state."""
+    """The part of `App` that declares maps and transactions."""
 
     def map(self, name: str, tp: type[V], *, durability: Durability = Durability.NONE) -> StrongMap[V]:
-        """Declare a map from strings to values of type `tp`. It lives in the engine, and is linearizable.
+        """Declare a linearizable map from strings to values of type `tp`, stored in the engine.
 
-        `durability` is the least that the engine must guarantee for its writes; a node does not start
-        on an engine that gives less.
+        `durability` is the minimum that the engine must guarantee for the map's writes. A node does not start
+        on an engine that guarantees less.
         """
         mapping = StrongMap(
             checked_name("a map", name), tp, durability=durability, payload_hook=self.payload_hook
@@ -43,11 +43,12 @@ class StateDeclarations(Declarations):
         self, /, *, key: Key
     ) -> Callable[[Callable[Concatenate[Transaction, P], Awaitable[R]]], Transactional[P, R]]: ...
     def transactional(self, function: Any = None, /, *, key: Key | None = None) -> Any:
-        """Make a function of `(txn, ...)` a transaction over strong maps, called without the `txn`.
+        """Turn a function of `(txn, ...)` into a transaction over strong maps. Callers leave out `txn`.
 
-        A retry of a task, step or handler recognises a module-level function by its name and its arguments.
-        A nested function or a method runs again on its recorded reads, and must make the same writes. If it
-        cannot, because it writes a time or a random id, give it a `key` that names the item it has captured.
+        When a task, step or handler is retried, a call of a module-level function is recognized by its name
+        and its arguments. A nested function or a method instead runs again on its recorded reads, and must
+        make the same writes. If it cannot, because it writes a timestamp or a random id, pass a `key` that
+        names the item that the function has captured.
         """
         if function is None:
             return partial(self.transactional, key=key)

@@ -1,4 +1,4 @@
-"""What all kinds of maps have in common. They share one set of names, and the commands `coterie maps`."""
+"""What all kinds of maps have in common: one namespace, and the `coterie maps` commands."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Map", "declare_map", "maps_of"]
 
 
 class Map(Protocol):
-    """A map of any kind, as an operator uses it. An entry without a version has the version 0."""
+    """The interface that operators' tools use for a map of any kind. Unversioned entries have version 0."""
 
     @property
     def name(self) -> str: ...
@@ -22,7 +22,7 @@ class Map(Protocol):
     def type(self) -> Any: ...
     @property
     def description(self) -> str:
-        """What `coterie maps list` calls its consistency."""
+        """The map's consistency, as shown by `coterie maps list`."""
         ...
 
     async def get_item(self, key: str) -> Item[Any] | None: ...
@@ -39,7 +39,7 @@ class _Maps(dict[str, Map]): ...
 
 
 def declare_map(app: Declarations, mapping: M, kind: type | None = None) -> M:
-    """Do as `app.declare`, and raise `InvalidConfiguration` if a map of any kind has the same name."""
+    """Like `app.declare`, but raise `InvalidConfiguration` if a map of any kind has the same name."""
     if app.state(_Maps).setdefault(mapping.name, mapping) is not mapping:
         raise InvalidConfiguration(
             f"the app {app.name!r} declares the map {mapping.name!r} twice",

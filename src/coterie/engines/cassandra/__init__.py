@@ -1,4 +1,8 @@
-"""Apache Cassandra: the rows of large maps. It has neither a Store nor a Log."""
+"""The Apache Cassandra engine, which stores the rows of large maps.
+
+It provides neither a Store nor a Log. `rows` implements the `Rows` port, and `session` connects to the
+cluster and creates the table.
+"""
 
 from __future__ import annotations
 

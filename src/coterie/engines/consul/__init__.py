@@ -1,4 +1,8 @@
-"""The Consul engine: a small linearizable Store, for teams that run Consul already."""
+"""The Consul engine: a linearizable Store for small amounts of data, for teams that already run Consul.
+
+The Store logic is in `coterie.engines.records`. Start with `server`, which maps records to Consul's key-value
+entries and transactions; `client` speaks the HTTP API.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The etcd engine: a linearizable Store that outlives the loss of a minority of its machines."""
+"""The etcd engine: a linearizable Store that survives the loss of a minority of its machines.
+
+Start with `store`, which implements the port. `client` calls the cluster's members, `messages` and `proto`
+encode the requests, and `compaction` keeps etcd's history from filling its storage quota.
+"""
 
 from __future__ import annotations
 

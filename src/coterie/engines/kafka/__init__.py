@@ -1,4 +1,9 @@
-"""The Kafka engine: a Log, to be joined with the Store of another engine."""
+"""The Kafka engine, which provides a Log and must be combined with the Store of another engine.
+
+Start with `log`, which maps the port directly to Kafka's topics, partitions and offsets. Calls to librdkafka
+that block run on the threads of `pool`. `external` and `group` support topics and consumer groups that are
+shared with other programs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""RabbitMQ: the queues of other programs, as external topics. It keeps nothing of an app's own."""
+"""The RabbitMQ engine, which exposes the queues of other programs as external topics.
+
+It stores none of an app's own data. Start with `queue`; `messages` maps the keys and headers of events to
+AMQP messages.
+"""
 
 from __future__ import annotations
 

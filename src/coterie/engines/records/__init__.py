@@ -1,7 +1,9 @@
-"""A Store on any server that has versioned records and a conditional transaction.
+"""A Store built on any server that offers versioned records and conditional transactions.
 
-The server checks versions and gives revisions. Leases, fences, ranges and watches are added here. No commit
-compares a record that commits on other keys write, so they do not take turns.
+The server checks versions and assigns revisions. This package adds leases, fences, ranges and watches. No
+commit compares a record that commits on other keys write, so commits on different keys do not conflict.
+
+Start with `server`, the interface that the ZooKeeper, Consul and Spanner engines implement, and then `store`.
 """
 
 from __future__ import annotations

@@ -82,7 +82,11 @@ class RecordLeases:
         self._ttls_s[lease] = ttl_s
 
     async def revoke(self, lease: int, timer: StoredRecord | None = None) -> None:
-        """End a lease. With its `timer`, raise `ConditionFailed` if it was renewed, or another client was faster."""
+        """Revoke a lease.
+
+        If `timer` is given, raise `ConditionFailed` if the lease was renewed or another client revoked it
+        first.
+        """
         name = b"%d" % lease
         ending = {alive_key(lease): None, LONG + name: None, SHORT + name: (b"%r" % _ENDING_S, 0)}
         await self._requests.apply(

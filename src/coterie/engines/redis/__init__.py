@@ -1,4 +1,8 @@
-"""The engine for Redis and Valkey, which speak the same protocol: one primary."""
+"""The engine for Redis and Valkey, which share a protocol. It provides a Store and a Log on one primary.
+
+Operations are Lua scripts, which the server runs atomically. Start with `store` and `log`, and read `scripts`
+beside them. `server` inspects the server's settings, because the guarantees depend on them.
+"""
 
 from __future__ import annotations
 

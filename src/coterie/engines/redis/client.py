@@ -47,7 +47,8 @@ async def connect(config: RedisConfig, inspect: Inspect) -> Connection:
         "username": config.user or None,
         "password": config.password or None,
         "socket_connect_timeout": config.connect_timeout_s,
-        "socket_timeout": None,  # An idle connection has nothing to read; `RedisClient` limits each operation.
+        # An idle connection has nothing to read. `RedisClient` applies a timeout to each operation instead.
+        "socket_timeout": None,
         "retry": Retry(NoBackoff(), 0),
         "protocol": 2,
         "client_name": "coterie",

@@ -185,7 +185,10 @@ class ZooKeeper:
         await self._client.close()
 
     async def _guess(self, plan: TransactionPlan, *, afresh: bool = False) -> dict[bytes, ZNode | None]:
-        """Return znodes that fit the guards, with their marks for data. Raises `ConditionFailed` if none do."""
+        """Return znodes that satisfy the plan's guards, each with only its mark as data.
+
+        Raises `ConditionFailed` if the current znodes do not satisfy the guards.
+        """
         keys, guesses = list({**plan.guards, **plan.writes}), self._guesses
 
         def stale() -> list[bytes]:

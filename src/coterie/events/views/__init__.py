@@ -1,6 +1,10 @@
-"""Views, windows and joins: consumer groups whose state is in the Store.
+"""Views, windows and joins: stream processing on top of consumer groups.
 
-`operators` computes, `view` applies events, and `coordinator` closes windows and switches versions.
+The state of a view is in the Store, so a batch of events, the new results and the group's position are
+committed together, and each event counts exactly once.
+
+Start with `view`, which applies events. `operators` computes the results for one key, `windows` defines event
+time and the watermark, and `coordinator` closes windows and switches between versions.
 """
 
 from .coordinator import check_version, coordinator_unit

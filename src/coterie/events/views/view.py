@@ -1,8 +1,8 @@
-"""`BaseView`: applies events to the state of one version of a view or a join.
+"""Applies events to the state of one version of a view or a join.
 
-Each version is a consumer group with its own state. Only the live version writes the map and runs callbacks.
-The others are standbys: they never overtake the live one, so that whichever takes over finds the callbacks
-run for exactly the events that it has applied.
+The state of one key is called a cell. Each version is a consumer group with its own state. Only the live
+version writes the map and runs callbacks. The other versions are standbys, which never overtake the live one.
+So when a standby takes over, the callbacks have run for exactly the events that it has applied.
 """
 
 from __future__ import annotations
@@ -60,23 +60,23 @@ __all__ = ["BaseView", "ViewStatus", "Views", "is_group_of_view", "room_in"]
 _log = logging.getLogger("coterie.topics")
 
 _POLL_S, _POLLS = 0.25, 20
-"""How a batch waits for its turn. After that, the consumer logs it and tries again."""
+"""The interval and number of polls while a batch is blocked. Then the consumer logs that and retries."""
 _MAX_VERSIONS = 999_999
 _MAX_EVENTS = 1000
 _MAX_QUEUES, _MAX_QUEUE_BYTES, _CALL_BYTES = 100, 256_000, 256
-"""How many keys may have calls that wait, how large each one's queue gets, and what a call adds at least."""
+"""Limits for queued callbacks: keys with a queue, bytes per queue, and the fixed overhead per call."""
 _GROUP = "view-"
-_OWN_KEYS = EXECUTION_KEYS + 10
-"""How many keys of a commit a batch leaves for what it needs once, such as its position."""
+_RESERVED_KEYS = EXECUTION_KEYS + 10
+"""The keys of a commit that are reserved for a batch's own bookkeeping, such as its position."""
 CELL_KEYS = 3
-"""A commit checks and writes a cell, and writes the map."""
+"""The keys of a commit that one cell uses: a check and a write of the cell, and a write to the map."""
 CALL_KEYS = 3
-"""What a function of the program is expected to use. A batch that needs more is split."""
+"""The keys of a commit that one user callback is expected to use. A batch that needs more is split."""
 
 
 def room_in(store: Store) -> int:
     """Return how many keys of a commit a view can use for its events or its timers."""
-    return fitting(store, reserve=_OWN_KEYS)
+    return fitting(store, reserve=_RESERVED_KEYS)
 
 
 def is_group_of_view(group: str) -> bool:
@@ -90,11 +90,11 @@ class ViewStatus(msgspec.Struct, frozen=True, kw_only=True):
     live_version: int
     """The version that writes the map and runs the callbacks; 0 before the first event."""
     ready: bool
-    """Whether this version is live, and the map holds no results of another."""
+    """Whether this version is live, and the map holds no results from another version."""
     lag: int
-    """About how many events this version has yet to apply."""
+    """The approximate number of events that this version has not applied yet."""
     watermark: datetime | None
-    """The event time up to which windows have closed, if any has."""
+    """The event time up to which windows have closed, or None if no window has closed."""
 
 
 class _Part(NamedTuple):
@@ -104,11 +104,11 @@ class _Part(NamedTuple):
     time: float
     events: list[Input]
     timers: list[str]
-    """The timers that they need, and that no earlier part sets."""
+    """The timers that these events need and that no earlier part of the batch sets."""
 
 
 class BaseView:
-    """All of a `View` or a `JoinOperator` except for the constructor. It runs on the nodes by itself."""
+    """The implementation of `View` and `Join`, without the constructors. Nodes run it automatically."""
 
     def __init__(
         self,
@@ -147,7 +147,7 @@ class BaseView:
                 handler=partial(self._apply, index),
                 gives="stretch",
                 most=_MAX_EVENTS,
-                retry=Retry(attempts=1),  # A fold is pure: it would fail again.
+                retry=Retry(attempts=1),  # A fold is a pure function, so a retry would fail again.
                 start="earliest",
             )
             for index, source in enumerate(operator.sources)
@@ -157,7 +157,7 @@ class BaseView:
         return f"<view {self.name}, version {self.version}>"
 
     async def status(self) -> ViewStatus:
-        """Return the progress of this version. Raises `Unavailable` if the engine does not answer."""
+        """Return the progress of this version. Raises `Unavailable` if the engine is unreachable."""
         control = await self.tables.control.get(CONTROL, Control(0))
         watermark = await self.tables.watermarks.get(self.own())
         return ViewStatus(
@@ -168,11 +168,11 @@ class BaseView:
         )
 
     def own(self, key: str = "") -> str:
-        """Return `key` within the state of this version."""
+        """Return `key` with the prefix of this version's state."""
         return versioned(self.version, key)
 
     async def load(self, txn: Transaction, keys: Iterable[str]) -> dict[str, Cell]:
-        """Read the cells with these keys, all at once."""
+        """Read the cells with these keys concurrently."""
         distinct, table = [*dict.fromkeys(keys)], self.tables.cells
         cells = await read_many(txn.draft.store, distinct, lambda key: txn.get(table, self.own(key)))
         return dict(zip(distinct, map(read_cell, cells), strict=True))
@@ -185,7 +185,7 @@ class BaseView:
             txn.delete(self.tables.cells, self.own(key))
 
     def show(self, txn: Transaction, key: str, cell: Cell) -> None:
-        """Make the map show the result of a cell."""
+        """Write a cell's result to the view's map, or delete the key if the cell has no result."""
         if self.into is None:
             return
         if cell.result:
@@ -194,7 +194,7 @@ class BaseView:
             txn.delete(self.into, key)
 
     async def call(self, txn: Transaction, calls: Iterable[UserCall]) -> None:
-        """Call the program's functions, which may be `async`."""
+        """Run the application's callbacks, which may be `async`."""
         for each in calls:
             if each.error:
                 raise InvalidArgument(
@@ -204,7 +204,7 @@ class BaseView:
                 await result
 
     def retried(self, letter: Record) -> Put:
-        """Return the write that queues the call of a dead letter again."""
+        """Return the write that queues a dead-lettered callback for another attempt."""
         calls, call = (
             self.tables.calls,
             msgspec.msgpack.decode(self.payload_hook.decode(letter.value), type=UserCall),
@@ -219,16 +219,18 @@ class BaseView:
         watermark = await txn.get(tables.watermarks, self.own(), 0.0) if operator.window else 0.0
         inputs, parts = self._plan(source, stretch, watermark, room_in(txn.draft.store))
         cells = await self.load(txn, (part.key for part in parts))
-        # After the cells: whoever queues a call changes its cell, so the commit fails if this misses one.
+        # Check for queues after reading the cells. Queueing a call also changes its cell, so the commit
+        # conflicts if this check misses a new queue.
         has_queues = live and operator.reacts_at_once and await self._count_queues(1) > 0
         stop, max_bytes = math.inf, txn.draft.store.guarantees.max_value_bytes
         if not live and isinstance(
             operator, JoinOperator
-        ):  # A standby fires no timer whose calls are still to come.
+        ):  # A standby must not fire timers whose callbacks have not run yet.
             stop = due_of(await tables.fired.get(CONTROL, "")) + operator.delay_s
         for done, (key, time, added, timers) in enumerate(parts):
             cell = cells[key]
-            if operator.is_ahead(cell, added[0], max_bytes, stop):  # Only buffers fill, by single events.
+            # Only buffers can fill up, and their parts hold a single event each.
+            if operator.is_ahead(cell, added[0], max_bytes, stop):
                 raise (
                     Shorter(done)
                     if done
@@ -240,28 +242,29 @@ class BaseView:
             if (calls := operator.add(cell, added, time)) and live:
                 self.show(txn, key, cell)
                 if not has_queues or (queue := await txn.get(tables.calls, QUEUE + key)) is None:
-                    await self._call_at_once(txn, calls, len(events))
+                    await self._call_now(txn, calls, len(events))
                 elif not self._enqueue(txn, queue, calls):
                     full = f"{self!r} waits: too many calls for the key {key!r} wait for an outage to end"
                     raise Shorter(done) if done else Unavailable(full, outcome=Outcome.NOT_APPLIED)
         if not live:
-            await self._follow(txn, cells)
+            await self._copy_matches(txn, cells)
         for key, cell in cells.items():
             self.save(txn, key, cell)
             if live:
                 self.show(txn, key, cell)
-        await self._pass(txn, partition, stretch, inputs, in_timers=not parts)
+        await self._advance_position(txn, partition, stretch, inputs, in_timers=not parts)
 
-    async def _follow(self, txn: Transaction, cells: dict[str, Cell]) -> None:
-        """In a standby: copy from the live version's cells which events have been matched."""
+    async def _copy_matches(self, txn: Transaction, cells: dict[str, Cell]) -> None:
+        """In a standby, copy the `matched` flags of buffered events from the live version's cells."""
         if isinstance(self.operator, SlidingJoin):
             live, table = (await txn.get(self.tables.control, CONTROL, Control(0))).live, self.tables.cells
-            # Outside the transaction, since they change all the time.
+            # Read outside the transaction, because the live cells change constantly and would cause
+            # conflicts.
             stored = await asyncio.gather(*(table.get(versioned(live, key)) for key in cells))
             for ours, theirs in zip(cells.values(), stored, strict=True):
                 self.operator.follow(ours, read_cell(theirs))
 
-    async def _pass(
+    async def _advance_position(
         self,
         txn: Transaction,
         partition: str,
@@ -270,7 +273,10 @@ class BaseView:
         *,
         in_timers: bool,
     ) -> None:
-        """Move the position behind the events. Those that belong to no cell yet wait `in_timers`."""
+        """Advance the partition's position past the events.
+
+        With `in_timers`, the events belong to no cell yet, and are stored in timers until they do.
+        """
         operator, tables, events = self.operator, self.tables, stretch.events
         position = await txn.get(tables.positions, self.own(partition), ViewPosition(events[0].offset))
         if operator.window is not None:
@@ -290,8 +296,8 @@ class BaseView:
     async def _count_queues(self, most: int) -> int:
         return len([each async for each in self.tables.calls.scan(QUEUE, limit=most)])
 
-    async def _call_at_once(self, txn: Transaction, calls: Sequence[UserCall], events: int) -> None:
-        """Make the calls of an event. In an outage, open a queue for their key, and begin the batch again."""
+    async def _call_now(self, txn: Transaction, calls: Sequence[UserCall], events: int) -> None:
+        """Run an event's callbacks now. On an outage, create a queue for their key and restart the batch."""
         try:
             await self.call(txn, calls)
         except Exception as error:
@@ -305,7 +311,10 @@ class BaseView:
             raise Shorter(events) from None
 
     def _enqueue(self, txn: Transaction, queue: list[UserCall], calls: Sequence[UserCall]) -> bool:
-        """Leave calls to the coordinator, if there is room. A full queue has none until it is empty."""
+        """Queue callbacks for the coordinator, and return whether the queue had room.
+
+        A queue that has filled up accepts nothing until it is empty again.
+        """
         load = (queue[-1].load if queue else 0) + sum(_CALL_BYTES + len(encode(each)) for each in calls)
         if has_room := not queue or load <= _MAX_QUEUE_BYTES:
             txn.put(
@@ -318,14 +327,18 @@ class BaseView:
     async def _wait_for_room(
         self, partition: str, key: str, stretch: EventRange, event: Input, max_bytes: int
     ) -> Exception:
-        """Wait for the other inputs, or for the timers, to catch up with an event. Return what to raise."""
+        """Wait for the other inputs or the timers to catch up with an event.
+
+        Return the exception to raise.
+        """
         tables, window = self.tables, self.operator.window
         assert window is not None  # noqa: S101 - it has a buffer
 
         def seen(position: ViewPosition) -> ViewPosition:
             return window.seen(position, event.time, event.published)
 
-        with within_scope(None):  # The watermark has to know how far this input is, also without the event.
+        # The watermark must reflect this input's progress, even though the event is not applied yet.
+        with within_scope(None):
             await tables.positions.update(
                 self.own(partition), seen, default=ViewPosition(stretch.events[0].offset)
             )
@@ -341,7 +354,10 @@ class BaseView:
     def _plan(
         self, source: int, stretch: EventRange, watermark: float, room: int
     ) -> tuple[list[Input], list[_Part]]:
-        """Return the events, and what to add to which cell. Raises `Shorter` if that needs too many keys."""
+        """Return the events as inputs, and the parts to add to each cell.
+
+        Raises `Shorter` if the batch needs more keys than one commit allows.
+        """
         operator, inputs, known, timers = self.operator, list[Input](), set[str](), set[str]()
         one_by_one = operator.reacts_at_once or isinstance(operator.window, Buffering)
         parts: dict[object, _Part] = {}
@@ -349,7 +365,7 @@ class BaseView:
             try:
                 event = self._input(source, stored, value, watermark)
             except Exception:
-                if len(stretch.events) > 1:  # It is given up alone.
+                if len(stretch.events) > 1:  # Isolate the bad event, so that only it becomes a dead letter.
                     raise Shorter(len(inputs) or 1) from None
                 raise
             cells = operator.cells(event)
@@ -376,7 +392,8 @@ class BaseView:
             txn.put(self.tables.control, CONTROL, control)
         if control.live == self.version and not control.successor:
             return True
-        # These reads are outside the transaction: the live version's position rises all the time.
+        # Read outside the transaction: the live version's position advances constantly, and would cause
+        # conflicts.
         for _ in range(_POLLS):
             if control.oldest <= self.version != control.live:
                 position = await self.tables.positions.get(versioned(control.live, partition), ViewPosition())
@@ -401,7 +418,8 @@ class BaseView:
         published = time_of(stored) if stored.record.headers else stored.time
         event = Input(source, key, published if at is None else timestamp(at(value)), published, value)
         if at is None and self.operator.is_late(event, watermark) and not header(stored.record, ONLY):
-            event.time = event.published = stored.time  # Only its outbox was slow.
+            # The event is late only because the outbox was slow, so use the time at which it reached the Log.
+            event.time = event.published = stored.time
         if self.operator.is_late(event, watermark):
             raise LateEvent(
                 f"the event is {watermark - event.time:.1f} s behind the watermark; "

@@ -32,13 +32,13 @@ __all__ = [
 _MAX_S = 10 * 366 * 86400
 _MAX_EVENTS = 10_000
 _PUNCTUAL_S = 300.0
-"""An event is punctual if it is published within so many seconds of its time."""
+"""An event is punctual if it is published within this many seconds of its event time."""
 _AHEAD_S = 1.0
-"""An event counts as future-dated if its time is more than this plus `late_s` after it was published."""
+"""An event is future-dated if its event time is more than this plus `late_s` after its publish time."""
 
 
 class LateEvent(Exception):
-    """An event arrived after its window had closed. It goes to the dead letters."""
+    """An event arrived after its window had closed. It becomes a dead letter."""
 
 
 _Length: TypeAlias = Annotated[float, Range(1, _MAX_S, unit="seconds")]
@@ -49,48 +49,48 @@ class ViewPosition(msgspec.Struct, frozen=True):
     """The progress of one version of a view in one partition. Times are in seconds since 1970."""
 
     first: int = 0
-    """The offset of the first event that it has applied."""
+    """The offset of the first event that this version has applied."""
     offset: int = 0
-    """The offset after the last one."""
+    """The offset after the last applied event."""
     newest: float = 0.0
-    """The latest event time that it has seen."""
+    """The latest event time seen so far."""
     published: float = 0.0
     """When the last event was published."""
     punctual: tuple[float, float] = (0.0, 0.0)
-    """From when to when it has last had an unbroken series of events that were published on time."""
+    """The publish times at which the latest unbroken series of punctual events began and ended."""
     retention_s: float = 0.0
-    """What the version has declared for the topic."""
+    """The topic's retention, as declared by this version of the application."""
     kind: str = ""
     """The `Operator.kind` of the version."""
 
 
 class PartitionActivity(NamedTuple):
-    """What the watermark needs to know about one partition."""
+    """The state of one partition, as input for computing the watermark."""
 
     position: ViewPosition
     silent_s: float
-    """How long it has had no events. 0 while it has a backlog."""
+    """How long the partition has had no events, or 0 while it has a backlog."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Window:
-    """What all windows have in common. Raises `InvalidConfiguration` for a duration that is out of range."""
+    """The base class of windows. Raises `InvalidConfiguration` for a duration that is out of range."""
 
     late_s: Annotated[float, Range(0, _MAX_S)] = 5.0
     """How far out of order events may arrive. Windows stay open that much longer."""
     idle_s: Annotated[float, Range(0, _MAX_S)] = 10.0
-    """How long a partition without events, or with a slow clock, holds the watermark back."""
+    """How long an idle partition, or one whose event times lag, may hold back the watermark."""
 
     def __post_init__(self) -> None:
         check_fields(self, "a window")
 
     @property
     def shape(self) -> tuple[object, ...]:
-        """What the state of a view depends on."""
+        """The window's type and the parameters that the stored state of a view depends on."""
         return type(self), *(getattr(self, each.name) for each in fields(self) if not each.kw_only)
 
     def seen(self, before: ViewPosition, time: float, published: float) -> ViewPosition:
-        """Return the position in a partition after an event. A future-dated one does not move it."""
+        """Return a partition's position after an event. A future-dated event does not advance it."""
         if time > published + self.late_s + _AHEAD_S:
             return before
         since, until = before.punctual
@@ -102,13 +102,15 @@ class Window:
     def watermark(self, partitions: Collection[PartitionActivity]) -> float:
         """Return the event time before which no more events are expected.
 
-        The slowest active partition decides. When all are idle, event time passes as fast as real time, so
-        that the last window closes, too. And while any partition is punctual, event time is real time: the
-        others get `idle_s` to keep up, counted by when their events were published.
+        The slowest active partition determines the watermark. When all partitions are idle, event time
+        advances at the speed of real time, so that the last window closes too. While any partition is
+        punctual, event time follows real time: the other partitions get `idle_s` seconds to keep up, measured
+        by the publish times of their events.
         """
         active = [each.position for each in partitions if each.silent_s <= self.idle_s]
         if not active:
-            newest = max(each.position.newest for each in partitions) or math.inf  # All were future-dated.
+            # A maximum of 0 means that all events were future-dated.
+            newest = max(each.position.newest for each in partitions) or math.inf
             return newest + min(each.silent_s for each in partitions) - self.late_s
         overdue = min(each.published for each in active) - self.idle_s
         live = (each.position for each in partitions if 0 < each.position.punctual[0] <= overdue)
@@ -127,7 +129,7 @@ class Aligned(Window):
 
     @property
     def step_s(self) -> float:
-        """How far their beginnings are apart."""
+        """The interval between the starts of consecutive windows."""
         return self.seconds
 
     def start(self, time: float) -> float:
@@ -135,7 +137,7 @@ class Aligned(Window):
         return math.floor(time / self.step_s) * self.step_s
 
     def containing(self, time: float) -> Sequence[tuple[str, float]]:
-        """Return what the key ends with, and the end, of each window that contains `time`, in order."""
+        """Return the key suffix and the end time of each window that contains `time`, in order."""
         step_s = self.step_s
         first, last = math.floor((time - self.seconds) / step_s) + 1, math.floor(time / step_s)
         return _windows(first, last, step_s, self.seconds)
@@ -147,12 +149,15 @@ class Aligned(Window):
 
 @dataclass(frozen=True)
 class Tumbling(Aligned):
-    """Back-to-back windows of `seconds` each, aligned to 1970 in UTC: `Tumbling(60)` is each minute."""
+    """Back-to-back windows of `seconds` each, aligned to the Unix epoch: `Tumbling(60)` is each minute."""
 
 
 @dataclass(frozen=True)
 class Hopping(Aligned):
-    """Overlapping windows of `seconds` each, of which one begins `every_s`: `Hopping(300, every_s=60)`."""
+    """Overlapping windows of `seconds` each. A new window starts every `every_s` seconds.
+
+    For example, `Hopping(300, every_s=60)` covers the last five minutes, once per minute.
+    """
 
     every_s: _Length
 
@@ -171,30 +176,33 @@ class Buffering(Window):
     """A window that holds events until the watermark has passed them."""
 
     most: _Most = 1000
-    """How many events are buffered for one key."""
+    """The maximum number of events that are buffered for one key."""
 
 
 @dataclass(frozen=True)
 class Sliding(Buffering):
-    """A window that moves with the events: it holds those that are less than `seconds` apart."""
+    """A window that moves with the events, and holds events that are less than `seconds` apart."""
 
     seconds: _Length
 
 
 @dataclass(frozen=True)
 class SessionWindow(Window):
-    """A window for each burst of a key's events. It ends when there is none for `gap_s`."""
+    """One window for each burst of a key's events. It closes after `gap_s` seconds without an event."""
 
     gap_s: _Length
 
 
 @dataclass(frozen=True)
 class Latest(Buffering):
-    """For a join with a table: each left event meets the latest right event up to its time, however old."""
+    """The window for a stream-table join.
+
+    Each left event is paired with the latest right event up to its own time, however old that right event is.
+    """
 
 
 def window_key(key: str, start: float) -> str:
-    """Return the name of a key's window that begins at `start`."""
+    """Return the map key for the window of `key` that begins at `start`."""
     return f"{key}/{datetime.fromtimestamp(start, UTC).isoformat()}"
 
 
@@ -205,7 +213,10 @@ def _windows(first: int, last: int, step_s: float, seconds: float) -> Sequence[t
 
 
 def timestamp(time: object) -> float:
-    """Return an event time in seconds since 1970; raise `InvalidArgument` if it is not a usable one."""
+    """Convert an event time to seconds since 1970.
+
+    Raises `InvalidArgument` unless `time` is a timezone-aware `datetime` from 1970 or later.
+    """
     if not isinstance(time, datetime) or time.tzinfo is None or (seconds := time.timestamp()) < 0:
         raise InvalidArgument(
             f"an event time must be a datetime with a time zone, from 1970 on, not {time!r:.80}",

@@ -1,4 +1,12 @@
-"""Conflict-free replicated data types: the values of eventual and causal maps. Nothing here does I/O."""
+"""Conflict-free replicated data types (CRDTs): the values of eventual, causal and large maps.
+
+The state of a key is a set of entries. Each entry has a path, which says where it belongs within the value,
+and a dot, which identifies the update that wrote it. All types share this representation and a single merge
+function, so a node can merge a key without knowing its declared type. Nothing here does I/O.
+
+Start with `entries`, which has the state and the merge, and then `kinds`, which binds a declared type to
+entries. The types themselves are in `counters`, `registers` and `sets`.
+"""
 
 from .counters import PNCounter
 from .dots import Dot, VersionVector

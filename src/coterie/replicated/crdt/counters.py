@@ -1,9 +1,9 @@
-"""`PNCounter`: a PN-counter with observed reset.
+"""A PN-counter with observed reset.
 
-Each writer keeps a running total. A *run* of additions is identified by the dot of its first one. A reset
-removes the totals that it sees. Their writers may be continuing them concurrently, so it also leaves a
-tombstone for each run, with the amount that no longer counts (compare Weidner and Almeida, "An oblivious
-observed-reset embeddable replicated counter", 2022).
+Each writer keeps a running total. A *run* is a series of additions by one writer, identified by the dot of
+its first addition. A reset removes the totals that it sees. Their writers may be adding to them concurrently,
+so the reset also leaves a tombstone for each run, with the amount that no longer counts (compare Weidner and
+Almeida, "An oblivious observed-reset embeddable replicated counter", 2022).
 
 | path      | content                                    |
 |-----------|--------------------------------------------|
@@ -44,7 +44,8 @@ class PNCounter(Mergeable):
 
     @classmethod
     def _name(cls) -> str:
-        return "Counter" if cls is PNCounter else super()._name()  # Stored shapes and edges know it by this.
+        # Stored type shapes and edge nodes identify the type by the name "Counter".
+        return "Counter" if cls is PNCounter else super()._name()
 
     @property
     def value(self) -> int:
@@ -62,7 +63,7 @@ class PNCounter(Mergeable):
         writer, number = draft.dot
         own = tree.between(draft.entries.root, (path, writer), (path, writer + 1))
         first, total = read_total(own[0][3]) if own else (number, 0)
-        # Summing all totals takes time, so only large ones are checked.
+        # Summing all totals is slow, so check for overflow only if this writer's total is large.
         if abs(total + amount) > _LARGE and (total + amount not in _RANGE or self._overflows(amount)):
             raise InvalidArgument(
                 "a PNCounter, and the total that each node adds to it, must fit in 64 bits",
@@ -116,7 +117,7 @@ def tombstone(path: bytes, writer: int, first: int) -> bytes:
 
 
 def run_of(path: bytes) -> Dot | None:
-    """Reverse `tombstone`. Return None for any other path."""
+    """Return the run that a tombstone's path identifies, or None if the path is not a tombstone's."""
     head = paths.head(path)
     is_tombstone = head.endswith(paths.COUNTER) and path.startswith(head + RESET)
     return paths.DOT.unpack(path[len(head) + 1 :]) if is_tombstone else None
@@ -132,23 +133,24 @@ def _amount(entries: CrdtEntries, path: bytes, entry: Entry) -> int:
 
 
 def spent_resets(entries: CrdtEntries, path: bytes) -> list[Entry]:
-    """Return the tombstones of runs that have no total here."""
+    """Return the tombstones that are no longer needed, because `entries` has no total for their run."""
     needed = {tombstone(path, entry[1], read_total(entry[3])[0]) for entry in totals(entries, path)}
     return [entry for entry in entries.under(path + RESET) if entry[0] not in needed]
 
 
 def fold(draft: CrdtDraft, path: bytes, stable: VersionVector, ended: Container[int]) -> None:
-    """Take one of two steps that replace the totals of `ended` writers with their sum.
+    """Perform the next of two steps that replace the totals of `ended` writers with their sum.
 
-    The first step claims them. Once the claim is stable, every concurrent reset or claim is here, and any
-    later reset sees the claim and cancels the sum as a whole. Only then does the second step write it. It
-    leaves tombstones, since a writer may only have been silent.
+    The first step writes a claim on those totals. Once the claim is stable, every concurrent reset or claim
+    has arrived here, and any later reset sees the claim and cancels the sum as a whole. Only then does the
+    second step write the sum. That step also leaves tombstones, because a writer that seemed to have ended
+    may only have been silent.
     """
     claims = draft.entries.at(path + CLAIM)
     if not all(stable.covers(claim[1:3]) for claim in claims):
         return
     free = {entry[1:3]: entry for entry in totals(draft.entries, path)}
-    for claim in claims:  # Of concurrent claims to a total, the first in this order wins.
+    for claim in claims:  # If concurrent claims name the same total, the first claim in this order wins.
         if claim[1] in ended:
             draft.drop([claim])
             return
@@ -172,8 +174,9 @@ def missed_resets(
 ) -> Iterator[Entry]:
     """Yield tombstones for the runs that an edge node has continued while the centre reset them.
 
-    The centre collects its own tombstones without waiting for edges. But only a reset removes an edge's total
-    without a successor: the total is `gone` from `theirs`, and its successor is still `unsent`.
+    The centre garbage-collects its own tombstones without waiting for edges. But only a reset removes an
+    edge's total without replacing it. So a run was reset if its total is in `gone`, `theirs` has no newer
+    total for it, and the edge's newer total is still `unsent`.
     """
 
     def runs(entries: Iterable[Entry]) -> dict[tuple[bytes, int, int], Entry]:

@@ -1,4 +1,4 @@
-"""`Mergeable`, the base of all types, `Record`, and `Kind`, which binds a declared type to entries."""
+"""The base class of mergeable types, `Record`, and `Kind`, which binds a declared type to entries."""
 
 from __future__ import annotations
 
@@ -97,7 +97,10 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
         )
 
     def _decode(self, data: bytes) -> Any:
-        """Return a copy of an element. A draft remembers it, to refuse changes that would be lost."""
+        """Decode a copy of an element.
+
+        A draft tracks the copy, to detect in-place changes that would be lost.
+        """
         kind, source = self._kind, self._source
         element = kind.decode(data)
         if isinstance(source, CrdtDraft) and source.open and type(element) not in _IMMUTABLE:
@@ -105,7 +108,7 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
         return element
 
     def _plain(self) -> Any:
-        """Return the value as standard types and elements."""
+        """Return the value in plain form: built-in types and decoded elements."""
         raise NotImplementedError
 
     @classmethod
@@ -122,11 +125,14 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
         self._assign(other._plain())
 
     def _restore(self, plain: Any) -> None:
-        """Reverse `_plain`, for a snapshot that is never merged."""
+        """Rebuild the value from the result of `_plain`.
+
+        Use this only for a snapshot that is never merged.
+        """
         self._assign(plain)
 
     def _check(self) -> None:
-        """Raise `CorruptData` if an element is of another type."""
+        """Raise `CorruptData` if a stored element does not match the declared type."""
         self._plain()
 
     def __portable__(self) -> Any:
@@ -157,13 +163,13 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
 
 
 class Record(Mergeable):
-    """Named fields that merge independently. Each is of a mergeable type, which may be another record.
+    """Named fields that merge independently. Each field has a mergeable type, which may be another record.
 
         class Hour(Record):
             parts: PNCounter
             hottest: Register[float]
 
-    Fields always exist, and start empty. A node keeps and passes on fields that it does not declare.
+    Fields always exist, and start empty. A node preserves and replicates fields that it does not declare.
     """
 
     __slots__ = ()
@@ -231,7 +237,7 @@ class Kind(Generic[M]):
 
     @property
     def description(self) -> dict[str, str]:
-        """The name of each type by its field, such as `{"": "Record", "parts": "Counter"}`."""
+        """The type name of each field, such as `{"": "Record", "parts": "Counter"}`."""
         found = {".".join(paths.names(self.path)): "Record" if self.fields else self.name}
         for field in self.fields.values():
             found |= field.description
@@ -265,7 +271,7 @@ class Kind(Generic[M]):
         return draft.finish()
 
     def edit(self, draft: CrdtDraft, fn: Callable[[M], object]) -> None:
-        """Call `fn` with a view of `draft`, which it can change only during that call."""
+        """Call `fn` with a view of `draft`. The draft can be changed only during that call."""
         try:
             result = fn(self.view(draft))
         finally:
@@ -274,9 +280,10 @@ class Kind(Generic[M]):
             _refuse_lost_changes(self, draft, result)
 
     def assign(self, draft: M, value: object) -> None:
-        """Edit `draft` to equal `value`, which is plain, such as a set or an int, or of the draft's type.
+        """Edit `draft` to equal `value`: either a plain value, such as a set, or a value of the draft's type.
 
-        A record takes a dict, and keeps the fields that the dict omits. Raises `InvalidArgument`.
+        A record takes a dict, and leaves the fields that the dict omits unchanged. Raises `InvalidArgument`
+        if the value does not match the type.
         """
         if isinstance(value, Mergeable) and value._tag == self.cls._tag:
             draft._copy(value)
@@ -290,7 +297,7 @@ class Kind(Generic[M]):
         self.view(entries)._check()
 
     def encode(self, element: object) -> bytes:
-        """Return the encoding of an element; raise `InvalidArgument` if it is of another type."""
+        """Encode an element; raise `InvalidArgument` if it does not match the declared type."""
         try:
             encoded = self.codec.encode_valid(element)
             if type(element) not in _IMMUTABLE and not self.codec.has_objects:
@@ -304,10 +311,11 @@ class Kind(Generic[M]):
     def differs(self, element: object, data: bytes) -> bool:
         """Return whether an element has changed since it was decoded from `data`."""
         original = self.decode(data)
-        return element != original and self.encode(element) != self.encode(original)  # NaN equals nothing.
+        # Compare the encodings too, because NaN does not equal itself.
+        return element != original and self.encode(element) != self.encode(original)
 
     def decode(self, data: bytes) -> Any:
-        """Return an element; raise `CorruptData` if it was written as an incompatible type."""
+        """Decode an element; raise `CorruptData` if it was written as an incompatible type."""
         try:
             return self.codec.read(data)
         except (*UNREADABLE, TypeError) as error:
@@ -319,7 +327,7 @@ class Kind(Generic[M]):
 
 @functools.cache
 def _specialized(cls: type[Mergeable], element: Any) -> type:
-    """Return `cls[element]` as a subclass. msgspec's descriptions would drop the argument of an alias."""
+    """Return `cls[element]` as a subclass, because msgspec's type info drops the argument of an alias."""
     members = {"__slots__": (), "__module__": cls.__module__, "_arguments": (element,)}
     return type(f"{cls.__name__}[{type_name(element)}]", (cls,), members)
 
@@ -335,7 +343,7 @@ def _is_part_of(value: object, source: CrdtEntries | CrdtDraft) -> bool:
 
 
 def _refuse_lost_changes(kind: Kind[Any], draft: CrdtDraft, result: object) -> None:
-    """Raise `InvalidArgument` if the function of an update tried a change that has no effect."""
+    """Raise `InvalidArgument` if the function passed to `update` attempted a change that has no effect."""
     if inspect.iscoroutine(result):
         result.close()
         raise InvalidArgument(
@@ -348,7 +356,7 @@ def _refuse_lost_changes(kind: Kind[Any], draft: CrdtDraft, result: object) -> N
                 f"the function of `update` changed an element of `{where}` in place, which stores nothing",
                 hint="pass the changed element to `set` or `add`; or copy it, if it should not be stored",
             )
-    # Lambdas return things by accident, as in `(r.a.add(), r.b.add())` and `"a" in s and s.remove("a")`.
+    # Lambdas return values by accident, as in `(r.a.add(), r.b.add())` and `"a" in s and s.remove("a")`.
     single = kind.cls._tag in {paths.REGISTER, paths.MULTI_VALUE}
     results = result if isinstance(result, tuple | list) and not single else [result]
     holds_bool = kind.cls._tag == paths.FLAG or kind.codec.type is bool

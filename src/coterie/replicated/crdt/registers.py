@@ -16,10 +16,10 @@ T = TypeVar("T")
 
 
 class Register(Mergeable, Generic[T]):
-    """One value, of which the last writer wins.
+    """A single value, where the last writer wins.
 
-    A write always replaces the writes that its node has seen, whatever the clocks say. Clocks only choose
-    among concurrent writes, and the others are lost. `MultiValue` keeps them all.
+    A write always replaces the writes that its node has seen, regardless of clocks. Timestamps only choose
+    the winner among concurrent writes, and the other writes are lost. Use `MultiValue` to keep them all.
     """
 
     __slots__ = ()
@@ -32,7 +32,7 @@ class Register(Mergeable, Generic[T]):
         return self._decode(max(contents)[STAMP_BYTES:]) if contents else None
 
     def set(self, value: T) -> None:
-        """Replace the value; raise `InvalidArgument` if it is of another type."""
+        """Replace the value; raise `InvalidArgument` if it does not match the declared type."""
         draft = self._draft()
         stamp = max(int(draft.now_s * 1000), 0).to_bytes(STAMP_BYTES)
         draft.put(self._kind.path, stamp + self._kind.encode(value))
@@ -52,7 +52,7 @@ class Register(Mergeable, Generic[T]):
             self.set(plain)
 
     def _check(self) -> None:
-        for entry in self._own():  # A write that loses now wins if the winner is cleared.
+        for entry in self._own():  # Check losing writes too: one becomes visible if the winner is cleared.
             self._kind.decode(entry[3][STAMP_BYTES:])
 
     def _plain(self) -> T | None:
@@ -71,7 +71,7 @@ class MultiValue(Mergeable, Generic[T]):
         return [self._decode(content) for content in sorted({entry[3] for entry in self._own()})]
 
     def set(self, value: T) -> None:
-        """Replace all values that this node has seen; raise `InvalidArgument` for another type."""
+        """Replace all values that this node has seen; raise `InvalidArgument` for a wrong type."""
         self._draft().put(self._kind.path, self._kind.encode(value))
 
     def clear(self) -> None:
@@ -97,7 +97,7 @@ class MultiValue(Mergeable, Generic[T]):
 
 
 class Flag(Mergeable):
-    """A boolean that starts off. If one node enables it while another disables it, it is on."""
+    """A boolean that starts off. If one node enables it while another disables it, enabling wins."""
 
     __slots__ = ()
     _tag = paths.FLAG

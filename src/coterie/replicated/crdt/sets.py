@@ -1,8 +1,8 @@
-"""`AddWinsSet` and `RemoveWinsSet`.
+"""The mergeable set types, `AddWinsSet` and `RemoveWinsSet`.
 
-The path of an entry ends in the canonical encoding of its element, which omits fields that have their
-default. So an element keeps its identity when its type gains a field. The content is the full encoding, if
-that differs.
+The path of an entry ends in the canonical encoding of its element, which omits fields that have their default
+value. An element therefore keeps its identity when its type gains a field. The entry's content is the full
+encoding, if that differs from the canonical one.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
     _removal: ClassVar[bytes | None]
 
     def add(self, *elements: E) -> None:
-        """Add elements; raise `InvalidArgument` if one is of another type."""
+        """Add elements; raise `InvalidArgument` if an element does not match the declared type."""
         draft = self._draft()
         for element in elements:
             draft.put(*self._entry(element))
@@ -47,9 +47,13 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
             draft.put(path, self._removal)
 
     def _aliases(self, element: E, path: bytes) -> list[bytes]:
-        """Return the paths at which other versions have added an element, with fields unknown to this one."""
+        """Return the other paths under which `element` is stored.
+
+        Another version of the application may have added it with fields that this version does not know.
+        """
         kind, start = self._kind, len(self._kind.path)
-        clue = _longest_scalar(msgspec.msgpack.decode(path[start:]))  # Decoding every element would be slow.
+        # Filter by a byte substring first, because decoding every element would be slow.
+        clue = _longest_scalar(msgspec.msgpack.decode(path[start:]))
         candidates = [entry for entry in self._own() if entry[0].find(clue) >= 0]
         return [
             other
@@ -57,7 +61,7 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
             if content != TOMBSTONE and kind.decode(content or other[start:]) == element
         ]
 
-    # Without these four, `cart |= {...}` would only rebind the name, and store nothing.
+    # Without these four methods, `cart |= {...}` would only rebind the name and store nothing.
     def __ior__(self, other: Set[E]) -> Self:  # type: ignore[override,misc]
         self.add(*other)
         return self
@@ -167,8 +171,8 @@ def _longest_scalar(plain: object) -> bytes:
 class AddWinsSet(_Set[E]):
     """A set in which an addition wins over a concurrent removal: an observed-remove set.
 
-    It reads like a `frozenset`, and iterates in the same order on every node. `add`, `remove` and `in` take
-    O(log n), and `len` takes O(n). A removed element leaves nothing behind.
+    It supports the read operations of a `frozenset`, and iterates in the same order on every node. `add`,
+    `remove` and `in` take O(log n), and `len` takes O(n). A removed element leaves no tombstone.
     """
 
     __slots__ = ()

@@ -1,4 +1,4 @@
-"""Edge nodes: which are connected, when the others were last seen, and what they have sent."""
+"""The admin query that lists edge nodes, with their connection state and traffic."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ __all__ = ["edges"]
 
 @query("maps edges")
 async def edges(runtime: Runtime) -> list[EdgeRecord]:
-    """List the edge nodes that were seen in the last 90 days. Run it in the centre.
+    """List the edge nodes that were seen in the last 90 days. Run this in the centre.
 
-    Bytes are those of each edge's latest connection, after compression. While the engine does not answer,
+    Byte counts are for each edge's latest connection, after compression. While the engine is unreachable,
     only the connected edges are listed.
 
     Examples:

@@ -79,7 +79,10 @@ class Centre:
         return total
 
     def remember(self, record: EdgeRecord, who: Principal | None, limit: int) -> None:
-        """Like `EdgeRegistry.remember`, but later. Only reports use records, so no sync waits for the Store."""
+        """Queue a call to `EdgeRegistry.remember`.
+
+        Only reports use these records, so a sync does not wait for the Store.
+        """
         if not self._unsaved.full():
             self._unsaved.put_nowait((record, who, limit))
 

@@ -1,4 +1,4 @@
-"""`coterie maps edges` on a terminal."""
+"""The terminal output of `coterie maps edges`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .admin import edges
 
 
 def print_edges(found: list[EdgeRecord], _: object = None) -> None:
-    """Print a table of edges, and what the centre has refused them."""
+    """Print a table of edge nodes, and a warning for each edge that the centre has rejected."""
     rows = []
     for each in found:
         state = f"on {each.node}" if each.connected else f"away {span(time.time() - each.seen_at)}"

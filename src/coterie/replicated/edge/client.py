@@ -1,4 +1,4 @@
-"""`Edge`: keeps an edge node in sync with the centre, whenever it can reach it."""
+"""The client that keeps an edge node in sync with the centre whenever the centre is reachable."""
 
 from __future__ import annotations
 
@@ -40,50 +40,56 @@ __all__ = ["Edge", "EdgeStatus", "edge_of", "this_edge"]
 
 _log = logging.getLogger("coterie.edge")
 _START_S = 2.0
-_GATHER_S = 0.02
-"""Changes within this time share a message."""
+_BATCH_DELAY_S = 0.02
+"""Changes made within this many seconds are batched into one message."""
 _MAX_PAUSE_S = 30.0
-"""Pauses grow to this over about ten minutes, so that a short outage ends quickly."""
+"""The maximum reconnect backoff. It takes about ten minutes to reach, so short outages end quickly."""
 _RETRY_REFUSED_S = 300.0
 PATIENCE_S = 60.0
-"""How long an edge looks for a node that has all it has seen. The only such node may be gone for good."""
+"""How long an edge keeps looking for a centre node that has every change the edge has seen.
+
+The search is limited because the only such node may be gone permanently.
+"""
 
 
 class EdgeStatus(msgspec.Struct, frozen=True):
-    """The state of an edge. Bytes are those of its messages since its start, without TLS and framing."""
+    """The sync state of an edge node.
+
+    Byte counts cover the messages since the edge started, without TLS and framing.
+    """
 
     centre: str
-    """The name of the node that it is connected to; empty while it is offline."""
+    """The name of the centre node that the edge is connected to, or an empty string while offline."""
     pending_keys: int
     """How many keys have changes that the centre lacks."""
     synced_at: float | None
-    """When it last had nothing left to send or receive, in seconds since 1970."""
+    """When the edge last had nothing left to send or receive, in seconds since 1970."""
     bytes_sent: int
     bytes_received: int
     problem: str
 
 
 def this_edge() -> Edge | None:
-    """Return the edge that the running code is on, or None in the centre."""
+    """Return the `Edge` of the current node, or None if the code is running in the centre."""
     return current().bindings.get(Edge)
 
 
 def edge_of(node: Node) -> Edge:
-    """Return the edge that a running node is. Raises `LookupError` if it is a node of the centre."""
+    """Return the `Edge` of a running node. Raises `LookupError` if the node is not an edge node."""
     if (edge := node.call.bindings.get(Edge)) is None:
         raise LookupError(f"{node.name} is not an edge node")
     return edge
 
 
 class Edge:
-    """An edge node's link to the centre. Programs get it from `this_edge()`, and tests from `edge_of`."""
+    """An edge node's link to the centre. Applications get it from `this_edge()`, and tests from `edge_of`."""
 
     def __init__(self, runtime: Runtime, disk: EdgeDisk) -> None:
         self.name: str = runtime.config.name or socket.gethostname()[:64]
         self.prefixes: Mapping[str, tuple[str, ...]] = {
             name: each.subscribed for name, each in disk.copies.items()
         }
-        """The prefixes that it subscribes to, by the name of the map."""
+        """The key prefixes that this edge subscribes to, by map name."""
         self._runtime, self._disk = runtime, disk
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=_MAX_PAUSE_S)
         self._task: asyncio.Task[None] | None = None
@@ -92,34 +98,35 @@ class Edge:
         self._synced_at: float | None = None
         self._traffic, self._repeats = Traffic(), Repeats()
         self._give_up_at = math.inf
-        self._changed, self._wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._begun = self._finished = self._failures = 0  # A round syncs every map once.
-        self._waiting = 0  # Calls of `sync`.
+        self._changed, self._sync_wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        # Counts of sync rounds. A round syncs every map once.
+        self._begun = self._finished = self._failures = 0
+        self._waiting = 0  # The number of `sync` calls that are waiting.
         self._refusals: dict[str, tuple[float, CoterieError]] = {}
-        """By map, with the time of the next attempt."""
+        """For each map whose upload the centre has rejected: the time of the next attempt, and the error."""
         for copy in disk.copies.values():
             copy.log.on_write = self._changed.set
 
     def status(self) -> EdgeStatus:
-        """Return the current state."""
+        """Return the current sync state of this edge."""
         pending = sum(len(copy.pending()) for copy in self._disk.copies.values())
         sent, received = self._traffic.sent, self._traffic.received
         return EdgeStatus(self._centre, pending, self._synced_at, sent, received, self._problem)
 
     async def sync(self, *, timeout_s: float = 30.0) -> None:
-        """Return once the centre's engine has all earlier writes, and this edge has its changes.
+        """Wait until the centre's engine has all earlier writes, and this edge has the centre's changes.
 
-        It connects at once if necessary. Raises `Unavailable` if the edge is asleep or the time runs out, and
-        the centre's error if that refuses a change. Either way, the edge keeps its writes.
+        Connects immediately if necessary. Raises `Unavailable` if the edge is asleep or the timeout expires,
+        and the centre's error if the centre rejects a change. In both cases, the edge keeps its writes.
         """
         if self._task is None:
             raise Unavailable("the edge is asleep", hint="call wake() first")
         needed = self._begun + 1
-        self._wanted.set()
+        self._sync_wanted.set()
         self._changed.set()
         self._waiting += 1
         try:
-            has_synced = await self._until(lambda: self._finished >= needed, timeout_s)
+            has_synced = await self._wait_until(lambda: self._finished >= needed, timeout_s)
         finally:
             self._waiting -= 1
         if not has_synced:
@@ -130,7 +137,7 @@ class Edge:
             raise error
 
     async def sleep(self) -> None:
-        """Disconnect, and use the network no more until `wake`. The program keeps running."""
+        """Disconnect, and stop using the network until `wake` is called. The application keeps running."""
         self._task = None
         await self._background.stop()
 
@@ -139,20 +146,26 @@ class Edge:
         self._task = self._task or self._background.run("syncing with the centre", self._keep_connecting)
 
     async def discard(self, mapping: MergedMap[Any], prefix: str) -> int:
-        """Undo the changes under `prefix` that the centre refuses. Return the number of keys."""
+        """Undo the changes under `prefix` that the centre lacks, and return the number of affected keys.
+
+        Use this to drop changes that the centre rejects.
+        """
         if mapping.name not in self._disk.copies:
             raise InvalidArgument(f"this edge does not sync the map {mapping.name!r}")
         return await self._disk.copies[mapping.name].discard(prefix)
 
-    # The node calls these.
+    # The methods below are called by the node, not by user code.
 
     async def start(self) -> None:
-        """Connect, and wait briefly for the first sync, so that the program starts with fresh values."""
+        """Connect, and wait briefly for the first sync, so that the application starts with fresh values."""
         self.wake()
-        await self._until(lambda: bool(self._finished or self._failures), _START_S)
+        await self._wait_until(lambda: bool(self._finished or self._failures), _START_S)
 
     async def stop(self) -> None:
-        """Upload what is left, and park the writer for the next start. An offline edge does neither."""
+        """Upload pending changes, and park the writer id so that the next start can reuse it.
+
+        An offline edge does neither.
+        """
         if self._task is not None and not self._failures:
             self._disk.stopping = True
             with suppress(CoterieError):
@@ -175,7 +188,7 @@ class Edge:
             )
         return self._connection
 
-    async def _until(self, done: Callable[[], bool], timeout_s: float) -> bool:
+    async def _wait_until(self, done: Callable[[], bool], timeout_s: float) -> bool:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not done():
@@ -183,7 +196,7 @@ class Edge:
         return done()
 
     def _report(self, problem: str) -> None:
-        """Log a problem when it is new, and wake whoever waits for a sync."""
+        """Record the current problem, log it if it is new, and wake the tasks that wait for a sync."""
         problem = printable(problem, 1000)
         if problem != self._problem and self._repeats.admit(problem, self._runtime.ports.clock.monotonic()):
             _log.warning(
@@ -199,7 +212,7 @@ class Edge:
         urls = settings.edge.split(",")
         index = entropy.randbelow(len(urls))
         while True:
-            self._wanted.clear()
+            self._sync_wanted.clear()
             try:
                 await self._connect(urls[index % len(urls)])
                 pause_s = settings.sync_every_s
@@ -208,27 +221,28 @@ class Edge:
                 self._report(str(error) if isinstance(error, CoterieError) else repr(error))
                 longest_s = max(min(self._failures / 2, _MAX_PAUSE_S), settings.sync_every_s)
                 pause_s = backoff_s(self._failures // len(urls), first_s=0.1, longest_s=longest_s)
-                pause_s *= 0.5 + 0.5 * entropy.random()  # Edges that lose a node together return one by one.
-            await wait_at_most(self._wanted, pause_s)
+                # Add jitter, so that edges that lose the same node do not all reconnect together.
+                pause_s *= 0.5 + 0.5 * entropy.random()
+            await wait_at_most(self._sync_wanted, pause_s)
 
     async def _connect(self, url: str) -> None:
         settings, links = self._runtime.config.of(EdgeSettings), TcpLinks(self._runtime.ports.entropy)
         async with connect(links, settings, url, self._traffic, self._changed) as connection:
             try:
-                await self._greet(connection)
-                await self._round(connection)
+                await self._handshake(connection)
+                await self._sync_round(connection)
                 while not settings.sync_every_s or self._disk.stopping:
-                    await asyncio.sleep(_GATHER_S)
+                    await asyncio.sleep(_BATCH_DELAY_S)
                     await wait_at_most(self._changed, HEARTBEAT_S)
-                    await self._round(connection)
+                    await self._sync_round(connection)
             finally:
                 self._connection, self._centre = None, ""
 
-    async def _greet(self, connection: CentreConnection) -> None:
+    async def _handshake(self, connection: CentreConnection) -> None:
         disk, declared, maps = self._disk, self._runtime.app.declared(MergedMap), {}
         now = self._runtime.ports.clock.monotonic()
         for name, copy in disk.copies.items():
-            await copy.log.flush()  # The last connection may have ended in the middle of a write.
+            await copy.log.flush()  # The previous connection may have closed in the middle of a write.
             copy.centre = VersionVector()
             horizon = copy.scope.horizon if now < self._give_up_at else (0, 0)
             maps[name] = SubscribedMap(
@@ -242,7 +256,7 @@ class Edge:
         self._connection, self._centre, self._give_up_at = connection, printable(welcome.node, 64), math.inf
         connection.max_timeout_s = welcome.max_timeout_s
         disk.clock.follow(welcome.time_s, welcome.doubt_s)
-        self._refusals.clear()  # This node may have other rules.
+        self._refusals.clear()  # This centre node may have different access rules.
         parked, disk.parked = disk.parked, None
         if parked is not None and await connection.ask(Resume(parked.writer, parked.token), bool):
             disk.write_as(parked.writer)
@@ -257,12 +271,12 @@ class Edge:
             await copy.save(welcome.horizons[name])
             await connection.reconcile(copy)
 
-    async def _round(self, connection: CentreConnection) -> None:
+    async def _sync_round(self, connection: CentreConnection) -> None:
         self._begun += 1
-        if self._wanted.is_set():
+        if self._sync_wanted.is_set():
             self._refusals.clear()
         self._changed.clear()
-        self._wanted.clear()
+        self._sync_wanted.clear()
         for name, copy in self._disk.copies.items():
             await self._sync_map(connection, name, copy)
         if not self._disk.copies:

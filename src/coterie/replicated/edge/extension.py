@@ -1,4 +1,4 @@
-"""`EdgesBlock`: the extension that makes a node an edge, or lets it serve edges."""
+"""The extension that makes a node an edge, or lets a centre node serve edges."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from ..large.block import LargeMapSettings
 from .block import EdgeBlock
 
 _ROLE = Role("coterie-edge", "coterie:edge")
-"""May connect as an edge node, which reads and writes maps without passing through a method."""
+"""The role needed to connect as an edge node. Edges access maps directly, not through a service method."""
 _EXPIRY_S = 35 * 86400.0
 """The doctor warns this long before a credential expires, so that an edge can go offline for a month."""
 _MAX_SOCKET_BYTES = 100
@@ -53,9 +53,10 @@ _CHECKS = DoctorChecks(
 
 
 class EdgesBlock(Extension):
-    """Runs a node as an edge if the setting `edge` is given, and serves edges if `edge_maps` is.
+    """Runs a node as an edge if the setting `edge` is given, and serves edges if `edge_maps` is given.
 
-    `EventualMap` and `CausalMap` add it. An app with only strong maps calls `app.use(EdgesBlock)`.
+    `EventualMap` and `CausalMap` add this extension automatically. An app with only strong maps must call
+    `app.use(EdgesBlock)`.
     """
 
     name = "edges"
@@ -67,7 +68,7 @@ class EdgesBlock(Extension):
     @classmethod
     def configure(cls, app: Declarations, config: NodeConfig) -> NodeConfig:
         """Add the role `coterie-edge`, and give an edge its private engine and socket."""
-        if type(app.authorizer) in {Authorizer, Permissions}:  # Any other one decides by itself.
+        if type(app.authorizer) in {Authorizer, Permissions}:  # A custom authorizer applies its own rules.
             permissions_of(cast("App", app)).built_in("connect", "as an edge", _ROLE)
         if not (urls := config.of(EdgeSettings).edge):
             return config
@@ -82,7 +83,7 @@ class EdgesBlock(Extension):
         for name, url in (given | {"rows": config.of(LargeMapSettings).rows}).items():
             if url not in {"", engine}:
                 raise centre_setting(name)
-        # Only commands on the same machine call an edge, so a Unix socket will do, if its path fits.
+        # Only commands on the same machine call an edge, so use a Unix socket if its path is short enough.
         is_private = config.listen == NodeConfig().listen and len(socket.encode()) <= _MAX_SOCKET_BYTES
         return dataclasses.replace(
             config, engine=engine, listen=f"unix:{socket}" if is_private else config.listen

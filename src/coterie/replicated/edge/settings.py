@@ -23,7 +23,7 @@ _Limit = Annotated[int, Range(1, 2**62)]
 
 @dataclass(frozen=True, kw_only=True)
 class EdgeSettings(Settings):
-    """The table `[edges]`."""
+    """The settings in the `[edges]` table of coterie.toml."""
 
     table: ClassVar[str] = "edges"
 
@@ -49,9 +49,9 @@ class EdgeSettings(Settings):
     max_edges: _Limit = 512
     """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
     max_edge_bytes: _Limit = 64 * 1024 * 1024
-    """How much of each node's memory the uploads of one edge principal may take, in all eventual maps."""
+    """The memory that one edge principal's uploads may use on each node, across all eventual maps."""
     max_edge_writers: _Limit = 10_000
-    """How many writers and edge names one principal may ever register. Each stays in the Store."""
+    """How many writers and edge names one principal may ever register. They stay in the Store permanently."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -66,7 +66,7 @@ class EdgeSettings(Settings):
             raise InvalidConfiguration("edge_token must be printable ASCII without spaces")
 
     def node_defaults(self) -> Mapping[str, object]:
-        """An edge opens no port unless it is asked to."""
+        """Turn off the HTTP listener by default on an edge."""
         return {"http": "off"} if self.edge else {}
 
     @property
@@ -84,12 +84,15 @@ def centre_setting(name: str) -> InvalidConfiguration:
 
 
 def edge_directory(app: str, config: NodeConfig) -> Path:
-    """Return where an edge keeps its maps. It shares no file with other nodes in the same folder."""
+    """Return the directory for an edge's maps. Nodes that share a data folder share no files."""
     return Path(config.data, f"{app}.edge-{config.name}" if config.name else f"{app}.edge").absolute()
 
 
 def parse_sync(text: str) -> dict[str, list[str]]:
-    """Return the prefixes of each map in `hours=hall-7/,limits`. A name alone stands for the whole map."""
+    """Parse a `sync` setting such as `hours=hall-7/,limits` into the key prefixes of each map.
+
+    A map name without a prefix stands for the whole map.
+    """
     prefixes: dict[str, list[str]] = {}
     for part in text.split(",") if text else ():
         name, equals, prefix = part.strip().partition("=")
@@ -104,7 +107,10 @@ def parse_sync(text: str) -> dict[str, list[str]]:
 
 
 def check_centre(url: str, *, mesh: bool) -> None:
-    """Raise `InvalidConfiguration` unless an edge can safely dial `url`. A `mesh` encrypts by itself."""
+    """Raise `InvalidConfiguration` unless an edge can safely connect to `url`.
+
+    With `mesh`, the network already encrypts traffic, so `ws://` is allowed.
+    """
     found = _URL.fullmatch(url)
     if found is None or int(found[3] or 0) > 65535:
         raise InvalidConfiguration(

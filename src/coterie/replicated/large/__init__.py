@@ -1,1 +1,6 @@
-"""Large maps: eventual maps that no node copies. Their keys are in an engine for rows, or in the Store."""
+"""Large maps: eventual maps that are stored only in an engine, with no replica on the nodes.
+
+Start with `block`, which chooses a backend. `on_rows` stores each CRDT entry as a row in an engine such as
+Cassandra, and `on_store` stores each key in one entry of the Store. Both enforce the same `limits`, so an
+application that works on one backend works on the other.
+"""

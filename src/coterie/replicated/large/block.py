@@ -1,4 +1,4 @@
-"""How a node or a caller runs large maps. Both use the engine directly."""
+"""The block that runs large maps. Nodes and client processes both access the engine directly."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _CLOCK_S = 60.0
 
 @dataclass(frozen=True, kw_only=True)
 class LargeMapSettings(Settings):
-    """The table `[large_maps]`."""
+    """The settings in the `[large_maps]` table of coterie.toml."""
 
     table: ClassVar[str] = "large_maps"
 
@@ -65,7 +65,7 @@ class LargeMapSettings(Settings):
 
 
 class LargeMapBlock(Extension):
-    """Runs large maps. It is also their binding, in place of `MergedBinding`."""
+    """The extension that runs large maps. It also acts as their binding, in place of `MergedBinding`."""
 
     name = "large maps"
     order = 15
@@ -87,7 +87,7 @@ class LargeMapBlock(Extension):
         )
         self._prefix = f"{runtime.app.name}/large/"
         self._checked: set[str] = set()
-        self._turns = WeakValueDictionary[str, asyncio.Lock]()
+        self._key_locks = WeakValueDictionary[str, asyncio.Lock]()
         self._background = Background(ports.entropy.random)
 
     async def open(self) -> None:
@@ -100,11 +100,14 @@ class LargeMapBlock(Extension):
             for each in self._maps:
                 await self._check(each)
             await self._backend.read(self._prefix, fresh=False)
-        except Unavailable as error:  # The rest of the program need not wait for that.
+        except Unavailable as error:  # The rest of the application can start without large maps.
             _log.warning("large maps do not work yet: %s", error)
 
     async def _check(self, mapping: MapSpec[Any]) -> None:
-        """Before its first use: a process with other settings must not take the map for empty."""
+        """Check a map's declaration against the engine before the map's first use.
+
+        Otherwise a process that is configured with a different backend would see the map as empty.
+        """
         if mapping.name not in self._checked:
             await check_declaration(self.runtime, mapping, f"large, in {self._backend.place}", lambda: True)
             await self._follow_clock()
@@ -139,7 +142,7 @@ class LargeMapBlock(Extension):
         *,
         fresh: bool,
     ) -> CrdtEntries:
-        """Change a key as a step of `execution`. That is always durable."""
+        """Change a key as a journaled step of `execution`. Such a write is always durable."""
 
         async def write(step: Step, mutate: Mutator) -> CrdtEntries:
             return await self._write(mapping, key, mutate, step, durable=True)
@@ -152,18 +155,18 @@ class LargeMapBlock(Extension):
     ) -> CrdtEntries:
         await self._check(mapping)
         durable |= mapping.kind.has_counters
-        async with self._turns.setdefault(key, asyncio.Lock()):
+        async with self._key_locks.setdefault(key, asyncio.Lock()):
             return await self._backend.write(
                 self._prefix + key, partial(_bounded, key, mutate), step, durable=durable
             )
 
 
 def _open_rows(url: str) -> Rows:
-    """Return the engine of large maps. It connects when it is first used."""
+    """Open the engine that stores the rows of large maps. It connects on first use."""
     engine = find_engine(url)
     if not engine.open_rows:
         raise Unsupported(
-            f"{engine.name} is no engine for rows", hint="leave out --rows, and large maps are in the store"
+            f"{engine.name} cannot store rows", hint="leave out --rows to keep large maps in the store"
         )
     rows: Rows = load_reference(engine, engine.open_rows)(url)
     return rows

@@ -1,4 +1,4 @@
-"""How a node runs eventual and causal maps."""
+"""The block that runs eventual and causal maps on a node."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ _GOSSIP_S = 1.0
 _SETTLE_S = 0.05
 _CLOCK_S = 60.0
 _LEAVE_S = 4.0
-"""Less than the time that all blocks have for leaving, so that the others can still give back leases."""
+"""Shorter than the leave timeout that all blocks share, so that the others can still release leases."""
 
 
 _CHECKS = DoctorChecks(
@@ -79,13 +79,16 @@ _CHECKS = DoctorChecks(
         "maps",
         "coterie maps copies TARGET {0}",
         "Until the engine has these changes, they are lost with that node's disk, and causal operations that "
-        "depend on them wait on other nodes. Check its way to the engine, and keep its disk.",
+        "depend on them wait on other nodes. Check its connection to the engine, and keep its disk.",
     ),
 )
 
 
 class ReplicationBlock(Extension):
-    """Keeps this node's replicas. On a mere caller, it finds those of the nodes."""
+    """The extension that maintains this node's replicas.
+
+    A client process uses the nodes' replicas instead.
+    """
 
     name = "replication"
     order = 15
@@ -98,7 +101,10 @@ class ReplicationBlock(Extension):
     def opening(
         cls, app: Declarations, config: NodeConfig, entropy: Entropy, inner: OpenEngines
     ) -> OpenEngines:
-        """Let a node start while its engine is unreachable. The engine of an edge is a file of its own."""
+        """Let a node start while its engine is unreachable.
+
+        An edge needs no help: its engine is a local file.
+        """
         return inner if config.of(EdgeSettings).edge else OfflineStart(app, config, entropy, inner).open
 
     def __init__(self, runtime: Runtime) -> None:
@@ -106,10 +112,10 @@ class ReplicationBlock(Extension):
         self.maps: Mapping[str, MergedMap[Any]] = runtime.app.declared(MergedMap)
         self.messenger: Messenger = Messenger(runtime)
         self.followers: dict[str, ReplicaFollower] = {}
-        """By log. A mere caller has none, and no `storage`."""
+        """The followers by log name. A client process has no followers and no `storage`."""
         self.storage: Storage[Replica] | None = None
         self.contacts: list[Contact] = []
-        """Further nodes for `reports` to ask."""
+        """Additional nodes for `reports` to query."""
         self._membership = runtime.block(MembershipBlock)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=1.0)
         self._keepers: dict[str, Keeper] = {}
@@ -151,7 +157,8 @@ class ReplicationBlock(Extension):
         try:
             await self._connect(storage)
         except Unavailable:
-            # An empty copy would give wrong answers. One that a node has used before is merely stale.
+            # Starting without the engine needs an existing replica, which is merely stale. An empty replica
+            # would return wrong results.
             if runtime.ports.connected is None and not all(
                 e.logged.generation for e in storage.logs.values()
             ):
@@ -162,20 +169,20 @@ class ReplicationBlock(Extension):
             later = partial(self._connect_later, storage)
             self._background.run("reading the Log of eventual and causal maps", later)
         serve_callers(self._local, self.messenger)
-        self.messenger.serve("type", str, self._tell_type)
+        self.messenger.serve("type", str, self._serve_type)
         gossip = self._gossip = ReplicaGossip(runtime, self.messenger, storage, self.followers)
         self._inspector = Inspector(
             runtime, self.messenger, storage, self.followers, gossip, background=self._background
         )
         COPIES.make(runtime, tuple(self.followers))
 
-    async def _tell_type(self, name: str) -> Shape:
+    async def _serve_type(self, name: str) -> Shape:
         if name not in self.maps:
             raise Unavailable(f"{self.runtime.name} does not declare the map {name!r:.80}")
         return shape_of(self.maps[name].kind)
 
     async def _connect(self, storage: Storage[Replica]) -> None:
-        """Catch up with the engine, check the declarations against it, and begin to follow it."""
+        """Catch up with the engine, check the map declarations against it, and start following its Log."""
         for follower in self.followers.values():
             await follower.read_to_end()
         for each in self.maps.values():
@@ -201,7 +208,7 @@ class ReplicationBlock(Extension):
     async def run(self) -> None:
         if self.storage is None or self._gossip is None:
             return
-        await self._compare_clocks()  # Before the first write.
+        await self._compare_clocks()  # This must happen before the first write.
         background = self._background
         background.run(
             "choosing the keepers of eventual and causal maps", partial(self._follow_members, self._gossip)
@@ -216,7 +223,8 @@ class ReplicationBlock(Extension):
 
     async def _gossip_round(self, gossip: ReplicaGossip) -> None:
         if gossip.is_needed or not self._is_following:
-            self._background.run("trading with a peer", gossip.trade)  # A dead one does not delay the next.
+            # Run in the background, so that a dead peer does not delay the next round.
+            self._background.run("trading with a peer", gossip.trade)
         else:
             self.messenger.channels.retain(())
 
@@ -236,7 +244,10 @@ class ReplicationBlock(Extension):
             await self._compare_clocks()
 
     async def _follow_members(self, gossip: ReplicaGossip) -> NoReturn:
-        """Be the keeper of each log that no member with a lower id copies, and remember some peers."""
+        """React to membership changes: start or stop this node's keepers, and save some peers for gossip.
+
+        This node is the keeper of each log that no serving member with a lower id replicates.
+        """
         changed = asyncio.Event()
         self._membership.followers.append(lambda _: changed.set())
         while True:
@@ -258,9 +269,10 @@ class ReplicationBlock(Extension):
             await asyncio.sleep(_SETTLE_S * (1 + len(members) / 10))
 
     async def reports(self, *, with_census: bool = False) -> dict[str, ReplicaReport | None]:
-        """Ask all nodes with copies. A member that gives no answer has None, and others are left out.
+        """Request a report from every node that has replicas.
 
-        Nodes that have lost the engine are no members, so each node also names the peers that it remembers.
+        A member that does not respond maps to None; any other node that does not respond is omitted. Nodes
+        that cannot reach the engine are not members, so each report also lists the peers that its node knows.
         """
         members = {e.name: Contact(e.name, e.address) for e in self._membership.members if COPIES.of(e)}
         me = [Contact(self.runtime.name, self.runtime.address)] if self.followers else []
@@ -306,7 +318,10 @@ class ReplicationBlock(Extension):
         return () if self._inspector is None else self._inspector.collect()
 
     async def leave(self) -> None:
-        """Wait for the tail. A node that cannot deliver its changes fails: its disk may go with it."""
+        """Wait for this node's undelivered changes to reach the engine.
+
+        A node that cannot deliver them exits with an error, because its disk may be discarded with it.
+        """
         if self.storage is None:
             return
         with suppress(TimeoutError, CoterieError):
@@ -315,7 +330,7 @@ class ReplicationBlock(Extension):
                     if follower.replica.staged.changes:
                         await follower.replica.flush()
                     await follower.delivered(follower.replica.view.ahead.copy())
-        if error := _left_behind(self.storage):
+        if error := _undelivered_error(self.storage):
             _log.error("%s", error)
 
     async def close(self) -> None:
@@ -325,11 +340,12 @@ class ReplicationBlock(Extension):
         await self.messenger.channels.close()
         if self.storage is not None:
             await self.storage.close()
-            # Not in `leave`: without the engine, the time for that may run out before this block's turn.
-            self.runtime.left_behind = _left_behind(self.storage)
+            # This is not done in `leave`: without the engine, the leave timeout may expire before this
+            # block's turn.
+            self.runtime.left_behind = _undelivered_error(self.storage)
 
 
-def _left_behind(storage: Storage[Replica]) -> Unavailable | None:
+def _undelivered_error(storage: Storage[Replica]) -> Unavailable | None:
     if not (left := sum(len(each.own) for each in storage.logs.values())):
         return None
     return Unavailable(

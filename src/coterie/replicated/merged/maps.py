@@ -1,4 +1,4 @@
-"""`MergedMap`: what eventual, causal and large maps have in common."""
+"""The base class that eventual, causal and large maps share."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ _WATCH_ATTEMPTS = 6
 
 
 class MergedMap(MapSpec[M], Synchronous):
-    """The base of `EventualMap`, `CausalMap` and `LargeMap`, which add the public operations.
+    """The base class of `EventualMap`, `CausalMap` and `LargeMap`, which add the public operations.
 
-    `app.declared(MergedMap)` returns the maps that every node copies: the eventual and the causal ones.
+    `app.declared(MergedMap)` returns only the maps that every node replicates: the eventual and causal maps.
     """
 
     def __repr__(self) -> str:
@@ -51,15 +51,15 @@ class MergedMap(MapSpec[M], Synchronous):
 
     @property
     def description(self) -> str:
-        """What `coterie maps list` calls its consistency."""
+        """The consistency level, as shown by `coterie maps list`."""
         return self.consistency
 
     async def _read(self, access: MergedBinding, stored: str, *, fresh: bool) -> CrdtEntries:
         with access.operations.begin("get", self.name, stored):
             return self.visible(await access.read(self, stored, fresh=fresh), access.clock.now())
 
-    def _writes(self, edit: Callable[[M], object] | None, before: CrdtEntries) -> bytes:
-        """Return a digest of what `edit` does to a value, which depends on neither the node nor the time."""
+    def _edit_digest(self, edit: Callable[[M], object] | None, before: CrdtEntries) -> bytes:
+        """Return a digest of the change that `edit` makes. It depends on neither the node nor the time."""
         try:
             delta = None if edit is None else self.kind.update(before, edit, NO_DOT, 0.0)[0]
         except Exception:  # noqa: BLE001 - the program's own function, which may need a value
@@ -69,13 +69,15 @@ class MergedMap(MapSpec[M], Synchronous):
     def _edited(
         self, entries: CrdtEntries, edit: Callable[[M], object] | None, dot: Dot, clock: CheckedClock
     ) -> tuple[Delta | None, CrdtEntries]:
-        """Return the delta and the entries after `edit`, or after a deletion."""
+        """Return the delta and the new entries after `edit`, or after a deletion if `edit` is None."""
         draft = CrdtDraft(entries, dot, now_s := clock.now())
         if edit is None or (self.ttl_s and has_expired(entries, now_s)):
             erase(draft)
         if edit is not None:
             self.kind.edit(draft, edit)
-            if not self.ttl_s:  # An earlier version of the program may have had one, and a later one may.
+            # Drop any deadline: an earlier version of the application may have set a TTL, and a later one may
+            # too.
+            if not self.ttl_s:
                 drop_deadline(draft)
             elif not is_absent(draft.entries):
                 set_deadline(draft, clock.after(self.ttl_s))
@@ -90,7 +92,7 @@ class MergedMap(MapSpec[M], Synchronous):
         durable: bool,
         once: bool = True,
     ) -> CrdtEntries:
-        """Change a value by `edit`, or delete it."""
+        """Apply `edit` to a value, or delete the value if `edit` is None."""
         call, changed = current(), False
         if isinstance(current_scope(), NoEffects):
             raise self.no_transactions()
@@ -107,9 +109,11 @@ class MergedMap(MapSpec[M], Synchronous):
         try:
             with access.operations.begin("update", self.name, stored):
                 if execution is not None and once and access.has_outbox:
-                    update = IdentifiedChange(f"update {stored}", partial(self._writes, edit))
+                    update = IdentifiedChange(f"update {stored}", partial(self._edit_digest, edit))
                     entries = await access.write_once(self, stored, noted, execution, update, fresh=durable)
-                else:  # Work that has ended is not done again, so its changes must not end with a disk.
+                # A finished execution never runs again, so its changes must survive the loss of this node's
+                # disk.
+                else:
                     durable |= isinstance(current_scope(), Execution) and access.has_outbox
                     entries, _ = await access.write(self, stored, noted, durable=durable)
         except BaseException as error:
@@ -192,7 +196,7 @@ def _check_flags(**flags: object) -> None:
 
 
 def _differs(known: dict[str, int], key: str, entries: CrdtEntries) -> bool:
-    """Record a fingerprint of a key's state in `known`, and return whether it has changed."""
+    """Record a fingerprint of a key's state in `known`, and return whether the state has changed."""
     before = known.pop(key, None)
     if not is_absent(entries):
         known[key] = hash(entries)

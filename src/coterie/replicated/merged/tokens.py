@@ -1,8 +1,8 @@
 """The tokens of causal maps, and the results that carry them. No I/O.
 
-A token is a few dots. A replica applies changes in causal order, so one that has these dots also has
-everything that the operation behind the token has read or written (Terry and others, Session guarantees for
-weakly consistent replicated data, 1994).
+A token encodes a few dots, each of which identifies one update. A replica applies changes in causal order, so
+a replica that has these dots also has everything that the token's operation read or wrote (Terry and others,
+Session guarantees for weakly consistent replicated data, 1994).
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ class SeenChange(MapChange[V], Generic[V], frozen=True):
 
 
 class Dependencies:
-    """The changes that one operation has to see, and afterwards those that it has seen.
+    """The changes that an operation must see and, once it has run, the changes that it has seen.
 
     Raises `InvalidArgument` if a token in `after` is malformed.
     """
 
     def __init__(self, after: str | Iterable[str], *, wait_s: float, stale: bool = False) -> None:
-        self.given: tuple[object, ...] = _several(after)
-        """The tokens that the program has passed."""
+        self.given: tuple[object, ...] = _as_tuple(after)
+        """The tokens that the application passed as `after`."""
         self.wait_s: float = wait_s
         self.stale: bool = stale
         self.dots: list[Dot] = []
@@ -61,7 +61,7 @@ class Dependencies:
 
     @property
     def token(self) -> str:
-        """The dots as a string that is safe in URLs."""
+        """The dots encoded as a URL-safe string."""
         encoded = msgspec.msgpack.encode(dict(self.dots)) if self.dots else b""
         return base64.urlsafe_b64encode(encoded).rstrip(b"=").decode()
 
@@ -70,11 +70,11 @@ class Dependencies:
         self.advance(_parse(token))
 
     def advance(self, new: Iterable[Dot], implied: Iterable[Dot] = ()) -> None:
-        """Add `new` dots, and drop those that they are known to imply. Each writer keeps its highest."""
+        """Add the `new` dots, drop the `implied` ones, and keep only the highest dot of each writer."""
         self.dots = list(dict(sorted({*self.dots}.difference(implied).union(new))).items())
 
 
-def _several(after: object) -> tuple[object, ...]:
+def _as_tuple(after: object) -> tuple[object, ...]:
     return tuple(after) if isinstance(after, Iterable) and not isinstance(after, str | bytes) else (after,)
 
 

@@ -1,4 +1,12 @@
-"""gRPC as a translation in front of the gateway. It needs the extra `grpc`; docs/grpc.md has the mapping."""
+"""Serves an app's services to gRPC clients. This package needs the `grpc` extra.
+
+Each gRPC call is translated into a request to the HTTP gateway. Authentication, limits and tracing are
+therefore implemented once, and behave the same for both protocols. The protobuf schema is derived from the
+services' type annotations.
+
+Start reading at `server`. `call` translates one call, `schema` converts between protobuf messages and the
+gateway's JSON, and `connection` handles HTTP/2.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +20,7 @@ __all__ = ["needs_extra"]
 
 @contextmanager
 def needs_extra() -> Generator[None, None, None]:
-    """Say what to install if a module of this package cannot be imported."""
+    """Turn a missing dependency of this package into an error that says which extra to install."""
     try:
         yield
     except ModuleNotFoundError as error:

@@ -1,4 +1,12 @@
-"""Retries within a budget, circuit breakers, limits and load balancing. Usable without an app."""
+"""Protects calls with timeouts, retry budgets, circuit breakers, limits and load balancing.
+
+Service clients use these mechanisms, but they also work without an app: a `Guard` applies a `Policy` to any
+coroutine function, such as a call to an external API. The core algorithms take the time and random numbers as
+arguments, so they are deterministic in tests and in the simulator.
+
+Start reading at `policy`, which lists the mechanisms in the order in which they apply. Then read `guard`,
+which combines them.
+"""
 
 from coterie.lowlevel import Rate
 

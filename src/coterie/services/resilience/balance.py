@@ -1,8 +1,8 @@
-"""Load balancing: which of several targets takes the next call. No I/O: time and chance are inputs.
+"""Load balancers choose the target of the next call. No I/O: time and randomness are inputs.
 
-Sources: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (2001); Finagle's peak
-EWMA; Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018); nginx's smooth
-weighted round robin.
+Sources: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (2001); Finagle's peak EWMA;
+Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018); nginx's smooth weighted
+round robin.
 """
 
 from __future__ import annotations
@@ -32,24 +32,27 @@ __all__ = [
     "Weighted",
 ]
 
-_MIN_S = 0.005
-"""Lower latencies count as this one: a busy event loop or a garbage collection makes as much of a difference.
-Between quick targets, the number of calls under way decides."""
+_MIN_LATENCY_S = 0.005
+"""The floor for measured latencies.
+
+Smaller differences are noise: a busy event loop or a garbage collection adds as much. Among fast targets, the
+number of calls in flight therefore decides.
+"""
 _COST_VALID_S = 0.05
-"""How long the computed cost of a target is used, unless a call ends before."""
+"""How long a target's computed cost is cached, unless a call to the target finishes sooner."""
 
 
 class BalancerTarget(msgspec.Struct, frozen=True):
-    """Something that takes calls."""
+    """An endpoint to which a balancer can send calls."""
 
     address: str
     zone: str = ""
-    """Where it is; calls within a zone are cheaper than between zones."""
+    """The target's zone. Calls within a zone are cheaper than calls between zones."""
     weight: float = 1.0
 
 
 class Load:
-    """The calls of this process to one target."""
+    """Statistics of the calls from this process to one target."""
 
     __slots__ = ("cost_s", "cost_until", "latency", "measured", "pending", "since")
 
@@ -57,16 +60,16 @@ class Load:
         self.pending: int = 0
         self.latency: PeakEwma = PeakEwma(decay_s)
         self.measured: bool = False
-        """Whether a call has ended. The latency of the first one does not count: it had to connect."""
+        """Whether any call has finished. The first call's latency is ignored: it includes connecting."""
         self.cost_s: float = 0.0
-        """The expected time of one call, computed again at `cost_until`."""
+        """The expected duration of one call, cached until `cost_until`."""
         self.cost_until: float = -math.inf
         self.since: float = since
-        """When the target appeared; minus infinity if it was there from the start."""
+        """When the target appeared, or minus infinity if it was present from the start."""
 
 
 class Loads:
-    """The calls of this process to all targets."""
+    """Statistics of the calls from this process to all targets, with one `Load` for each target."""
 
     def __init__(self, *, decay_s: float = 10.0, warm_s: float = 10.0, penalty_s: float = 1.0) -> None:
         self._decay_s = decay_s
@@ -76,7 +79,7 @@ class Loads:
         self._known: frozenset[str] = frozenset()
 
     def retain(self, addresses: Iterable[str], now: float) -> None:
-        """Set which targets exist. New ones start slowly; the others are forgotten."""
+        """Set which targets exist. New targets get a slow start, and unlisted targets are discarded."""
         known = frozenset(addresses)
         if known == self._known:
             return
@@ -95,7 +98,7 @@ class Loads:
         return load
 
     def measured(self, load: Load, now: float, took_s: float, *, failed: bool) -> None:
-        """Note how long a call took. A failure counts as slow: a target that fails at once is not fast."""
+        """Record a call's duration. A failure counts as slow, so failing fast attracts no traffic."""
         if failed:
             load.latency.add(now, max(took_s, self._penalty_s))
         elif load.measured:
@@ -104,22 +107,25 @@ class Loads:
         load.cost_until = -math.inf
 
     def slow_start(self, address: str, now: float) -> float:
-        """Return the part of its share that a target gets: it rises from 0.1 to 1 over the first seconds."""
+        """Return the fraction of its normal traffic that a target gets: 0.1 rising to 1 as it warms up."""
         age_s = now - self.of(address).since
         return 1.0 if age_s >= self._warm_s else max(age_s / self._warm_s, 0.1)
 
     def cost(self, target: BalancerTarget, now: float) -> float:
-        """Return the expected time of a further call: the latency of the target times its calls under way."""
+        """Return the expected duration of one more call: the target's latency times its calls in flight."""
         load = self._loads.get(target.address) or self.of(target.address)
         if now >= load.cost_until:
-            latency_s = max(load.latency.at(now), _MIN_S)
+            latency_s = max(load.latency.at(now), _MIN_LATENCY_S)
             load.cost_s = latency_s / (target.weight * self.slow_start(target.address, now))
             load.cost_until = now + _COST_VALID_S
         return load.cost_s * (load.pending + 1)
 
 
 class Balancer(Protocol):
-    """Chooses one of `targets`, which are never empty, by `chance` in [0, 1) and the `key` of the call."""
+    """The interface of load balancers, which choose one of `targets` for a call.
+
+    `targets` is never empty. `chance` is a random number in [0, 1), and `key` is the call's routing key.
+    """
 
     def choose(
         self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
@@ -127,7 +133,7 @@ class Balancer(Protocol):
 
 
 def two_of(targets: Sequence[BalancerTarget], chance: float) -> tuple[BalancerTarget, BalancerTarget]:
-    """Return two different targets in random order, or the only one twice."""
+    """Return two different targets in random order. If there is only one target, return it twice."""
     count = len(targets)
     if count == 1:
         return targets[0], targets[0]
@@ -136,7 +142,7 @@ def two_of(targets: Sequence[BalancerTarget], chance: float) -> tuple[BalancerTa
 
 
 class PowerOfTwo(msgspec.Struct, frozen=True):
-    """The one of two random targets that is expected to answer sooner. The default."""
+    """The default balancer: picks two random targets and uses the one expected to respond sooner."""
 
     def choose(
         self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
@@ -146,7 +152,7 @@ class PowerOfTwo(msgspec.Struct, frozen=True):
 
 
 class LeastRequests(msgspec.Struct, frozen=True):
-    """The one of two random targets that has fewer calls under way."""
+    """A balancer that picks two random targets and uses the one with fewer calls in flight."""
 
     def choose(
         self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
@@ -156,7 +162,7 @@ class LeastRequests(msgspec.Struct, frozen=True):
 
 
 class RoundRobin(msgspec.Struct):
-    """One after the other."""
+    """A balancer that uses each target in turn."""
 
     _next: int = 0
 
@@ -168,7 +174,10 @@ class RoundRobin(msgspec.Struct):
 
 
 class Weighted(msgspec.Struct):
-    """In proportion to the weights, evenly: of weights 95 and 5, the second gets each twentieth call."""
+    """A balancer that spreads calls evenly, in proportion to the targets' weights.
+
+    With weights of 95 and 5, the second target gets every twentieth call.
+    """
 
     _credit: dict[str, float] = msgspec.field(default_factory=dict)
 
@@ -183,18 +192,18 @@ class Weighted(msgspec.Struct):
 
 
 class ConsistentHash:
-    """The same target for the same key, unless that target is far busier than the others.
+    """A balancer that sends equal keys to the same target, unless that target is far busier than the rest.
 
-    Each target owns `points` places on a ring, and a key goes to the next place clockwise. So when a target
-    comes or goes, only the keys of its places move. A target with more than `balance` times the average
-    number of calls under way is passed over.
+    Each target owns `points` positions on a hash ring, and a key goes to the next position clockwise. When a
+    target joins or leaves, only the keys at that target's positions move. A target with more than `balance`
+    times the average number of calls in flight is skipped.
     """
 
     def __init__(self, *, points: int = 100, balance: float = 1.25) -> None:
         self._points = Range(1, 10_000).whole("points", points)
         self._balance = Range(above=1, most=math.inf).number("balance", balance)
         self._built_for: tuple[str, ...] = ()
-        self._places: list[int] = []
+        self._positions: list[int] = []
         self._owners: list[int] = []
 
     def choose(
@@ -204,14 +213,14 @@ class ConsistentHash:
         if addresses != self._built_for:
             self._build(addresses)
         place = _hash(key) if key is not None else int(chance * 2**64)
-        start = bisect.bisect_left(self._places, place)
+        start = bisect.bisect_left(self._positions, place)
         pending = [loads.of(address).pending for address in addresses]
         capacity = math.ceil(self._balance * (sum(pending) + 1) / len(targets))
-        for step in range(len(self._places)):
-            owner = self._owners[(start + step) % len(self._places)]
+        for step in range(len(self._positions)):
+            owner = self._owners[(start + step) % len(self._positions)]
             if pending[owner] < capacity:
                 return targets[owner]
-        return targets[self._owners[start % len(self._places)]]
+        return targets[self._owners[start % len(self._positions)]]
 
     def _build(self, addresses: tuple[str, ...]) -> None:
         ring = sorted(
@@ -219,16 +228,17 @@ class ConsistentHash:
             for owner, address in enumerate(addresses)
             for point in range(self._points)
         )
-        self._places = [place for place, _ in ring]
+        self._positions = [place for place, _ in ring]
         self._owners = [owner for _, owner in ring]
         self._built_for = addresses
 
 
 class Local(msgspec.Struct, frozen=True):
-    """A target of the caller's own zone, chosen by `inner`.
+    """A balancer that prefers targets in the caller's own zone, and lets `inner` choose among them.
 
-    If the zone has less than `least_share` of the targets of an average zone, calls go to all zones, since
-    they would overload the few. A client of an app has the zone of its node, unless another one is given.
+    If the zone has fewer than `least_share` times the targets of an average zone, calls go to all zones,
+    because they would otherwise overload the few local targets. An app's client uses the zone of its node,
+    unless `zone` is given.
     """
 
     zone: str = ""
@@ -246,5 +256,5 @@ class Local(msgspec.Struct, frozen=True):
 
 
 def _hash(text: str) -> int:
-    # The same in every process, unlike hash().
+    # Unlike hash(), this gives the same value in every process.
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())

@@ -1,13 +1,13 @@
-"""Circuit breakers: stop calling an endpoint that fails until it works again. No I/O: time is an input.
+"""Circuit breakers stop calls to a failing endpoint until it recovers. No I/O: time is an input.
 
     CLOSED     errors or slow calls reach their ratio        -> OPEN
-    OPEN       its time is over, and the next call comes     -> HALF_OPEN, that call is a probe
+    OPEN       the open period is over, and a call arrives   -> HALF_OPEN, that call is a probe
     HALF_OPEN  `probes` calls in a row succeed               -> CLOSED
     HALF_OPEN  a probe fails, or is slow                     -> OPEN, for twice as long
-    HALF_OPEN  no probe has ended for `longest_open_s`       -> HALF_OPEN, with new probes
+    HALF_OPEN  no probe has finished for `longest_open_s`    -> HALF_OPEN, with new probes
 
-Source: Nygard, "Release It!" (2007); the sliding window and the ratio of slow calls after
-resilience4j's documentation.
+Source: Nygard, "Release It!" (2007). The sliding window and the ratio of slow calls follow resilience4j's
+documentation.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ _ROUNDING_S = 1e-6
 
 
 class BreakerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """When a breaker opens, and for how long."""
+    """Configures when a circuit breaker opens, and for how long."""
 
     error_ratio: Annotated[float, Range(above=0, most=1)] = 0.5
-    """Opens when at least this part of the calls in the window failed."""
+    """The breaker opens when at least this fraction of the calls in the window failed."""
     slow_ratio: Annotated[float, Range(above=0, most=1)] = 1.0
-    """Opens when at least this part of the calls in the window took longer than `slow_s`."""
+    """The breaker opens when at least this fraction of the calls in the window took longer than `slow_s`."""
     slow_s: Annotated[float, Range(above=0, most=math.inf)] = 5.0
     window_s: Timeout = 10.0
     min_calls: Count = 10
-    """With fewer calls in the window it stays closed: two failures out of three say little."""
+    """With fewer calls in the window, the breaker stays closed: two failures out of three prove little."""
     open_s: Annotated[float, Range(above=0, most="longest_open_s")] = 1.0
-    """How long it stays open at first. This doubles each time a probe fails."""
+    """How long the breaker stays open at first. The period doubles each time a probe fails."""
     longest_open_s: Annotated[float, Range(above=0, most=math.inf)] = 30.0
     probes: Count = 2
-    """How many calls must succeed in a row before it closes. As many may be under way at once."""
+    """How many probe calls must succeed in a row to close the breaker. This many may run concurrently."""
 
     def __post_init__(self) -> None:
         check_fields(self, "a breaker")
@@ -67,7 +67,7 @@ class OutcomeWindow:
         self.slow: int = 0
 
     def add(self, now: float, *, failed: bool = False, slow: bool = False, calls: int = 1) -> None:
-        """Count `calls` that ended at `now`, all alike."""
+        """Count `calls` calls that finished at `now`, all with the same outcome."""
         current = int(now / self._slice_s)
         if current != self._current:
             self._advance(current)
@@ -96,7 +96,7 @@ class OutcomeWindow:
 
 
 class BreakerState(enum.StrEnum):
-    """What a breaker does with the next call."""
+    """The state of a circuit breaker, which decides whether the next call is allowed."""
 
     CLOSED = "closed"
     OPEN = "open"
@@ -104,7 +104,10 @@ class BreakerState(enum.StrEnum):
 
 
 class Breaker:
-    """The breaker of one endpoint. Each call that `admit` lets through ends in one `record` or `forget`."""
+    """The circuit breaker of one endpoint.
+
+    For each call that `admit` allows, the caller must call either `record` or `forget` exactly once.
+    """
 
     __slots__ = (
         "_config",
@@ -130,12 +133,12 @@ class Breaker:
         self._succeeded = 0
 
     def would_admit(self, now: float) -> bool:
-        """Return what `admit` would, without letting anything through."""
+        """Return whether `admit` would allow a call, without changing the breaker's state."""
         if self.state is BreakerState.CLOSED:
             return True
         if self.state is BreakerState.OPEN:
             return now >= self._opened_until
-        # A probe whose end was never recorded must not shut the endpoint out forever.
+        # A probe whose result was never recorded must not block the endpoint forever.
         overdue = now >= self._probing_since + self._config.longest_open_s
         return self._probing < self._config.probes or overdue
 
@@ -153,14 +156,14 @@ class Breaker:
         return True
 
     def wait_s(self, now: float) -> float:
-        """Return for how long it will admit no call."""
+        """Return how many more seconds the breaker stays open, or 0 if it is not open."""
         return max(self._opened_until - now, 0.0) if self.state is BreakerState.OPEN else 0.0
 
     def record(self, now: float, *, failed: bool, took_s: float) -> BreakerState | None:
-        """Count a call that ended; return the new state if it changed.
+        """Count a finished call, and return the breaker's new state if the state changed.
 
-        `failed` is for failures of the endpoint. For cancelled calls and mistakes of the caller there is
-        `forget`.
+        Set `failed` only for failures of the endpoint. For cancelled calls and the caller's own errors, use
+        `forget` instead.
         """
         slow = took_s > self._slow_s
         if self.state is BreakerState.CLOSED:
@@ -175,7 +178,7 @@ class Breaker:
                 return self._open(now, config.open_s)
             return None
         if self.state is BreakerState.OPEN or now - took_s < self._probing_since - _ROUNDING_S:
-            return None  # It began before the breaker opened, so it is not a probe.
+            return None  # The call started before the breaker opened, so it is not a probe.
         self._probing = max(self._probing - 1, 0)
         if failed or slow:
             return self._open(now, min(self._open_s * 2, self._config.longest_open_s))
@@ -187,12 +190,12 @@ class Breaker:
         return self.state
 
     def succeeded(self, now: float, calls: int) -> None:
-        """Count quick calls that succeeded a short while ago, while the breaker was closed."""
+        """Count a batch of fast calls that succeeded recently, while the breaker was closed."""
         if self.state is BreakerState.CLOSED:
             self.window.add(now, calls=calls)
 
     def forget(self, now: float, *, took_s: float) -> None:
-        """Remove a call that says nothing about the endpoint."""
+        """Discard an admitted call whose outcome says nothing about the endpoint's health."""
         if self.state is BreakerState.HALF_OPEN and now - took_s >= self._probing_since - _ROUNDING_S:
             self._probing = max(self._probing - 1, 0)
 

@@ -1,4 +1,4 @@
-"""Events of policies, for metrics, the doctor and the listeners of a program."""
+"""The events that policies emit for metrics, the doctor and the application's listeners."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ __all__ = ["Listener", "PolicyEvent", "PolicyEventKind", "PolicyEvents"]
 
 
 class PolicyEventKind(enum.StrEnum):
-    """What a policy did."""
+    """The kind of action that a policy took."""
 
     ATTEMPT = "attempt"
-    """An attempt begins, the first one or a later one."""
+    """An attempt starts. This includes the first attempt of a call."""
     RETRY = "retry"
-    """An attempt is repeated, because it failed or its node is suspected to be dead."""
+    """A call is retried, because an attempt failed or the attempt's node is suspected to be dead."""
     BUDGET_SPENT = "budget_spent"
-    """A failed attempt would have been repeated, but the budget was spent."""
+    """A failed attempt was not retried, because the retry budget was exhausted."""
     OPEN = "open"
-    """A breaker opened."""
+    """A circuit breaker opened."""
     HALF_OPEN = "half_open"
     CLOSED = "closed"
     SHED = "shed"
-    """A call was refused because too many were under way or waited."""
+    """A call was rejected because too many calls were in flight or queued."""
     LIMITED = "limited"
-    """A call was refused because its rate was used up."""
+    """A call was rejected because it exceeded the rate limit."""
     FALLBACK = "fallback"
-    """A call has met an outage, and its fallback has answered."""
+    """A call ran into an outage, and its fallback supplied the result."""
 
 
 class PolicyEvent(msgspec.Struct, frozen=True):
-    """One thing that a policy did."""
+    """One action that a policy took, such as retrying a call or opening a circuit breaker."""
 
     kind: PolicyEventKind
     name: str
-    """What the policy protects: `Service.method`, or the name of a guard."""
+    """The name of the protected call: `Service.method`, or the name of a guard."""
     target: str = ""
-    """The address of the endpoint, if the event is about one."""
+    """The address of the endpoint, if the event concerns a particular endpoint."""
     attempt: int = 0
     detail: str = ""
 
@@ -56,7 +56,7 @@ _MAX_REMEMBERED = 200
 
 
 class PolicyEvents:
-    """Counts the events of one node, remembers recent trouble, and passes each event to `listeners`."""
+    """Counts one node's policy events, tracks recent problems, and passes each event to `listeners`."""
 
     def __init__(self, listeners: Sequence[Listener], monotonic: Callable[[], float]) -> None:
         self.counter: Counter = Counter(
@@ -69,7 +69,7 @@ class PolicyEvents:
         self._latest: dict[tuple[PolicyEventKind, str, str], float] = {}
 
     def emit(self, event: PolicyEvent) -> None:
-        """Handle an event. This never raises."""
+        """Count an event and pass it to the listeners. This never raises."""
         if event.kind is not PolicyEventKind.ATTEMPT:
             self.counter.add((event.name, event.kind.value))
         if event.kind is PolicyEventKind.CLOSED:
@@ -85,6 +85,6 @@ class PolicyEvents:
                 _log.exception("a listener failed at %s", event)
 
     def trouble(self, within_s: float) -> list[PolicyEvent]:
-        """Return the recent events of breakers that are still open, spent budgets and shed calls."""
+        """Return recent events for breakers that are still open, exhausted retry budgets and shed calls."""
         now = self._time()
         return [PolicyEvent(*key) for key, at in self._latest.items() if now - at < within_s]

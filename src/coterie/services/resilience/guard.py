@@ -1,4 +1,4 @@
-"""`Guard`: runs any coroutine function under a policy, without an app.
+"""A guard runs any coroutine function under a policy, without needing an app.
 
     guard = Guard(Policy(timeout_s=2.0), name="prices")
     price = await guard.run(fetch, "tea", idempotent=True)
@@ -6,8 +6,8 @@
     @guard.wrap(idempotent=True)
     async def fetch(sku: str) -> int: ...
 
-Use one guard for each thing that is called: all calls through a guard share its budget, breaker, limit and
-rate.
+Use a separate guard for each dependency that you call, because all calls through a guard share its retry
+budget, circuit breaker, concurrency limit and rate limit.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ T = TypeVar("T")
 GUARDED: WeakKeyDictionary[Callable[..., object], tuple[bool, tuple[type[Exception], ...]]] = (
     WeakKeyDictionary()
 )
-"""The functions that `Guard.wrap` has returned, each with whether it is idempotent, and with `Retry.also`."""
+"""Maps each function that `Guard.wrap` returned to its `idempotent` flag and its policy's `Retry.also`."""
 
 
 def is_fault(error: BaseException) -> bool:
-    """Return whether an error is a fault of the function that was called, and not an answer.
+    """Return whether an error means that the called function is unhealthy, for the circuit breaker.
 
-    A declared error, a conflict and a wrong argument are answers. Other exceptions are faults.
+    A declared error, a conflict and an invalid argument are normal responses. Other exceptions are faults.
     """
     if isinstance(error, CoterieError):
         return isinstance(error, Unavailable | DeadlineExceeded | Overloaded | RemoteError)
@@ -62,7 +62,7 @@ def is_fault(error: BaseException) -> bool:
 
 
 class Guard:
-    """Runs calls under one policy. It belongs to the event loop of its first call."""
+    """Runs calls under one policy. A guard is bound to the event loop on which it is first called."""
 
     def __init__(
         self,
@@ -81,12 +81,12 @@ class Guard:
         self._throttle: Throttle | None = None
         self._time: Callable[[], float] | None = None
 
-    def _begin(self) -> Callable[[], float]:
+    def _bind_to_loop(self) -> Callable[[], float]:
         policy = self.policy
         if policy.rate is not None or policy.limit is not None:
             rate = None if policy.rate is None else Gcra(policy.rate)
             limiter = None if policy.limit is None else Limiter(policy.limit, policy.queue, name=self.name)
-            self._throttle = Throttle(self.name, rate, limiter, self._tell)
+            self._throttle = Throttle(self.name, rate, limiter, self._emit)
         self._time = asyncio.get_running_loop().time
         return self._time
 
@@ -101,9 +101,9 @@ class Guard:
     ) -> T:
         """Call `function(*args, **kwargs)` under the policy and return its result.
 
-        `idempotent` allows calling it again even if the first call may have had its effect. Raises what the
-        last attempt raised, `DeadlineExceeded`, and `Overloaded` or `Unavailable` (both not applied) if the
-        policy refuses the call.
+        `idempotent` allows a retry even if an earlier attempt may have taken effect. Raises the last
+        attempt's exception, or `DeadlineExceeded` on a timeout. If the policy rejects the call, raises
+        `Overloaded` or `Unavailable`, both with the outcome `not_applied`.
         """
         return await self._run(functools.partial(function, *args, **kwargs), idempotent, priority)
 
@@ -130,7 +130,7 @@ class Guard:
     ) -> T:
         if priority not in range(LEVELS):
             raise InvalidArgument(f"priority must be from 0 to {LEVELS - 1}, not {priority!r}")
-        time = self._time or self._begin()
+        time = self._time or self._bind_to_loop()
         now = time()
         here = CURRENT.get(None)
         inherited = None if here is None else here.deadline
@@ -145,7 +145,7 @@ class Guard:
             )
         if self.budget is not None:
             self.budget.attempt()
-        # The function that is called finds the deadline in its context.
+        # Put the deadline into the context, so that the called function inherits it.
         entered = None if until == inherited else enter(until)
         try:
             if self._throttle is None:
@@ -162,7 +162,7 @@ class Guard:
         idempotent: bool,
         until: float | None,
     ) -> T:
-        attempt, unknown = 1, False  # `unknown`: an attempt may have had an effect.
+        attempt, unknown = 1, False  # `unknown` is set once any attempt may have had an effect.
         while True:
             try:
                 return await self._attempt(work, until)
@@ -179,7 +179,7 @@ class Guard:
     def _retry_after_s(
         self, error: Exception, attempt: int, until: float | None, *, idempotent: bool
     ) -> float | None:
-        """Return the pause before the next attempt, or None if there is none."""
+        """Return the backoff before the next attempt, or None if the call must not be retried."""
         retry, budget = self.policy.retry, self.budget
         if retry is None or budget is None:
             return None
@@ -193,7 +193,7 @@ class Guard:
             now=time(),
             until=until,
             chance=self._entropy.random(),
-            tell=self._tell,
+            tell=self._emit,
         )
 
     async def _attempt(
@@ -210,7 +210,7 @@ class Guard:
                 retry_after_s=breaker.wait_s(began),
             )
         if self._listener is not None:
-            self._tell(PolicyEventKind.ATTEMPT)
+            self._emit(PolicyEventKind.ATTEMPT)
         limit_s, entered = self.policy.attempt_timeout_s, None
         if limit_s is not None and (until is None or began + limit_s < until):
             until = began + limit_s
@@ -221,7 +221,7 @@ class Guard:
                 result = await running
             else:
                 steps = running if type(running) is CoroutineType else _as_coroutine(running)
-                result = await within(steps, until, self._late)
+                result = await within(steps, until, self._timeout_error)
         except Exception as error:
             if breaker is not None:
                 self._record(breaker, began, failed=is_fault(error))
@@ -243,12 +243,12 @@ class Guard:
         now = self._time()
         changed = breaker.record(now, failed=failed, took_s=now - began)
         if changed is not None:
-            self._tell(PolicyEventKind(changed.value))
+            self._emit(PolicyEventKind(changed.value))
 
-    def _late(self) -> DeadlineExceeded:
+    def _timeout_error(self) -> DeadlineExceeded:
         return DeadlineExceeded(f"{self.name} took too long", outcome=Outcome.UNKNOWN)
 
-    def _tell(self, kind: PolicyEventKind, *, attempt: int = 0, detail: object = "") -> None:
+    def _emit(self, kind: PolicyEventKind, *, attempt: int = 0, detail: object = "") -> None:
         if self._listener is not None:
             self._listener(PolicyEvent(kind, self.name, attempt=attempt, detail=str(detail)))
 

@@ -1,4 +1,4 @@
-"""Idempotency keys: what they look like, and how a program gives one to its calls."""
+"""Validates idempotency keys, and lets user code attach a key to its calls."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from coterie.lowlevel import current, enter, leave
 __all__ = ["MAX_KEY", "check_key", "idempotency_key"]
 
 MAX_KEY = 255
-"""The longest idempotency key, in characters."""
+"""The maximum length of an idempotency key, in characters."""
 
 
 def check_key(key: object) -> str:
-    """Return `key`; raise `InvalidArgument` if it cannot be an idempotency key."""
+    """Return `key`, or raise `InvalidArgument` if it is not a valid idempotency key."""
     if not isinstance(key, str) or not 0 < len(key) <= MAX_KEY or not key.isprintable():
         shown = f"{key[:40]!r}" if isinstance(key, str) else repr(key)
         raise InvalidArgument(f"an idempotency key has 1 to {MAX_KEY} printable characters, unlike {shown}")
@@ -24,11 +24,11 @@ def check_key(key: object) -> str:
 
 @contextmanager
 def idempotency_key(key: str) -> Iterator[None]:
-    """Give the calls within this block the idempotency key `key`.
+    """Attach the idempotency key `key` to the calls that are made inside this `with` block.
 
-    All calls of an `@idempotent` method with the same key, wherever they come from, have one effect and get
-    the first reply, for as long as the reply is kept. Other methods ignore the key. The services that are
-    called do not pass it on.
+    All calls to an `@idempotent` method with the same key, from any caller, take effect once and receive the
+    first call's reply, for as long as that reply is retained. Other methods ignore the key. The called
+    services do not pass the key on to their own calls.
     """
     current()  # Raises an error outside of a node.
     entered = enter(key=check_key(key))

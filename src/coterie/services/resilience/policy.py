@@ -1,13 +1,13 @@
-"""`Policy`: how calls are protected against failures and overload.
+"""A policy describes how calls are protected against failures and overload.
 
 The parts of a policy always apply in this order, from the outside in:
 
-    deadline          the whole call ends by `timeout_s`, and by the deadline that it inherits
-    rate              calls beyond `rate` are refused at once
-    limit             when `limit` calls are under way, further ones wait in `queue` or are refused
+    deadline          the whole call must finish within `timeout_s`, and by any inherited deadline
+    rate              calls in excess of `rate` are rejected immediately
+    limit             while `limit` calls are in flight, further calls wait in `queue` or are rejected
     retry             failures are retried if that is safe, within a budget
-    balance, breaker  each attempt goes to a target that works
-    attempt           one attempt ends by `attempt_timeout_s`
+    balance, breaker  each attempt goes to a healthy target
+    attempt           each attempt must finish within `attempt_timeout_s`
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ __all__ = ["Policy"]
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """How calls are protected against failures and overload. `None` switches a part off."""
+    """Describes how calls are protected against failures and overload. `None` disables a part."""
 
     timeout_s: Annotated[float, Range(above=0, most=DAY_S)] | None = 5.0
-    """How long the whole call may take, with all its attempts."""
+    """How long the whole call may take, including all of its attempts."""
     attempt_timeout_s: Annotated[float, Range(above=0, most=DAY_S)] | None = None
-    """How long one attempt may take. An attempt that is cut off has an unknown outcome."""
+    """How long one attempt may take. An attempt that times out has an unknown outcome."""
     rate: Rate | None = None
     limit: int | None = None
-    """How many calls may be under way at once: a bulkhead."""
+    """How many calls may be in flight concurrently (a bulkhead)."""
     queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
-    """How many calls wait when the limit is reached, and for how long."""
+    """How many calls may wait once `limit` is reached, and for how long."""
     retry: Retry | None = msgspec.field(default_factory=Retry)
     retry_budget: RetryBudgetConfig = RetryBudgetConfig()
-    """How much of the traffic may be retries."""
+    """Limits the fraction of the traffic that may be retries."""
     breaker: BreakerConfig | None = msgspec.field(default_factory=BreakerConfig)
 
     def __post_init__(self) -> None:
@@ -50,5 +50,5 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def none(cls) -> Policy:
-        """Return the policy that does nothing."""
+        """Return a policy with every protection disabled."""
         return cls(timeout_s=None, retry=None, breaker=None)

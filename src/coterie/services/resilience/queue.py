@@ -1,10 +1,11 @@
-"""The queue of calls that wait for a limit. No I/O: time is an input.
+"""The queue of calls that wait for a concurrency limit. No I/O: time is an input.
 
-It is bounded, and has priorities. As long as it is empty now and then, it is first in, first out. When it has
-not been empty for `interval_s`, there is overload: then the newest call goes first, because the callers of
-the oldest ones are about to give up, and no call waits longer than `target_s`. Sources: Maurer, "Fail at
-Scale" (ACM Queue, 2015), for adaptive LIFO, and for the use of CoDel (Nichols and Jacobson, 2012) on
-requests.
+The queue is bounded and has priorities. As long as it empties now and then, it is first in, first out. Once
+it has been non-empty for `interval_s`, it counts as overloaded. The newest call then goes first, because the
+callers of the oldest calls are about to give up, and no call waits longer than `target_s`.
+
+Sources: Maurer, "Fail at Scale" (ACM Queue, 2015), for adaptive LIFO, and for the use of CoDel (Nichols and
+Jacobson, 2012) on requests.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ __all__ = ["AdmissionQueue", "Priority", "QueueConfig", "QueuedCall"]
 T = TypeVar("T")
 
 Priority = int
-"""From 0, the most important, to 3."""
+"""The priority of a call, from 0 (highest) to 3."""
 LEVELS = 4
 
 
@@ -29,18 +30,18 @@ class QueueConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The bounds of an admission queue."""
 
     length: Annotated[int, Range(0, 1_000_000)] = 128
-    """How many calls may wait. With 0, a call that cannot begin at once is refused."""
+    """How many calls may wait. With 0, a call that cannot start immediately is rejected."""
     target_s: Annotated[float, Range(above=0, most="interval_s")] = 0.005
-    """The longest wait during overload."""
+    """The longest that a call may wait while the queue is overloaded."""
     interval_s: Timeout = 0.1
-    """The longest wait otherwise. Overload begins when the queue was not empty for this time."""
+    """The longest that a call may normally wait. A queue that stays non-empty this long is overloaded."""
 
     def __post_init__(self) -> None:
         check_fields(self, "a queue")
 
 
 class QueuedCall(msgspec.Struct, Generic[T], eq=False):
-    """A place in the queue; `gone` once the call was admitted, was refused, or has given up."""
+    """A slot in the queue. `gone` is set once the call has been admitted, rejected or abandoned."""
 
     item: T
     priority: Priority
@@ -49,7 +50,10 @@ class QueuedCall(msgspec.Struct, Generic[T], eq=False):
 
 
 class AdmissionQueue(Generic[T]):
-    """Calls that wait. The user calls `take` when there is room, and `expire` when `next_expiry` says so."""
+    """A queue of waiting calls.
+
+    The queue's owner calls `take` when capacity is free, and `expire` at the time that `next_expiry` returns.
+    """
 
     def __init__(self, config: QueueConfig | None = None) -> None:
         self._config = config or QueueConfig()
@@ -61,14 +65,14 @@ class AdmissionQueue(Generic[T]):
         return self._length
 
     def overloaded(self, now: float) -> bool:
-        """Return whether the queue has not been empty for `interval_s`."""
-        # The same sum as in `next_expiry`: a difference could be rounded to another moment.
+        """Return whether the queue has been continuously non-empty for `interval_s`."""
+        # Use the same sum as `next_expiry`. A subtraction could round differently and disagree with it.
         return self._busy_since is not None and now >= self._busy_since + self._config.interval_s
 
     def add(
         self, item: T, priority: Priority, now: float
     ) -> tuple[QueuedCall[T] | None, QueuedCall[T] | None]:
-        """Add a call. Return its place, or None if it is refused, and the place that it has displaced."""
+        """Add a call. Return its slot (None if it is rejected) and the slot that it displaced, if any."""
         displaced = None
         if self._length >= self._config.length:
             displaced = self._least_important_below(priority)
@@ -83,7 +87,7 @@ class AdmissionQueue(Generic[T]):
         return place, displaced
 
     def leave(self, place: QueuedCall[T]) -> None:
-        """Remove a call that has given up or was displaced. Does nothing if it is gone already."""
+        """Remove a call that was abandoned or displaced. Does nothing if the call has already left."""
         if place.gone:
             return
         place.gone = True

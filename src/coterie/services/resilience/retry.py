@@ -1,8 +1,8 @@
-"""Retries of calls: which failures, after what backoff, and how many in all. No I/O.
+"""Decides which failed calls are retried, after what backoff, and how many in total. No I/O.
 
-Sources: Brooker, "Exponential Backoff and Jitter" (AWS, 2015) for full jitter; "Handling Overload" in
-Beyer et al., "Site Reliability Engineering" (2016), for budgets as a ratio of the traffic; Bronson et
-al., "Metastable Failures in Distributed Systems" (HotOS 2021), for what happens without a budget.
+Sources: Brooker, "Exponential Backoff and Jitter" (AWS, 2015) for full jitter; "Handling Overload" in Beyer
+et al., "Site Reliability Engineering" (2016), for budgets as a ratio of the traffic; Bronson et al.,
+"Metastable Failures in Distributed Systems" (HotOS 2021), for what happens without a budget.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from .events import PolicyEventKind
 __all__ = ["RetryBudget", "RetryBudgetConfig", "allows", "backoff_s", "next_attempt"]
 
 
-_OF_CALLS = RetryPolicy(base_s=0.02, longest_s=1.0)
+_DEFAULT_BACKOFF = RetryPolicy(base_s=0.02, longest_s=1.0)
 
 
 class RetryBudgetConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How much of the traffic may be retries."""
+    """Configures a retry budget, which limits the fraction of the traffic that may be retries."""
 
     ratio: Annotated[float, Range(0, 10)] = 0.1
     """Retries per first attempt, in the long run: 0.1 adds at most a tenth to a failing service's load."""
     floor_per_s: Annotated[float, Range(0)] = 1.0
     """Retries per second that are always allowed, for callers with little traffic."""
     burst: Annotated[float, Range(1, math.inf)] = 20.0
-    """How many retries can be saved up."""
+    """The maximum number of unused retries that can accumulate."""
 
     def __post_init__(self) -> None:
         check_fields(self, "a retry budget")
 
 
 class RetryBudget:
-    """Counts the retries that are left: each first attempt adds a fraction of one."""
+    """Tracks how many retries are available. Each first attempt earns a fraction of a retry."""
 
     __slots__ = ("_burst", "_floor", "_ratio", "_saved", "_since", "fresh")
 
@@ -52,11 +52,11 @@ class RetryBudget:
         self._since = 0.0
         self._saved = config.burst
         self.fresh: int = 0
-        """First attempts since the last retry. Callers add 1 for each; `spend` turns them into retries."""
+        """First attempts since the last retry. Callers add 1 for each; `spend` converts them to retries."""
 
     @property
     def saved(self) -> float:
-        """How many retries are left, without the floor for the time since the last one."""
+        """The retries available, not counting those that `floor_per_s` has earned since the last retry."""
         return min(self._saved + self.fresh * self._ratio, self._burst)
 
     def attempt(self) -> None:
@@ -94,11 +94,11 @@ def next_attempt(
     chance: float,
     tell: Callable[..., None],
 ) -> float | None:
-    """Decide whether to repeat a call whose attempt number `attempt` failed with `error`.
+    """Decide whether to retry a call whose attempt number `attempt` failed with `error`.
 
-    Returns the pause before the next attempt, which is taken from `budget`; or None if there is none. If
-    the pause would last until the deadline `until`, there is none either: `error` says more than
-    `DeadlineExceeded`. `tell` gets the event.
+    Returns the backoff before the next attempt and charges the retry to `budget`, or returns None if there is
+    to be no retry. There is also no retry if the backoff would reach the deadline `until`, because `error` is
+    more informative than `DeadlineExceeded`. `tell` is called with the resulting policy event.
     """
     if attempt >= retry.attempts or not allows(retry, error, idempotent=idempotent):
         return None
@@ -113,10 +113,10 @@ def next_attempt(
 
 
 def backoff_s(retry: Retry, repeat: int, chance: float, error: BaseException | None = None) -> float:
-    """Return how long to wait before repeat number `repeat` (1 for the first), by `chance` in [0, 1).
+    """Return the backoff before retry number `repeat` (from 1), jittered by `chance` in [0, 1).
 
-    If the server has said when to come back (`retry_after_s`), the random pause is added to that.
+    If the server has said when to retry (`retry_after_s`), the random backoff is added to that delay.
     """
-    ceiling = retry.applied_to(_OF_CALLS).pause_s(repeat)
+    ceiling = retry.applied_to(_DEFAULT_BACKOFF).pause_s(repeat)
     after = error.retry_after_s if isinstance(error, CoterieError) else None
     return chance * ceiling + (after or 0.0)

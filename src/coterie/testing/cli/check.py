@@ -1,4 +1,4 @@
-"""`coterie check`: is the design of a program sound, and can a new version run beside the old one?"""
+"""The `coterie check` command, which reviews an app's design or its compatibility with an old version."""
 
 from __future__ import annotations
 
@@ -31,22 +31,27 @@ __all__ = ["command", "old_program"]
 
 _REVISION = "git:"
 _DJANGO = "coterie.django."
-"""The prefix of the targets that stand for a Django project. Their files are not in its repository."""
+"""The prefix of targets that stand for a Django project.
+
+These modules are not in the project's repository.
+"""
 
 
 @generator.command("check", (engine_options, as_json))
 def command(terminal: Terminal, target: str, *, against: str | None = None, **settings: object) -> None:
     """Review the design of TARGET before it runs, or compare it with an old version.
 
-    The review reads the program's declarations and source, its settings, and what its engine says. It gives
-    its facts on nine questions, and looks for classic mistakes. It exits with 1 if it finds one. To accept a
-    finding, end its line with a comment that gives the reason: # coterie: ignore[RULE] REASON
+    The review reads the application's declarations, source code and settings, and asks the engine for its
+    guarantees. It answers nine design questions and looks for classic mistakes. It exits with 1 if it finds a
+    mistake. To silence a finding, end its line with a comment that gives the reason:
+    # coterie: ignore[RULE] REASON
 
-    With --against, it shows what has changed instead, and whether both versions can run at the same time, as
-    they do in a rolling upgrade. It exits with 1 if a change breaks something or takes two steps.
+    With --against, the command instead shows what has changed, and whether both versions can run at the same
+    time, as they do in a rolling upgrade. It exits with 1 if a change is breaking or must be deployed in two
+    steps.
 
     Options:
-        --against OLD: The version that runs now: a TARGET of its own, or git:REVISION for TARGET in that
+        --against OLD: The currently deployed version: another TARGET, or git:REVISION for TARGET in that
             revision.
 
     Examples:
@@ -69,7 +74,7 @@ def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
         before = _load_old_project(target, against)
     else:
         with _old_version(target, against) as old:
-            before = _load_apart(old)
+            before = _load_isolated(old)
         after, _, _ = load(target, {})
     changes = compare(before, after)
     if terminal.json:
@@ -89,7 +94,7 @@ def _all_compatible(changes: list[DeclarationChange]) -> bool:
 
 @contextlib.contextmanager
 def _old_version(target: str, against: str) -> Generator[str, None, None]:
-    """Yield the TARGET of an old version, whose files exist while the block runs."""
+    """Yield the TARGET of an old version, whose files exist for the duration of the `with` block."""
     if not against.startswith(_REVISION):
         yield against
         return
@@ -106,20 +111,21 @@ def _old_version(target: str, against: str) -> Generator[str, None, None]:
 
 @contextlib.contextmanager
 def _checked_out(within: Path, against: str) -> Generator[tuple[Path, Path], None, None]:
-    """Yield the root of the repository around a folder, and a temporary copy of an old revision."""
+    """Yield the root of the repository that contains `within`, and a temporary copy of an old revision."""
     revision = against.removeprefix(_REVISION)
     folder = _git(within, "rev-parse", "--show-toplevel").decode().strip()
     with tempfile.TemporaryDirectory(prefix="coterie-") as old:
         archive = _git(Path(folder), "archive", "--format=tar", revision)
         with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-            files.extraction_filter = getattr(tarfile, "data_filter", None)  # From Python 3.11.4 on.
+            # The filter exists since Python 3.11.4.
+            files.extraction_filter = getattr(tarfile, "data_filter", None)
             files.extractall(old)  # noqa: S202 - it has the filter
         yield Path(folder).resolve(), Path(old)
 
 
 @contextlib.contextmanager
 def old_program(target: str, module: str, against: str) -> Generator[tuple[str, ...], None, None]:
-    """Yield the folders in which the old version of `module` is found by the same name."""
+    """Yield the `sys.path` entries with which the old version of `module` is imported by the same name."""
     with _old_version(target, against) as old, tempfile.TemporaryDirectory(prefix="coterie-") as first:
         path = Path(old.partition(":")[0]).resolve()
         if not path.is_file():
@@ -144,34 +150,35 @@ def _git(folder: Path, *arguments: str) -> bytes:
         raise InvalidArgument(f"git says: {error.stderr.decode(errors='replace').strip()}") from None
 
 
-def _load_apart(target: str) -> App:
-    """Return an app, and let the next one that is loaded import all modules of its program again."""
+def _load_isolated(target: str) -> App:
+    """Load an app, and then unload its modules, so that the next version imports its own copies."""
     known, path = set(sys.modules), sys.path[:]
     app, _, _ = load(target, {})
     for name in sys.modules.keys() - known:
-        if _is_of_program(name):
+        if _is_user_module(name):
             del sys.modules[name]
     sys.path[:] = path
     return app
 
 
-def _is_of_program(name: str) -> bool:
-    """Return whether a loaded module is neither installed nor a part of Python or Coterie."""
+def _is_user_module(name: str) -> bool:
+    """Return whether a loaded module is user code: not installed, and not part of Python or Coterie."""
     file = getattr(sys.modules[name], "__file__", None) or ""
     installed = {"site-packages", "dist-packages"} & set(Path(file).parts)
     return not installed and name.partition(".")[0] not in {*sys.stdlib_module_names, "coterie"}
 
 
 def _load_old_project(target: str, against: str) -> App:
-    """Return the app of an old revision of the Django project that this process has loaded.
+    """Return the app of an old revision of the Django project that this process has already loaded.
 
-    Django can be set up only once. So the old revision gets new copies of Django and of all that uses it.
+    Django can be set up only once, so the old revision imports fresh copies of Django and of every package
+    that uses it.
     """
     modules, path = sys.modules.copy(), sys.path[:]
     users = {name.partition(".")[0] for name, module in modules.items() if _uses_django(module)}
     users -= {"coterie", "__main__"}
     with _checked_out(Path(folder_of(target)), against) as (root, old):
-        own = {name for name, module in modules.items() if _is_below(root, module) and _is_of_program(name)}
+        own = {name for name, module in modules.items() if _is_below(root, module) and _is_user_module(name)}
         for name in modules.keys() - {"__main__"}:
             if name in own or name.partition(".")[0] in users or f"{name}.".startswith(_DJANGO):
                 del sys.modules[name]

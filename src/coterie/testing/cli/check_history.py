@@ -1,4 +1,4 @@
-"""`coterie check-history`: judge a recorded history of anyone's system."""
+"""The `coterie check-history` command, which checks a history recorded from any system."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _EXIT = {"ok": 0, "violated": 1, "inconclusive": 3}
 _COLOUR = {"ok": "green", "violated": "red", "inconclusive": "yellow"}
 
 
-def _models(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
+def _list_models(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
         rows = [(model.name, model.summary, _options(model.options)) for model in MODELS.values()]
         print_table(("model", "promises", "options and their defaults"), rows)
@@ -48,7 +48,7 @@ def _options(options: dict[str, Any]) -> str:
     required=True,
     type=click.Choice(list(MODELS)),
     metavar="MODEL",
-    help=f"What the history must keep to: {', '.join(MODELS)}.",
+    help=f"The model that the history must satisfy: {', '.join(MODELS)}.",
 )
 @click.option(
     "-o",
@@ -63,18 +63,18 @@ def _options(options: dict[str, Any]) -> str:
     is_flag=True,
     is_eager=True,
     expose_value=False,
-    callback=_models,
+    callback=_list_models,
     help="Show the models.",
 )
 @as_json
 def command(file: str, model: str, pairs: tuple[str, ...], json_: bool) -> None:
-    """Check the recorded history in FILE, or - for the standard input, against a MODEL.
+    """Check the recorded history in FILE, or - for standard input, against a MODEL.
 
-    FILE holds JSON lines shaped like Jepsen's operations: process, type (invoke, ok, fail, info),
-    f, key, value, time. Exits with 0 if the history is right, 1 if it is violated, 3 if nothing could
-    be decided, and 2 if FILE is not a history of the model.
+    FILE holds JSON lines shaped like Jepsen's operations: process, type (invoke, ok, fail, info), f, key,
+    value, time. Exits with 0 if the history satisfies the model, 1 if it violates the model, 3 if the check
+    is inconclusive, and 2 if FILE is not a valid history for the model.
     """
-    options = dict(_pair(pair) for pair in pairs)
+    options = dict(_parse_option(pair) for pair in pairs)
     history = decode_history(sys.stdin.buffer.read(), source="-") if file == "-" else read_history(file)
     verdict = check(history, model, **options)
     if json_:
@@ -84,7 +84,7 @@ def command(file: str, model: str, pairs: tuple[str, ...], json_: bool) -> None:
     sys.exit(_EXIT[verdict.status])
 
 
-def _pair(text: str) -> tuple[str, Any]:
+def _parse_option(text: str) -> tuple[str, Any]:
     name, equals, value = text.partition("=")
     if not equals:
         raise InvalidArgument(f"the option {text!r} has no value", hint="write it as NAME=VALUE")

@@ -1,4 +1,4 @@
-"""`coterie sim`: try a program in many universes of faults."""
+"""The `coterie sim` command, which runs an application in many simulations with injected faults."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from .sim_report import JsonReport, Report, TextReport
 
 __all__ = ["command"]
 
-_FOUND, _UNDECIDED = 1, 3
+_FOUND, _INCONCLUSIVE = 1, 3
 
 
 def _names(text: str, what: str, known: Collection[str]) -> tuple[str, ...]:
@@ -65,32 +65,32 @@ def command(
     shrink: Annotated[int, Meta(ge=0, le=100_000)] = 200,
     replay: str | None = None,
 ) -> None:
-    """Try a program in many universes of faults, each on simulated hosts and in virtual time.
+    """Run an application in many universes: simulations with faults, on simulated hosts in virtual time.
 
-    TARGET declares `sim = coterie.testing.Simulation(app)`, its users with @sim.workload, and what must hold
-    with @sim.always and @sim.eventually. A universe that breaks a promise, or in which the program raises an
-    exception that it has not declared, is shrunk, shown, and can be repeated anywhere by its seed. Exits
-    with 1 if one was found. Exits with 3 if a universe could not be judged, no run of a workload succeeded,
-    or a @sim.sometimes was never true.
+    TARGET declares `sim = coterie.testing.Simulation(app)`, its clients with @sim.workload, and its promises
+    (the conditions that must hold) with @sim.always and @sim.eventually. A universe fails if it breaks a
+    promise, or if the application raises an exception that it has not declared. A failing universe is shrunk
+    and shown, and its seed reproduces it on any machine. Exits with 1 if a universe failed. Exits with 3 if a
+    universe was inconclusive, no run of a workload succeeded, or a @sim.sometimes was never true.
 
-    With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
-    back, while clients of both versions are at work.
+    With --from, the nodes start on an old version. They are upgraded one by one, and some are rolled back,
+    while clients of both versions are running.
 
     Options:
-        --universes: How many universes to try, at most: the first that fails is the last.
-        --jobs: Universes at a time; by default one a processor.
-        --seed: The first universe.
+        --universes: The maximum number of universes to run. The first failure stops the search.
+        --jobs: How many universes run in parallel; by default one per CPU.
+        --seed: The seed of the first universe.
         --nodes: Nodes in each universe.
         --edges: Edge nodes, which run the schedules.
-        --sync MAP=PREFIX: What each edge syncs; {name} is its name. Repeatable.
-        --faults CLASS,...: Only these classes of faults (or none); by default each universe draws some.
-        --time: How long faults happen in a universe, in virtual time; by default each draws 8s to 1m.
+        --sync MAP=PREFIX: What each edge syncs; {name} stands for the edge's name. Repeatable.
+        --faults CLASS,...: Only these classes of faults (or none); by default each universe picks some.
+        --time: How long faults are injected, in virtual time; by default each universe picks 8s to 1m.
         --intensity: Inject at least this many times as many faults at random times.
         --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
-        --judges MODULE: A module whose PLUGIN makes further checks in each universe.
+        --judges MODULE: A module whose PLUGIN runs additional checks in each universe.
         --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that
             revision.
-        --shrink: The most universes that are run to shrink a failure.
+        --shrink: The maximum number of universes to run while shrinking a failure.
         --replay SEED[:FILE]: Run one universe, with the edits in FILE, and show it.
 
     Examples:
@@ -130,12 +130,15 @@ def command(
         sys.exit(
             _explore(campaign, report, shrink)
             if replay is None
-            else _replay(campaign, report, *_universe(replay))
+            else _replay(campaign, report, *_parse_replay(replay))
         )
 
 
 def _check(trial: Trial) -> tuple[str, str]:
-    """Return what `importable` does. This runs the program's code, so the process must be sealed."""
+    """Validate a trial, and return the app's import name and folder.
+
+    This runs the application's code, so the process must be sealed off from real servers.
+    """
     app = load(trial.app, {})[0]
     if bool(trial.sync.strip(", ")) != bool(trial.edges):
         raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
@@ -145,12 +148,12 @@ def _check(trial: Trial) -> tuple[str, str]:
 
 
 def _interrupt(number: int, _frame: object) -> None:
-    """End as Ctrl-C does, with what was found. A second signal ends at once."""
+    """Stop as Ctrl-C does, and report the results so far. A second signal exits immediately."""
     signal.signal(number, signal.SIG_DFL)
     raise KeyboardInterrupt(number)
 
 
-def _universe(replay: str) -> tuple[int, Edits]:
+def _parse_replay(replay: str) -> tuple[int, Edits]:
     seed, _, file = replay.partition(":")
     if not seed.isdecimal():
         raise InvalidArgument(f"{replay!r} names no universe", hint="write SEED, or SEED:FILE")
@@ -179,7 +182,7 @@ def _explore(campaign: Campaign, report: Report, budget: int) -> int:
         return _FOUND
     if interrupted:
         return 128 + interrupted
-    return _UNDECIDED if campaign.progress.doubts() else 0
+    return _INCONCLUSIVE if campaign.progress.doubts() else 0
 
 
 def _replay(campaign: Campaign, report: Report, seed: int, edits: Edits) -> int:
@@ -187,4 +190,4 @@ def _replay(campaign: Campaign, report: Report, seed: int, edits: Edits) -> int:
     report.finding(finding)
     if finding.result.verdict == "ok":
         return 0
-    return _UNDECIDED if finding.result.verdict == "inconclusive" else _FOUND
+    return _INCONCLUSIVE if finding.result.verdict == "inconclusive" else _FOUND

@@ -1,4 +1,4 @@
-"""`coterie workflows export` and `replay`: recorded runs, and whether new code can continue them."""
+"""The `coterie workflows export` and `replay` commands, which test new code against recorded runs."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from ..replays import RecordedRuns, read_runs, record_run, replay_run
 
 __all__ = ["export", "replay"]
 
-_GOOD = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNING)
-"""All but parked runs: the code has failed on those already."""
+_UNPARKED = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNING)
+"""The statuses that are exported by default. Parked runs are excluded: the code already fails on them."""
 
 
 @command("workflows export", (engine_options,), acts=True)
@@ -37,10 +37,10 @@ def export(
     attributes: Attributes = None,
     limit: Listed = 100,
 ) -> None:
-    """Print what runs have done as JSON, for `coterie workflows replay` and tests.
+    """Print the recorded steps of runs as JSON, for `coterie workflows replay` and for tests.
 
-    Without RUNs, it takes the latest ones that have ended, then others, but none that are parked. The file
-    has the arguments of runs and the results of their steps in plain text, even with a payload codec.
+    Without RUNs, this exports the latest finished runs first and then unfinished ones, but no parked runs.
+    The output contains the runs' arguments and step results in plain text, even with a payload codec.
 
     Examples:
         coterie workflows export shop:app checkout/order-7 checkout/order-8 > tests/runs.json
@@ -52,7 +52,7 @@ def export(
     async def body(runtime: Runtime) -> RecordedRuns:
         runs, chosen = runs_of(runtime), paths
         if not paths:
-            wanted = Filter(statuses=statuses or _GOOD, workflow=workflow, attributes=attributes or {})
+            wanted = Filter(statuses=statuses or _UNPARKED, workflow=workflow, attributes=attributes or {})
             chosen = tuple(head.path for head in await find_runs(runs, wanted, limit=limit))
         return RecordedRuns(
             app=runtime.app.name, runs=tuple([await record_run(runs, path) for path in chosen])
@@ -63,9 +63,10 @@ def export(
 
 @command("workflows replay", (as_json,))
 def replay(program: CliProgram, files: Annotated[tuple[str, ...], Cli(metavar="FILE")]) -> None:
-    """Show whether the code of TARGET could continue the runs in FILE. No step is done.
+    """Show whether the code of TARGET could continue the runs in FILE. No step is executed.
 
-    Exits with 1 if it could not continue one: then declare a new version beside the old one.
+    Exits with 1 if any run could not continue. In that case, declare a new version of the workflow beside the
+    old one.
 
     Examples:
         coterie workflows replay shop:app tests/runs.json

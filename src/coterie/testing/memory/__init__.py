@@ -1,1 +1,5 @@
-"""A network within one process, over which the nodes of a `Cluster` call each other."""
+"""An in-process network over which the nodes of a `Cluster` call each other.
+
+Start with `wire`, the reference implementation of the `Wire` port. `network` holds the links between the
+nodes, which tests can cut and heal.
+"""

@@ -1,7 +1,11 @@
-"""`coterie check`: reviews the design of a program before it runs.
+"""The design review behind `coterie check`, which analyses an application before it runs.
 
-`source` resolves names against the live objects, and `program` builds one model with that. `questions` and
-each file in `mistakes` only look at the model.
+The review reads the source of the application's functions, but resolves names against the imported objects,
+so it knows which map, service or topic an expression refers to. `source` does that resolution, and `program`
+uses it to build one model of the application. `questions` and the rules in `mistakes` read only that model.
+
+Start with `program`. `compatibility` is separate: it compares two versions of an app for `coterie check
+--against`.
 """
 
 from __future__ import annotations
@@ -21,20 +25,21 @@ __all__ = ["DesignAnswer", "DesignFinding", "Review", "review"]
 
 
 class Review(NamedTuple):
-    """What a review says about a program."""
+    """The result of a design review."""
 
     answers: list[DesignAnswer]
     findings: list[DesignFinding]
     silenced: list[DesignFinding]
     unread: list[str]
-    """The parts whose source was not found, so that their mistakes were not looked for."""
+    """The parts of the application whose source was not found, and which were therefore not checked."""
 
 
 async def review(app: App, config: NodeConfig) -> Review:
-    """Review an app with its settings. An engine on a server is asked what it guarantees, if it answers."""
+    """Review an app with its settings. If the engine is a reachable server, ask it for its guarantees."""
     engine = await look_at_engine(config.store or config.engine_url(app.name))
     program = ReviewedProgram(app, config, engine.store)
-    distinct: dict[object, DesignFinding] = {}  # Many parts may share a helper.
+    # Deduplicate, because many parts may share one helper function.
+    distinct: dict[object, DesignFinding] = {}
     rules = (*RULES, *(support.findings for support in program.supports))
     for finding in (each for rule in rules for each in rule(program)):
         distinct.setdefault((finding.place, finding.rule), finding)

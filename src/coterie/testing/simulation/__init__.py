@@ -1,6 +1,7 @@
-"""Many hosts in one OS process, in virtual time, under faults that one seed decides and repeats.
+r"""A deterministic simulator: many hosts in one OS process, in virtual time, with injected faults.
 
-One universe, in this process:
+One simulation is called a universe. A single seed decides every fault and every random choice in it, so the
+same seed always reproduces the same universe. To run one universe in this process:
 
     async def main(world: World) -> None:
         await world.start("a", serve)                      # a coroutine function, or "module:function"
@@ -14,24 +15,27 @@ One universe, in this process:
 
     run(main, seed=7)
 
-Many universes, each in a process of its own. One that fails repeats anywhere, and is made small:
+To run many universes, each in its own process, and shrink a failure to a small case that reproduces on any
+machine:
 
     target = Target("scenarios.py:main")
-    for result in explore_pinned(target, (Request(seed=seed) for seed in range(500)), jobs=2):
+    for result in explore_pinned(target, (UniverseRequest(seed=seed) for seed in range(500)), jobs=2):
         if result.verdict is Verdict.VIOLATED:
             shrunk = shrink(lambda request: run_pinned(target, request), result)
-            print(shrunk.result.message, *shrunk.result.fired, shrunk.result.edits.to_json(), sep="\\n")
+            print(shrunk.result.message, *shrunk.result.fired, shrunk.result.edits.to_json(), sep="\n")
 
-Where things are:
+Start with `world` and `tape`:
 
-* `tape`: a seed becomes decisions. `world`: what a test can do to hosts.
-* `storms`: when faults happen. `faults`: what they do.
-* `loop`: virtual time, the order of callbacks, and the process that each belongs to.
-* `host`: what a program finds on its host: clocks, entropy, files, modules, and what is refused.
+* `world`: the operations that a test can perform on hosts and on the network.
+* `tape`: turns a seed into labelled streams of random choices, which shrinking can edit.
+* `storms` and `faults`: when faults are injected, and what each class of fault does.
+* `loop`: virtual time, the order of callbacks, and the process that each callback belongs to.
+* `host`: a host's simulated clocks, entropy, files and modules, and the operations that are refused.
 * `network`: sockets, TCP, UDP and the links between hosts. Transports and TLS are asyncio's own.
-* `universes`: running many, in forked processes and under pytest, and making one that fails small.
-* `nodes` and `standin`: Coterie's nodes as processes of hosts, and an engine for them.
-* `program`: a whole app under faults, held to what its blocks promise. `diagram` draws a universe.
+* `universes`: runs many universes, in forked processes or under pytest, and shrinks failures.
+* `nodes` and `standin`: Coterie nodes as processes on simulated hosts, and a simulated engine for them.
+* `program`: runs a whole app under faults, and checks its guarantees.
+* `diagram`: draws a universe as an HTML page.
 """
 
 from . import faults as faults

@@ -1,4 +1,4 @@
-"""`World`: hosts, the network between them, and everything that can be done to both.
+"""The simulated world: hosts, the network between them, and the operations that a test performs on both.
 
     async def main(world: World) -> None:
         await world.start("db", serve_database)
@@ -10,8 +10,8 @@
 
     run(main, seed=7)
 
-A host is reached by its name, through ordinary asyncio. The test's own code runs in the world: it
-sees true time, and no fault touches its connections.
+Code reaches a host by its name, through ordinary asyncio. The test's own code runs outside all hosts: it sees
+the true virtual time, without clock skew, and faults do not affect its connections.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ T = TypeVar("T")
 
 Inject = Callable[["World", Stream, Sequence[str]], Injected | None]
 CLASSES: dict[str, Inject] = {}
-"""Every class of faults by its name. `faults` registers them."""
+"""The function that injects each class of fault, by class name. The `faults` module registers them."""
 
 
 class World:
-    """One universe. Made by `run`, by `coterie sim`, or by the pytest plugin.
+    """The hosts and network of one universe. `run`, `coterie sim` or the pytest plugin creates it.
 
-    `private` names modules and packages of the program of which every host gets its own copy. What
-    the world does to hosts takes effect at once.
+    `private` names the application's modules and packages of which every host gets its own copy. Operations
+    on hosts take effect immediately.
     """
 
     def __init__(
@@ -81,26 +81,29 @@ class World:
         self.members: Members | None = None
         """The nodes that faults of the class `scale` add and remove."""
         self.replace_disk: Callable[[str, Stream], str] = lambda _name, _stream: ""
-        """May give a host that a fault has stopped another disk. Returns the words for that, or none."""
+        """A hook that may replace the disk of a host that a fault has stopped.
+
+        It returns a description of the replacement, or an empty string.
+        """
         self.storms: list[Storm] = []
-        """All storms so far."""
+        """All storms (periods of fault injection) that have started so far."""
         self.strict = True
-        """Whether `run` fails when the main coroutine of a process has raised, or was refused something."""
+        """Whether `run` fails if a process's main coroutine raised, or attempted a refused operation."""
         self._processes = 0
         self._restarts: dict[str, list[tuple[Main | str, tuple[Any, ...]]]] = {}
         self.loop.on_exit = self._exited
         if conditions is not None:
             self.network.set_conditions(conditions)
 
-    # Time and the record.
+    # Time and the trace.
 
     @property
     def time(self) -> float:
-        """True time in seconds since the universe began."""
+        """The true virtual time, without clock skew, in seconds since the universe began."""
         return self.loop.time()
 
     def note(self, kind: str, host: str = "world", **detail: Any) -> None:
-        """Add an event to the trace, and to its record if there is one."""
+        """Add an event to the trace's hash, and to the recorded events if recording is on."""
         self.trace.mark(self.loop.time(), host, kind, **detail)
 
     # Hosts and processes.
@@ -114,7 +117,7 @@ class World:
             raise InvalidArgument(f"there is no host called {name!r}; there are {known}") from None
 
     def add_host(self, name: str) -> Host:
-        """Return the host called `name`, with nothing running on it if it is new."""
+        """Return the host called `name`, creating it without any process if it does not exist."""
         if name not in self.hosts:
             if not name or name == self.loop.world.name:
                 raise InvalidArgument(f"a host cannot be called {name!r}")
@@ -124,12 +127,13 @@ class World:
     async def start(
         self, name: str, main: Main | str, *args: Any, path: Iterable[str] | None = None
     ) -> Process:
-        """Run `main(*args)` as a process of the host `name`, which is made if it is new.
+        """Run `main(*args)` as a process on the host `name`, creating the host if necessary.
 
-        `main` is a coroutine function, or `module:function`; each host then has its own copy of that
-        module. With `path` the host looks for the modules of its program in these folders first, from now
-        on: there may be another version of it. Returns after the first pass of the process, which may have
-        ended by then.
+        `main` is a coroutine function or a string `module:function`. With a string, each host gets its own
+        copy of that module. With `path`, the host searches these folders first for the application's modules
+        from now on, so it can run a different version of the application.
+
+        Returns after the process has run for one iteration of the event loop. It may have finished by then.
         """
         if path is not None:
             self._set_path(self.add_host(name), path)
@@ -138,7 +142,7 @@ class World:
         return process
 
     def launch(self, name: str, main: Main | str, *args: Any) -> Process:
-        """Do what `start` does, but return before the process has done anything."""
+        """Like `start`, but return before the process has run."""
         host = self.add_host(name)
         if not host.stack.up:
             host.stack.boot()
@@ -146,7 +150,7 @@ class World:
         return self._launch(host, main, args)
 
     def spawn(self, name: str, main: Main, *args: Any) -> Process:
-        """Do what `launch` does, for a process that no restart of its host starts again."""
+        """Like `launch`, but the process is not started again when its host restarts."""
         return self._launch(self.host(name), main, args)
 
     def _launch(self, host: Host, main: Main | str, args: tuple[Any, ...]) -> Process:
@@ -160,14 +164,14 @@ class World:
         return process
 
     def kill(self, name: str) -> None:
-        """End all processes of a host as `kill -9` does: no `finally` runs, the kernel closes the sockets."""
+        """Kill a host's processes as `kill -9` does: no `finally` runs, and the kernel closes sockets."""
         host = self.host(name)
         self.note("kill", name)
         for process in host.running:
             process.end(ProcessState.KILLED)
 
     def crash(self, name: str) -> None:
-        """Cut the power of a host: peers hear nothing, and what was not synced may be lost."""
+        """Cut a host's power: its peers are not notified, and unsynced data may be lost."""
         host = self.host(name)
         self.note("crash", name)
         host.stack.lose_power()
@@ -176,9 +180,9 @@ class World:
         host.disk.lose_power()
 
     def restart(self, name: str, *, path: Iterable[str] | None = None) -> None:
-        """Start again all that was started on a host, as a service manager does; kill what still runs.
+        """Kill a host's processes and start them again, as a service manager does.
 
-        `path` is as for `start`: `()` is for the version that all other hosts run.
+        `path` works as for `start`. Pass `()` to select the default version of the application.
         """
         host = self.host(name)
         if host.running:
@@ -196,16 +200,16 @@ class World:
         host.modules = {}
 
     def revive(self, name: str) -> None:
-        """Restart a host unless it runs."""
+        """Restart a host, unless it has a running process."""
         if not self.host(name).running:
             self.restart(name)
 
     def forget(self, name: str) -> None:
-        """Let `restart` and `revive` start nothing on a host. What runs continues."""
+        """Make `restart` and `revive` start nothing on a host. Running processes continue."""
         self._restarts.pop(name, None)
 
     def slow(self, name: str, step_s: float) -> None:
-        """Let every step of a host's processes take `step_s`; 0 for full speed."""
+        """Make every step of a host's processes take `step_s` seconds. Pass 0 for full speed."""
         self.note("slow", name, step_s=step_s)
         for process in self.host(name).running:
             process.slow(step_s)
@@ -227,18 +231,18 @@ class World:
             self.later(duration_s, lambda: _resume(paused))
 
     def resume(self, name: str) -> None:
-        """Let paused processes continue."""
+        """Resume the paused processes of a host."""
         self.note("resume", name)
         for process in self.host(name).running:
             process.resume()
 
     async def wait(self, name: str) -> None:
-        """Return when no process of the host runs any more."""
+        """Wait until all running processes of the host have exited."""
         for process in self.host(name).running:
             await asyncio.shield(process.ended)
 
     def _exited(self, scope: ProcessScope, error: BaseException) -> None:
-        """A process called `sys.exit`."""
+        """Handle a call to `sys.exit` in a simulated process."""
         process = self.loop.environments[scope]
         if isinstance(process, Process):
             if not isinstance(error, SystemExit) or error.code not in {0, None}:
@@ -248,18 +252,18 @@ class World:
     # Clocks.
 
     def clock(self, name: str, *, offset_s: float | None = None, drift_ppm: float | None = None) -> None:
-        """Set a host's wall clock off true time, or make its clocks run fast or slow, from here on."""
+        """Offset a host's wall clock from true time, or make its clocks run fast or slow, from now on."""
         self.note("clock", name, offset_s=offset_s, drift_ppm=drift_ppm)
         self.host(name).clock.set(offset_s=offset_s, drift_ppm=drift_ppm)
 
     # The network.
 
     def partition(self, *groups: Iterable[str]) -> tuple[Cut, ...]:
-        """Let nothing pass between hosts of different groups, in either direction.
+        """Block all traffic between hosts of different groups, in both directions.
 
-        A host that is in no group reaches all; one that is in several bridges them, which makes the
-        partition partial. With a single group it is that group against all others there are now.
-        Returns the cuts, for `heal`.
+        A host that is in no group can reach all hosts. A host that is in several groups bridges them, which
+        makes the partition partial. A single group is cut off from all other hosts that currently exist.
+        Returns the cuts, which can be passed to `heal`.
         """
         sets = [frozenset(self._names(group)) for group in groups]
         if len(sets) == 1:
@@ -271,19 +275,22 @@ class World:
         return tuple(cuts)
 
     def block(self, sources: Iterable[str], targets: Iterable[str]) -> tuple[Cut, ...]:
-        """Let nothing pass from `sources` to `targets`, while the other direction stays open."""
+        """Block traffic from `sources` to `targets`, leaving the other direction open."""
         cut = Cut(frozenset(self._names(sources)), frozenset(self._names(targets)))
         self.network.cut(cut)
         self.note("block", sources=sorted(cut.sources), targets=sorted(cut.targets))
         return (cut,)
 
     def heal(self, cuts: Iterable[Cut] | None = None) -> None:
-        """Undo these cuts, or all there are."""
+        """Undo the given cuts, or by default all cuts."""
         self.note("heal")
         self.network.heal(cuts)
 
     def link(self, source: str, target: str, *, both: bool = True, **conditions: Any) -> None:
-        """Change the conditions of the link between two hosts; see `Conditions` for what there is."""
+        """Change the conditions of the link between two hosts.
+
+        The keywords are the fields of `Conditions`.
+        """
         self._names((source, target))
         pairs = [(source, target), (target, source)] if both else [(source, target)]
         for pair in pairs:
@@ -292,7 +299,7 @@ class World:
         self.note("link", source, target=target, **conditions)
 
     def reset(self, source: str, target: str) -> int:
-        """Break all connections between two hosts with a reset at both ends; return how many there were."""
+        """Reset both ends of all connections between two hosts, and return the number of connections."""
         there = self.network.get(target)
         endpoints = [each for each in self.network.get(source).endpoints if each.peer.stack is there]
         for endpoint in endpoints:
@@ -322,12 +329,13 @@ class World:
         most: int = 12,
         use_swarm: bool = True,
     ) -> AsyncGenerator[Storm, None]:
-        """Let faults happen from now on for `duration_s`; leaving the block ends and undoes them all.
+        """Inject random faults for the next `duration_s` seconds. Leaving the block stops and undoes them.
 
-        `classes` limits what may happen and `hosts` to whom (all there are now). Of the classes about
-        half are on in a universe, unless `use_swarm` is false. Leaving does not wait: sleep inside.
+        `classes` limits the classes of faults, and `hosts` limits their targets, which default to all current
+        hosts. Each universe enables about half of the classes, unless `use_swarm` is false. Leaving the block
+        does not wait for `duration_s` to pass, so sleep inside it.
         """
-        on = swarm(self.tape, classes) if use_swarm else _known(classes)
+        on = swarm(self.tape, classes) if use_swarm else _checked_classes(classes)
         names = list(self.hosts if hosts is None else self._names(hosts))
         label = f"fault{len(self.storms) or ''}"
         plan = Plan.draw(self.tape, on, duration_s, most=most, name=label)
@@ -346,22 +354,23 @@ class World:
     # Running.
 
     def later(self, delay_s: float, action: Callable[[], object]) -> Any:
-        """Do something to the world after `delay_s`."""
+        """Call `action` after `delay_s` seconds, outside any host."""
         return self.loop.call_in_world(self.loop.time() + delay_s, action)
 
     def run(self, main: Callable[[World], Coroutine[Any, Any, T]]) -> T:
-        """Run `main(world)` to its end and return what it returns.
+        """Run `main(world)` to completion and return its result.
 
-        Raises what it raises, and `ProcessFailed` when a process did and the world is `strict`.
+        Propagates any exception from `main`. If the world is `strict`, also raises `ProcessFailed` if a
+        process raised an exception.
         """
-        with _sparing_old_garbage(), installed(), keeping_in(), self.modules.installed():
+        with _freeze_old_objects(), installed(), keeping_in(), self.modules.installed():
             result: T = self.loop.run_until_complete(main(self))
         if self.strict:
             self.check_processes()
         return result
 
     def check_processes(self) -> None:
-        """Raise `ProcessFailed` if the main coroutine of a process has raised, and what was refused."""
+        """Raise `ProcessFailed` if a process's main coroutine raised, or else the first refusal, if any."""
         for host in self.hosts.values():
             for process in host.processes:
                 if process.error is not None:
@@ -374,24 +383,24 @@ class World:
             raise self.loop.refusals[0]
 
     def digest(self) -> str:
-        """Return the hash of all that has happened: the same in every run of a seed."""
+        """Return a hash of everything that has happened. It is the same in every run of a seed."""
         return self.loop.digest()
 
     def close(self) -> None:
-        """End the universe: everything that still runs is frozen."""
+        """End the universe, and freeze all tasks that are still running."""
         for task in pending_tasks(self.loop):
             freeze(task)
-            # It is never freed, so every later search for tasks would have to pass it.
+            # A frozen task is never freed, so it would slow down every later listing of tasks.
             asyncio._unregister_task(task)  # noqa: SLF001 - documented in "Extending asyncio"
         self.loop.close()
         self.sqlite.close()
 
 
 class Members:
-    """The nodes of one cluster. Each runs `main(*args)`, and stops on SIGTERM.
+    """The nodes of one simulated cluster. Each node runs `main(*args)` and stops on SIGTERM.
 
-    They are called `node-1` to `node-<count>`. Nodes that join later get the next numbers: each is a new
-    machine. Faults of the class `scale` add and remove those of `world.members`.
+    The nodes are called `node-1` to `node-<count>`. Nodes that join later get the next numbers, each on a new
+    machine. Faults of the class `scale` add and remove the nodes of `world.members`.
     """
 
     def __init__(self, world: World, count: int, main: Main | str, *args: Any) -> None:
@@ -410,7 +419,7 @@ class Members:
 
     @property
     def present(self) -> list[str]:
-        """The nodes that run and were not told to leave."""
+        """The nodes that are running and have not been asked to leave."""
         world = self._world
         known = [name for name in (*self.first, *self._joined) if name in world.hosts]
         return [name for name in known if name not in self._leaving and world.host(name).running]
@@ -423,28 +432,28 @@ class Members:
         return name
 
     def leave(self, name: str, *, for_good: bool = False) -> None:
-        """Send SIGTERM to a node. With `for_good` nothing starts it again."""
+        """Send SIGTERM to a node. With `for_good`, the node is not restarted afterwards."""
         self._leaving[name] = self._world.host(name).running
         self._world.signal(name, signals.SIGTERM)
         if for_good:
             self._world.forget(name)
 
     def rejoin(self, name: str) -> None:
-        """Start a node that was told to leave. If it still runs, it is killed first."""
+        """Restart a node that was asked to leave, killing it first if it is still running."""
         lingering = [process for process in self._leaving.pop(name, ()) if process.alive]
         if lingering:
             self._world.kill(name)
         self._world.revive(name)
 
     def recall(self) -> None:
-        """Start the nodes that have left for good again, on their old disks."""
+        """Restart the nodes that joined later and are no longer running, on their old disks."""
         for name in self._joined:
             if not self._world.host(name).running:
                 self._leaving.pop(name, None)
                 self._world.launch(name, self._main, *self._args)
 
     def targets(self, names: Sequence[str]) -> tuple[str, ...]:
-        """Return the hosts that faults may hit: `names` and, if nodes are among them, those that joined."""
+        """Return the hosts that faults may hit: `names` and, if it includes nodes, the nodes that joined."""
         if not set(self.first) & set(names):
             return tuple(names)
         present = self.present
@@ -452,15 +461,15 @@ class Members:
 
 
 def swarm(tape: Tape, classes: Iterable[str] | None = None) -> tuple[str, ...]:
-    """Return the classes that are switched on in this universe: about half of `classes`, or of all.
+    """Return the fault classes that are enabled in this universe: about half of `classes`, or of all.
 
-    Faults of one class often hide what those of another would show (swarm testing, Groce et al., 2012).
+    Faults of one class often hide bugs that another class would reveal (swarm testing, Groce et al., 2012).
     """
-    return tuple(name for name in _known(classes) if tape.stream(f"swarm/{name}").chance(0.5))
+    return tuple(name for name in _checked_classes(classes) if tape.stream(f"swarm/{name}").chance(0.5))
 
 
-def _known(classes: Iterable[str] | None) -> tuple[str, ...]:
-    """Return `classes`, or all for None. Raises `InvalidArgument` for an unknown one."""
+def _checked_classes(classes: Iterable[str] | None) -> tuple[str, ...]:
+    """Return `classes`, or all fault classes for None. Raises `InvalidArgument` for an unknown class."""
     wanted = tuple(CLASSES if classes is None else classes)
     for name in wanted:
         if name not in CLASSES:
@@ -471,8 +480,11 @@ def _known(classes: Iterable[str] | None) -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def _sparing_old_garbage() -> Generator[None, None, None]:
-    """Collect nothing that is older than the block. Its finalizers would take a host for the real machine."""
+def _freeze_old_objects() -> Generator[None, None, None]:
+    """Exempt objects that are older than the `with` block from garbage collection.
+
+    Their finalizers would mistake a simulated host for the real machine.
+    """
     if not gc.isenabled():
         yield
         return
@@ -489,7 +501,7 @@ def _resume(processes: Iterable[Process]) -> None:
 
 
 async def _placeholder() -> None:
-    """Stands for the main function until the host's own copy of it is found."""
+    """Stand in for a process's main function until the host's own copy of that function is imported."""
 
 
 def run(

@@ -20,11 +20,11 @@ R = TypeVar("R")
 
 
 class ServerConfig(Protocol):
-    """What the configuration of each engine says of its server."""
+    """The settings that `Batcher` needs from an engine's configuration."""
 
     @property
     def server_name(self) -> str:
-        """What messages call the server: its kind or address, and no credentials."""
+        """The server's name for error messages: its kind or address, without credentials."""
         ...
 
     @property
@@ -34,7 +34,7 @@ class ServerConfig(Protocol):
 
     @property
     def max_waiting(self) -> int:
-        """How many requests may wait to be sent; more are refused."""
+        """The maximum number of requests waiting to be sent. Further requests are rejected."""
         ...
 
 
@@ -51,10 +51,10 @@ class _Request(Generic[T, R]):
 
 
 class Batcher(Generic[T, R]):
-    """Collects requests while earlier ones are under way, and sends them together.
+    """Collects requests while earlier ones are in flight, and sends them as one batch.
 
-    Requests are sent in the order in which they were made; those of one turn of the event loop share a batch.
-    A request whose callers were all cancelled is not sent. Without requests there is no task.
+    Requests are sent in the order in which they were made. Requests made in the same event loop iteration
+    share a batch. A request is not sent if all its callers were cancelled. An idle batcher runs no task.
     """
 
     def __init__(
@@ -66,13 +66,15 @@ class Batcher(Generic[T, R]):
         max_under_way: int = 1,
         merge_equal: bool = False,
     ) -> None:
-        """Send batches by `send(requests, deadline)`.
+        """Create a batcher that sends each batch by calling `send(requests, deadline)`.
 
-        It returns a result or an error for each request, in order; what it raises is the error of all. It
-        must end by `deadline`, in the loop's time: `operation_timeout_s` after the oldest request was made.
-        At most `max_under_way` batches are sent at a time.
+        `send` returns a result or an exception for each request, in order. If it raises, every request in the
+        batch fails with that error. It must finish by `deadline`, which is on the event loop's clock and lies
+        `operation_timeout_s` after the oldest request was made. At most `max_under_way` batches are in flight
+        at a time.
 
-        `merge_equal` is for reads: equal requests that wait become one, whose callers share the result.
+        `merge_equal` is meant for reads: equal requests in the queue are sent once, and their callers share
+        the result.
         """
         self._send = send
         self._server = config.server_name
@@ -82,49 +84,50 @@ class Batcher(Generic[T, R]):
         self._max_under_way = max_under_way
         self._loop = asyncio.get_running_loop()
         self._queue: deque[_Request[T, R]] = deque()
-        self._equal: dict[Any, _Request[T, R]] | None = {} if merge_equal else None
-        """What is in the queue, by request, if equal ones are merged."""
+        self._queued_by_body: dict[Any, _Request[T, R]] | None = {} if merge_equal else None
+        """The queued requests, indexed by body. None unless `merge_equal` is set."""
         self._workers: set[asyncio.Task[None]] = set()
         self._name = f"requests to {config.server_name}"
         self._starting = False
-        """Whether there is a worker that has yet to take its first batch."""
+        """Whether a worker has been created but has not taken its first batch yet."""
         self._closed = False
 
     @property
     def waiting(self) -> int:
-        """How many requests were not sent yet."""
+        """The number of requests that have not been sent yet."""
         return len(self._queue)
 
     def usage(self, name: str) -> Usage:
-        """Return how full the queue is, under this name."""
+        """Return the queue's length and limit as a `Usage` called `name`."""
         return Usage("engine", name, len(self._queue), self._max_waiting)
 
     def ask(self, request: T, weight: float = 0.0) -> asyncio.Future[R]:
-        """Return the future of the result of `request`.
+        """Queue `request` and return a future for its result.
 
-        `weight` is how much of a batch the request fills, from 0 to 1, where that is more than one in
-        `max_batch`: its size, for instance, divided by the greatest size of a batch.
+        `weight` is the fraction of a batch that the request fills, from 0 to 1: for example, its size divided
+        by the maximum size of a batch. Every request counts as at least `1 / max_batch`.
 
-        Raises `Overloaded` when `max_waiting` requests wait, and `Unavailable` after `drain` or `close`.
+        Raises `Overloaded` if `max_waiting` requests are already queued, and `Unavailable` after `drain` or
+        `close`.
         """
         if self._closed:
             raise engine_closed()
         queue, future = self._queue, self._loop.create_future()
-        if self._equal is not None and (equal := self._equal.get(request)) is not None:
+        if self._queued_by_body is not None and (equal := self._queued_by_body.get(request)) is not None:
             equal.futures.append(future)
             return future
         if len(queue) >= self._max_waiting:
             raise Overloaded(f"{len(queue)} requests wait for {self._server}", hint="send less at once")
         waiting = _Request(request, future, self._loop.time(), max(weight, self._min_weight))
         queue.append(waiting)
-        if self._equal is not None:
-            self._equal[request] = waiting
+        if self._queued_by_body is not None:
+            self._queued_by_body[request] = waiting
         if not self._starting:
             self._start_worker()
         return future
 
     async def drain(self, timeout_s: float) -> bool:
-        """Take no more requests, and return whether the others were answered within `timeout_s`."""
+        """Stop accepting requests, and return whether the pending ones finished within `timeout_s`."""
         self._closed = True
         try:
             async with asyncio.timeout(timeout_s):
@@ -135,7 +138,7 @@ class Batcher(Generic[T, R]):
         return True
 
     async def close(self) -> None:
-        """Take no more requests, and end the others with `Unavailable`. Idempotent."""
+        """Stop accepting requests, and fail the pending ones with `Unavailable`. Idempotent."""
         self._closed = True
         await cancel_and_wait(tuple(self._workers))
         while self._queue:
@@ -149,15 +152,16 @@ class Batcher(Generic[T, R]):
     async def _work(self) -> None:
         self._starting = False
         try:
-            while batch := self._take():
-                self._start_worker()  # For the next batch, if another one may be sent at the same time.
-                await self._answer(batch)
+            while batch := self._take_batch():
+                self._start_worker()  # Another worker can send the next batch concurrently, if allowed.
+                await self._send_batch(batch)
         finally:
-            # Here and not in a callback of the task, which would come too late for a request of this turn.
+            # A done callback would run too late: a request made in this event loop iteration would still
+            # count this worker, and might not get a new one.
             self._workers.discard(asyncio.current_task())
 
-    def _take(self) -> list[_Request[T, R]]:
-        """Return the next batch. It is empty only if nothing waits."""
+    def _take_batch(self) -> list[_Request[T, R]]:
+        """Remove the next batch from the queue and return it. An empty batch means an empty queue."""
         batch: list[_Request[T, R]] = []
         room, too_old = 1.0, self._loop.time() - self._timeout_s
         queue = self._queue
@@ -166,8 +170,8 @@ class Batcher(Generic[T, R]):
             if request.weight > room and batch:
                 break
             queue.popleft()
-            if self._equal is not None:
-                del self._equal[request.body]
+            if self._queued_by_body is not None:
+                del self._queued_by_body[request.body]
             if request.since <= too_old:
                 text = f"{self._server} did not get to a request within {self._timeout_s:g} s"
                 fail(request.futures, Unavailable(text, outcome=Outcome.NOT_APPLIED))
@@ -176,7 +180,7 @@ class Batcher(Generic[T, R]):
                 room -= request.weight
         return batch
 
-    async def _answer(self, batch: list[_Request[T, R]]) -> None:
+    async def _send_batch(self, batch: list[_Request[T, R]]) -> None:
         """Send a batch and resolve the futures of its requests."""
         try:
             results = await self._send([each.body for each in batch], batch[0].since + self._timeout_s)
@@ -195,7 +199,7 @@ class Batcher(Generic[T, R]):
             worker = asyncio.current_task()
             if worker is None or worker.cancelling():
                 raise
-            # Something that `send` waited for was cancelled. The worker itself was not, and goes on.
+            # Only something that `send` awaited was cancelled, not the worker, so the worker continues.
         except Exception as error:  # noqa: BLE001 - callers wait, whatever it is
             _fail_all(batch, error)
 

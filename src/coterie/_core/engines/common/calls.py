@@ -1,7 +1,7 @@
-"""The messages that make up a call, and the errors in them.
+"""The messages that make up a remote call, and the conversion of errors to and from messages.
 
-Each is a msgpack array that begins with its tag. The TCP wire adds messages of its own, with other tags:
-those by which its two ends begin and end a connection.
+Each message is a msgpack array that starts with its tag. The TCP wire uses other tags for additional messages
+that open and close a connection.
 """
 
 from __future__ import annotations
@@ -50,13 +50,14 @@ __all__ = [
 ]
 
 Id = Annotated[int, msgspec.Meta(ge=0)]
-"""The number of a call on its connection, chosen by the caller. It has 64 bits at most."""
+"""Identifies a call within its connection. The caller chooses it, and it fits in 64 bits."""
 
 
 class CallRequest(msgspec.Struct, array_like=True, gc=False, tag=4):
-    """Call `target`. `timeout_s` is the time that is left, None for no limit.
+    """Asks the peer to call `target`. `timeout_s` is the remaining time, or None for no limit.
 
-    `credit` is None for one result. For a stream it says how many items the peer may send for now.
+    `credit` is None for a call with a single result. For a stream, it is the number of items that the peer
+    may send before it needs more credit.
     """
 
     id: Id
@@ -68,7 +69,10 @@ class CallRequest(msgspec.Struct, array_like=True, gc=False, tag=4):
 
 
 class ReceivedRequest(CallRequest, tag=4):
-    """A `CallRequest` as its handler gets it. The receiver sets these fields, whatever the caller sent."""
+    """A `CallRequest` as passed to its handler.
+
+    The receiver sets the additional fields, overwriting anything that the caller sent in them.
+    """
 
     deadline: float | None = None
     peer: str = ""
@@ -76,7 +80,7 @@ class ReceivedRequest(CallRequest, tag=4):
 
 
 def as_received(messages: Any) -> Any:
-    """Return a union of messages with `ReceivedRequest` in the place of `CallRequest`, to decode them."""
+    """Return the union type `messages` with `ReceivedRequest` replacing `CallRequest`, for decoding."""
     return reduce(or_, (ReceivedRequest if each is CallRequest else each for each in get_args(messages)))
 
 
@@ -88,7 +92,7 @@ class CallReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
 
 
 class ErrorReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """The request or stream `id` ended with an error of its handler."""
+    """The handler of the request or stream `id` raised an error."""
 
     id: Id
     code: str
@@ -100,10 +104,10 @@ class ErrorReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """The request or stream `id` reached no method.
+    """The request or stream `id` was rejected before it reached a method.
 
-    `code` names the reason, such as `unavailable`, `overloaded` or `deadline_exceeded`. `not_found` and
-    `invalid_argument` say that the node does not know the method or an argument.
+    `code` gives the reason, such as `unavailable`, `overloaded` or `deadline_exceeded`. `not_found` and
+    `invalid_argument` mean that the node does not know the method or one of its arguments.
     """
 
     id: Id
@@ -113,7 +117,7 @@ class Refusal(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 
 class Cancel(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """The caller no longer waits for `id`. There is no answer."""
+    """The caller is no longer waiting for the call `id`. This message gets no reply."""
 
     id: Id
 
@@ -139,13 +143,16 @@ class End(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
 
 
 class Datagram(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """A message that may get lost."""
+    """A one-way message that may be lost."""
 
     body: bytes
 
 
 class Goodbye(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
-    """The listener drains: it refuses new calls. The caller answers with the same: it sends no more."""
+    """The listener is draining and refuses new calls.
+
+    The caller replies with its own `Goodbye` to confirm that it will send no more calls.
+    """
 
 
 CANCELLED = Failure(RemoteError.code, "the handler was cancelled")
@@ -153,7 +160,7 @@ CANCELLED = Failure(RemoteError.code, "the handler was cancelled")
 
 
 def failed(id_: int, failure: Failure) -> ErrorReply | Refusal:
-    """Return `failure` as it crosses the wire."""
+    """Return the message that reports `failure` to the caller of the call `id_`."""
     if failure.refused:
         return Refusal(id_, failure.code, failure.message, failure.hint)
     return ErrorReply(
@@ -168,7 +175,7 @@ def failed(id_: int, failure: Failure) -> ErrorReply | Refusal:
 
 
 def brief(failed: ErrorReply | Refusal) -> ErrorReply | Refusal:
-    """Return `failed` without what may be too large, or is not valid text and cannot be encoded."""
+    """Return a short copy of `failed` without anything that may be too large or impossible to encode."""
     message = failed.message[:1000].encode("utf-8", "backslashreplace").decode()
     if isinstance(failed, Refusal):
         return Refusal(failed.id, failed.code, message)
@@ -199,19 +206,22 @@ def refused(message: Refusal) -> Exception:
     return kinds.get(message.code, Unavailable)(text, outcome=Outcome.NOT_APPLIED)
 
 
-_MAX_SENTENCE = 500
+_MAX_PRINTABLE_CHARS = 500
 
 
 def printable(text: str) -> str:
     """Return `text`, which a peer sent, as one short line without control characters."""
-    cut = text if len(text) <= _MAX_SENTENCE else f"{text[:_MAX_SENTENCE]}..."
+    cut = text if len(text) <= _MAX_PRINTABLE_CHARS else f"{text[:_MAX_PRINTABLE_CHARS]}..."
     if cut.isprintable():
         return cut
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in cut)
 
 
 def too_large(size: int, limit: int, *, outcome: Outcome = Outcome.NOT_APPLIED) -> TooLarge:
-    """Return the error for a message that is too large to be sent. For a reply `outcome` is unknown."""
+    """Return the error for a message that is too large to send.
+
+    For a reply, pass `Outcome.UNKNOWN`, because the handler has already run.
+    """
     return TooLarge(
         f"{size} bytes in one message; the limit of the wire is {limit}",
         hint="send less at once, or stream it",

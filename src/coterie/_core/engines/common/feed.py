@@ -1,7 +1,8 @@
-"""Watches over an ordered feed of commits: bounded buffers that fall back to a new snapshot.
+"""Watches on an ordered feed of commits, with bounded buffers that fall back to a new snapshot.
 
-An engine publishes every commit once, in order, and provides snapshots. A watch registers before it asks for
-its snapshot and drops what the snapshot holds already, so that it misses nothing between the two.
+An engine publishes every commit once, in order, and provides snapshots. A watch registers with the feed
+before it requests its snapshot, and then drops the buffered commits that the snapshot already includes. That
+way it misses no commit between the two.
 """
 
 from __future__ import annotations
@@ -17,71 +18,71 @@ from ...ports.store import Change, ChangeBatch, Watch
 __all__ = ["MAX_BUFFERED_CHANGES", "Feed", "FeedSource", "FeedWatch"]
 
 MAX_BUFFERED_CHANGES = 4096
-"""How many changes a watch holds for a slow reader before it forgets them for a new snapshot."""
+"""The most changes that a watch buffers for a slow reader before it drops them and takes a snapshot."""
 
 _RETRY_S = 0.1
 
 
 class FeedSource(Protocol):
-    """What a feed needs of its store."""
+    """The methods that a `Feed` needs from its store."""
 
     def check(self) -> None:
         """Raise `Unavailable` when the store is closed."""
         ...
 
     async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
-        """Return all entries under `prefix`, and the position of the last commit that they include.
+        """Return the position of the last commit in a snapshot of `prefix`, and the snapshot itself.
 
-        They are no older than what was published before the call.
+        The snapshot includes every commit that was published before this call.
         """
         ...
 
 
 class Feed:
-    """The watches of one store. It belongs to the loop's thread."""
+    """Distributes the commits of one store to its watches. Use it only on the event loop's thread."""
 
     def __init__(self, source: FeedSource, follow: Callable[[], Awaitable[None]]) -> None:
         self.source = source
         self.follow = follow
-        """Returns when every commit after it will be published."""
+        """Subscribes to commits. Once it returns, every later commit will be published to this feed."""
         self.watches: dict[FeedWatch, None] = {}
 
     def publish(self, revision: int, changes: tuple[Change, ...], position: int = 0) -> None:
         """Offer a commit to every watch.
 
-        `position` is its place in the order of publishing, where that is not the order of revisions.
+        `position` is the commit's position in publishing order. Pass it if that differs from revision order.
         """
         for watch in self.watches:
             watch.offer(revision, changes, position or revision)
 
     def concerns(self, keys: Sequence[str]) -> bool:
-        """Return whether somebody watches one of `keys`."""
+        """Return whether any watch covers one of `keys`."""
         return any(key.startswith(watch.prefix) for watch in self.watches for key in keys)
 
     def lose_track(self) -> None:
-        """Let all watches start over: they may have missed something, or the store was closed."""
+        """Reset all watches, because they may have missed commits or the store was closed."""
         for watch in self.watches:
             watch.lose_track()
 
 
 class FeedWatch(Watch):
-    """One follower of a prefix; see `ports.store.Watch`."""
+    """A watch on one prefix of a `Feed`. See `ports.store.Watch`."""
 
     def __init__(self, feed: Feed, prefix: str) -> None:
         self.prefix: str = prefix
         self._feed = feed
         self._buffer: deque[tuple[int, ChangeBatch]] = deque()
         self._buffered = 0
-        self._lost = True
+        self._needs_snapshot = True
         self._closed = False
-        self._seen = 0
-        """The position of the last snapshot. Commits that it includes may be published after it."""
-        self._beginning: asyncio.Future[tuple[int, ChangeBatch]] | None = None
-        self._news = asyncio.Event()
+        self._snapshot_position = 0
+        """The position of the last snapshot. Commits up to it may still be published, and are skipped."""
+        self._snapshot_task: asyncio.Future[tuple[int, ChangeBatch]] | None = None
+        self._changed = asyncio.Event()
 
     def offer(self, revision: int, changes: tuple[Change, ...], position: int) -> None:
         """Buffer the changes of a commit that are under the prefix."""
-        if self._lost or position <= self._seen:
+        if self._needs_snapshot or position <= self._snapshot_position:
             return
         mine = tuple(change for change in changes if change.key.startswith(self.prefix))
         if mine:
@@ -89,22 +90,22 @@ class FeedWatch(Watch):
             self._buffered += len(mine)
             if self._buffered > MAX_BUFFERED_CHANGES:
                 self.lose_track()
-            self._news.set()
+            self._changed.set()
 
     def lose_track(self) -> None:
-        """Forget what is buffered: the next batch is a snapshot."""
-        self._lost = True
+        """Discard the buffered changes, so that the next batch is a snapshot."""
+        self._needs_snapshot = True
         self._buffer.clear()
         self._buffered = 0
-        self._news.set()
-        if self._beginning is not None:
-            self._beginning.cancel()
+        self._changed.set()
+        if self._snapshot_task is not None:
+            self._snapshot_task.cancel()
 
     async def __anext__(self) -> ChangeBatch:
         while not self._closed:
             self._feed.source.check()
-            if self._lost:
-                snapshot = await self._begin()
+            if self._needs_snapshot:
+                snapshot = await self._restart()
                 if snapshot is None:
                     continue
                 return snapshot
@@ -112,19 +113,22 @@ class FeedWatch(Watch):
                 batch = self._buffer.popleft()[1]
                 self._buffered -= len(batch.changes)
                 return batch
-            self._news.clear()
-            await self._news.wait()
+            self._changed.clear()
+            await self._changed.wait()
         raise StopAsyncIteration
 
-    async def _begin(self) -> ChangeBatch | None:
-        """Return a snapshot; None if track was lost again, or the engine cannot be reached for now."""
+    async def _restart(self) -> ChangeBatch | None:
+        """Register with the feed and return a snapshot.
+
+        Returns None if the watch was reset in the meantime, or the engine is temporarily unreachable.
+        """
         self._feed.watches[self] = None
-        self._lost = False
-        self._seen = 0
-        beginning = self._beginning = asyncio.ensure_future(self._ask())
+        self._needs_snapshot = False
+        self._snapshot_position = 0
+        beginning = self._snapshot_task = asyncio.ensure_future(self._fetch_snapshot())
         try:
             await asyncio.wait([beginning])
-            if self._lost:
+            if self._needs_snapshot:
                 return None
             if beginning.cancelled():
                 raise Unavailable("something that the snapshot waited for was cancelled")
@@ -132,20 +136,20 @@ class FeedWatch(Watch):
         except Unavailable:
             self.lose_track()
             self._feed.source.check()
-            await asyncio.sleep(_RETRY_S)  # a watch outlives an outage
+            await asyncio.sleep(_RETRY_S)  # A watch survives an outage, so retry.
             return None
         except BaseException:
-            self.lose_track()  # Cancelled, or refused for good: whoever asks again starts over.
+            self.lose_track()  # Cancelled, or a permanent error. The next read starts over.
             raise
         finally:
             beginning.cancel()
-            self._beginning = None
-        self._seen = position
+            self._snapshot_task = None
+        self._snapshot_position = position
         while self._buffer and self._buffer[0][0] <= position:
             self._buffered -= len(self._buffer.popleft()[1].changes)
         return snapshot
 
-    async def _ask(self) -> tuple[int, ChangeBatch]:
+    async def _fetch_snapshot(self) -> tuple[int, ChangeBatch]:
         await self._feed.follow()
         return await self._feed.source.snapshot(self.prefix)
 

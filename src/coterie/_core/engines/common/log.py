@@ -1,4 +1,4 @@
-"""`BaseLog`: what the `Log`s of all engines do alike."""
+"""A base class for the `Log` implementations of engines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["BaseLog"]
 
 
 class BaseLog(ABC):
-    """The part of a `Log` that has its guarantees, creates topics, and refuses calls once it is closed."""
+    """Base class for a `Log`: holds its guarantees, creates topics, and rejects calls once closed."""
 
     def __init__(self, guarantees: LogGuarantees) -> None:
         self.guarantees: LogGuarantees = guarantees

@@ -1,4 +1,4 @@
-"""Ranges of keys in engines that order text by its UTF-8 bytes, which is the order of code points."""
+"""Key ranges for engines that sort strings by their UTF-8 bytes, which equals code point order."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ __all__ = ["end_of"]
 
 
 def end_of(prefix: str) -> str | None:
-    """Return the first text beyond all that starts with `prefix`, or None when there is none."""
+    """Return the exclusive upper bound of the strings that start with `prefix`, or None if unbounded."""
     while prefix:
         last = ord(prefix[-1]) + 1
         if last == 0xD800:
-            last = 0xE000  # Surrogates are no characters.
+            last = 0xE000  # Skip the surrogates, which UTF-8 cannot encode.
         if last <= 0x10FFFF:
             return prefix[:-1] + chr(last)
         prefix = prefix[:-1]

@@ -1,4 +1,4 @@
-"""Errors for callers: those of a closed engine, and those that wait for the same operation."""
+"""Error helpers: the error for a closed engine, and failing several futures with one error."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ def engine_closed(outcome: Outcome = Outcome.NOT_APPLIED) -> Unavailable:
 
 
 def _copy_of(error: E) -> E:
-    """Return a copy if `error` is one of Coterie's. A shared error would collect each caller's traceback."""
+    """Return a copy of `error` if it is a `CoterieError`, and otherwise `error` itself.
+
+    A single instance raised in several callers would accumulate all their tracebacks.
+    """
     if not isinstance(error, CoterieError):
         return error
     copy = type(error)(error.message, hint=error.hint, outcome=error.outcome)
@@ -28,8 +31,8 @@ def _copy_of(error: E) -> E:
 
 
 def fail(waiting: Iterable[asyncio.Future[Any]], error: Exception) -> None:
-    """End the futures that are not done, each with its own copy of `error`."""
+    """Fail each future that is not done yet with its own copy of `error`."""
     for future in waiting:
         if not future.done():
             future.set_exception(_copy_of(error))
-            future.exception()  # Or asyncio would log it if nobody waits any more.
+            future.exception()  # Mark it as retrieved, or asyncio logs it if the caller has left.

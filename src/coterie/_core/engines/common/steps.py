@@ -1,9 +1,10 @@
-"""Runs a coroutine to its first await at once, and makes a task of it only if it has one.
+"""Runs a coroutine immediately, and gives it a task of its own only if it suspends.
 
-Most handlers never wait, and a task for each would cost as much as the call itself. Python 3.12 has eager
-tasks for that. On 3.11 a spare task stands ready: the first step runs by hand with that task as the current
-one, so that `asyncio.current_task()`, `asyncio.timeout()` and task groups work in it. If the coroutine waits,
-the spare task continues with it; otherwise it stands ready for the next one.
+Most handlers never suspend, and a task for each would cost as much as the call itself. Python 3.12 solves
+this with eager tasks. On 3.11 this module keeps a spare task. It runs the coroutine's first step directly,
+with the spare task as the current task, so that `asyncio.current_task()`, `asyncio.timeout()` and task groups
+work. If the coroutine suspends, the spare task takes it over. Otherwise the spare task is reused for the next
+coroutine.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ T = TypeVar("T")
 
 _EAGER = sys.version_info >= (3, 12)
 _EAGERLY: dict[str, Any] = {"eager_start": True}
-# The way for tasks that are not asyncio's own to become the current one.
+# asyncio's hooks that let a third-party task implementation set the current task.
 _enter_task = asyncio.tasks._enter_task  # noqa: SLF001 - documented in "Extending asyncio"
 _leave_task = asyncio.tasks._leave_task  # noqa: SLF001
 
 
 class Steps:
-    """Starts coroutines on one loop, each in a copy of the present context."""
+    """Starts coroutines eagerly on one event loop, each in a copy of the current context."""
 
     __slots__ = ("_loop", "_spare", "start")
 
@@ -36,18 +37,18 @@ class Steps:
         self.start: Callable[[Coroutine[Any, Any, T]], T | asyncio.Task[T]] = (
             self.start_eagerly if _EAGER else self.start_by_hand
         )
-        """Run a coroutine to its first await. Return its result, or its task if it waits.
+        """Run a coroutine until it first suspends. Return its result if it finished, or else its task.
 
-        What the coroutine raises in its first step is raised here.
+        An exception from the coroutine's first step propagates to the caller.
         """
 
     def start_eagerly(self, work: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
-        """`start` on Python 3.12 and later."""
+        """Implement `start` on Python 3.12 and later, with an eager task."""
         task: asyncio.Task[T] = asyncio.Task(work, loop=self._loop, **_EAGERLY)
         return task.result() if task.done() else task
 
     def start_by_hand(self, work: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
-        """`start` on Python 3.11."""
+        """Implement `start` on Python 3.11, with the spare task."""
         loop, spare = self._loop, self._spare
         if spare is None:
             spare = self._spare = _Spare(loop)
@@ -60,7 +61,7 @@ class Steps:
         try:
             awaited = context.run(work.send, None)
         except StopIteration as done:
-            if task.cancelling():  # It has cancelled its own task, which must not be used for another one.
+            if task.cancelling():  # The coroutine cancelled the spare task, so the task cannot be reused.
                 self._spare = None
                 raise asyncio.CancelledError from None
             result: T = done.value
@@ -76,11 +77,14 @@ class Steps:
         return task
 
     def _start_within_a_task(self, work: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
-        """Start `work` from a task. That is rare: transports call from outside of any."""
+        """Start `work` while another task is running.
+
+        This is rare, because transports run their callbacks outside of any task.
+        """
         loop, spare, outer = self._loop, self._spare, asyncio.current_task()
         assert outer is not None  # noqa: S101 - the caller has found one
         nested = spare is not None and spare.task is outer
-        if nested:  # `work` is started by the first step of another one, which the spare task runs.
+        if nested:  # The spare task is busy with the first step of the coroutine that starts `work`.
             self._spare = None
         _leave_task(loop, outer)
         try:
@@ -93,7 +97,7 @@ class Steps:
                 self._spare = spare
 
     async def close(self) -> None:
-        """End the spare task."""
+        """Cancel the spare task and wait for it to finish."""
         spare, self._spare = self._spare, None
         if spare is not None:
             spare.task.cancel()
@@ -101,10 +105,11 @@ class Steps:
 
 
 class _Spare(Coroutine[Any, Any, Any]):
-    """The coroutine of a task that waits to take over another, which has had its first step.
+    """The spare task's coroutine, which waits to take over another coroutine after its first step.
 
-    Not written as `async def`, because a task that is cancelled before its own first step throws into
-    its coroutine, and what was taken over must see that.
+    This is a class and not an `async def` because of cancellation. A task that is cancelled before its own
+    first step throws `CancelledError` into its coroutine, and that error must reach the coroutine that was
+    taken over.
     """
 
     __slots__ = ("_awaited", "_blocking", "_context", "_loop", "_wake", "_work", "task")
@@ -120,13 +125,13 @@ class _Spare(Coroutine[Any, Any, Any]):
         self.task: asyncio.Task[Any] = loop.create_task(self)
 
     def take_over(self, work: Coroutine[Any, Any, Any], context: Context, awaited: Any) -> None:
-        """Go on with `work`, which waits for `awaited` after its first step."""
+        """Continue running `work`, which suspended on `awaited` in its first step."""
         self._work = work
         self._context = context
         self._awaited = awaited
         if getattr(awaited, "_asyncio_future_blocking", None):
-            # The mark that a future is yielded by its own await. It is taken off until the future is
-            # yielded to the task, since another coroutine may await the same future before that.
+            # A future sets this flag when its `__await__` yields it. Clear the flag until the future is
+            # yielded to the task, because another coroutine may await the same future before then.
             self._blocking = True
             awaited._asyncio_future_blocking = False  # noqa: SLF001 - as every task does
         if self._wake is not None and not self._wake.done():
@@ -139,7 +144,7 @@ class _Spare(Coroutine[Any, Any, Any]):
         if self._blocking:
             self._blocking = False
             return self._wait_for(self._awaited)
-        if self._awaited is not None:  # Whatever it is, the task knows what to say about it.
+        if self._awaited is not None:  # Not a future. Let the task handle or reject it.
             awaited, self._awaited = self._awaited, None
             return awaited
         assert self._context is not None  # noqa: S101 - comes with the work
@@ -150,7 +155,7 @@ class _Spare(Coroutine[Any, Any, Any]):
             raise error if value is None else value
         if self._blocking:
             self._blocking = False
-            # As a task does: it cancels what it waits for, which may be another task, and not itself.
+            # Like `Task.cancel`, forward the cancellation to the awaited future, which may be another task.
             if _is_cancellation(error) and self._awaited.cancel():
                 return self._wait_for(self._awaited)
         self._awaited = None

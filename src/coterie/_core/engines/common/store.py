@@ -1,4 +1,4 @@
-"""`BaseStore`: what each engine's `Store` does before it turns to its database."""
+"""A base class for `Store` implementations that validates each call before it reaches the database."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ __all__ = ["BaseStore"]
 
 
 class BaseStore(ABC):
-    """A `Store` that refuses invalid arguments, and all calls once it is closed.
+    """Base class for a `Store` that rejects invalid arguments, and rejects all calls once closed.
 
-    Every other call goes to the abstract method of the same name. A lease that these get is one that
-    `grant` may have returned.
+    Each valid call goes to the abstract method of the same name with a leading underscore. Those methods only
+    receive lease ids that `grant` could have returned.
     """
 
     def __init__(self, guarantees: StoreGuarantees) -> None:
@@ -53,7 +53,7 @@ class BaseStore(ABC):
 
     async def commit(self, commit: Commit) -> int:
         validate_commit(commit, self.guarantees)
-        validate_numbers(commit)  # A number that the database cannot store would fail a whole batch.
+        validate_numbers(commit)  # An integer that the database cannot store would fail a whole batch.
         self.check()
         try:
             return await self._commit(commit)

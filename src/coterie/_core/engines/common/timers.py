@@ -1,9 +1,9 @@
-"""One timer for the deadlines of all calls of a connection.
+"""A single timer for the deadlines of all calls on a connection.
 
-A timer for each call would cost more than the call, and nearly none would ever go off. So a deadline is only
-noted with its call, and one timer is set for the earliest. When it goes off, all calls are looked through:
-for those whose time is over, and for the deadline that is the earliest now. That happens at most once in a
-tick, and where all calls have the same timeout, once in that time.
+A timer per call would cost more than the call itself, and almost none would ever fire. So each call only
+records its deadline, and one timer is set for the earliest. When it fires, a sweep over all calls expires the
+overdue ones and finds the next deadline. Sweeps run at most once per tick. If all calls have the same
+timeout, a sweep runs once per timeout period.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ __all__ = ["TICK_S", "Deadlines"]
 
 TICK_S = 0.01
 _NEVER_S = 1e15
-"""A peer may send any timeout, and the ticks of the largest floats cannot be counted."""
+"""Caps deadlines: a peer may send any timeout, and converting the largest floats to ticks overflows."""
 
 
 class Deadlines:
-    """Calls `sweep` when a deadline is over, or up to a tick of 10 ms later.
+    """Calls `sweep` when a deadline passes, at most one tick (10 ms) late.
 
-    `sweep(now)` ends the calls whose deadline is `now` or before, and returns the earliest deadline of the
-    others, or infinity. For each new deadline do this:
+    `sweep(now)` must expire the calls whose deadline is at or before `now`, and return the earliest remaining
+    deadline, or infinity. Register each new deadline like this:
 
         if deadline < deadlines.next:
             deadlines.watch(deadline)
@@ -33,13 +33,13 @@ class Deadlines:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sweep: Callable[[float], float]) -> None:
         self.next: float = inf
-        """When `sweep` is called next, in the loop's time."""
+        """The time of the next sweep, on the event loop's clock."""
         self._loop = loop
         self._sweep = sweep
         self._timer: asyncio.TimerHandle | None = None
 
     def watch(self, deadline: float) -> None:
-        """Have `sweep` called at `deadline`, a time of the loop's clock."""
+        """Make sure that a sweep runs at `deadline`, a time on the event loop's clock."""
         tick = max(deadline, ceil(min(deadline, _NEVER_S) / TICK_S) * TICK_S)
         if tick < self.next:
             if self._timer is not None:
@@ -55,8 +55,8 @@ class Deadlines:
         self.next = -inf
 
     def _on_timer(self) -> None:
-        # A loop may call a timer early by the resolution of its clock: asyncio by a nanosecond, uvloop by
-        # less than a millisecond. The deadline that the timer was set for counts as over all the same.
+        # An event loop may fire a timer early by its clock resolution: a nanosecond in asyncio, less than a
+        # millisecond in uvloop. The deadline that the timer was set for must still count as passed.
         now = max(self.next, self._loop.time())
         self._timer = None
         self.next = inf

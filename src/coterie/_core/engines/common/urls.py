@@ -1,4 +1,4 @@
-"""What the URLs of servers have in common: how they are split, and their options."""
+"""Parsing of engine URLs and their query options."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ __all__ = [
 
 
 def split_url(url: str) -> SplitResult:
-    """Return the parts of an engine's URL.
+    """Split an engine URL into its parts.
 
-    Raises `InvalidConfiguration` if the login has characters that end it too early. The error quotes nothing:
-    any part could belong to the password.
+    Raises `InvalidConfiguration` if the user name or password contains unescaped delimiters. The error does
+    not quote the URL, because any part of it could belong to the password.
     """
     try:
         parts = _split(url)
         ports = [int(port) for port in re.findall(r":(\d+)(?=,|$)", parts.netloc)]
     except ValueError:
         raise _unreadable() from None
-    # In `user:pass?x=word@host`, the start of the password stands where a port should be.
+    # In `user:pass?x=word@host`, the start of the password appears where a port is expected.
     cut = "@" in parts.query and re.search(r":(?!\d+(,|$))[^:\]]*$", parts.netloc.rpartition("@")[2])
     if cut or "@" in parts.path + parts.fragment + parts.query.partition("=")[0]:
         raise _unreadable()
@@ -38,7 +38,7 @@ def split_url(url: str) -> SplitResult:
 
 
 def _split(url: str) -> SplitResult:
-    """Do as `urlsplit`, which in newer releases of Python refuses an IPv6 address in a list of servers."""
+    """Like `urlsplit`, but accept an IPv6 address in a list of servers, which newer Pythons reject."""
     if (found := re.match(r"[^:/?#]*://(?:[^/?#]*@)?([^@/?#]*,[^@/?#]*)(?=[/?#]|$)", url)) is None:
         return urlsplit(url)
     parts = urlsplit(url[: found.start(1)] + url[found.end(1) :])
@@ -61,7 +61,7 @@ def options_of(parts: SplitResult, known: Collection[str]) -> dict[str, str]:
 
 
 def as_fields(config: type, options: Mapping[str, str]) -> dict[str, Any]:
-    """Return the options of a URL as checked arguments of the class `config`."""
+    """Parse and validate URL options, and return them as keyword arguments for the class `config`."""
     arguments = {}
     for option, text in options.items():
         name = "operation_timeout_s" if option == "timeout_s" else option

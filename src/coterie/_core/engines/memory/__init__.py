@@ -1,4 +1,11 @@
-"""The memory engine: the reference of each port, for tests and for one process that may forget."""
+"""The memory engine, for tests and for a single process that can afford to lose its data.
+
+This is the reference implementation of the `Store` and `Log` ports. It keeps all data in Python objects on
+one event loop, so it shows each contract without any database code. Nodes in one process share data by
+sharing the engine object.
+
+Read `store.py` first. `leases.py` and `watches.py` support it.
+"""
 
 from __future__ import annotations
 

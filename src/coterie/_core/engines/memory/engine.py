@@ -15,7 +15,7 @@ __all__ = ["MemoryEngine", "open_engine"]
 
 
 class MemoryEngine:
-    """`Engine` in the memory of this process. Nodes that are to share its data share the object."""
+    """An `Engine` in this process's memory. Nodes share its data by sharing the object."""
 
     name = "memory"
 
@@ -40,9 +40,10 @@ class MemoryEngine:
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> MemoryEngine:
-    """Open a new, empty engine at `memory:` or `memory://name`; the name is for people.
+    """Open a new, empty engine for the URL `memory:` or `memory://name`.
 
-    Two opens are two engines, whatever their names. Raises `InvalidConfiguration` for any other URL.
+    The name is only a label: every call returns a separate engine, even for the same name. Raises
+    `InvalidConfiguration` for any other URL.
     """
     parts = urlsplit(url)
     if parts.scheme != "memory" or parts.path or parts.query or parts.fragment:

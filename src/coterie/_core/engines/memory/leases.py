@@ -1,6 +1,7 @@
 """The leases of a memory store: when each expires, and which keys are deleted with it.
 
-Pure: methods that need the time take it as an argument, in seconds of a monotonic clock.
+This module reads no clock. Methods that need the time take it as an argument, in seconds on a monotonic
+clock.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class GrantedLease:
 
 
 class Leases:
-    """The leases that have not ended. Ids start at 1 and are never used again."""
+    """The active leases of a store. Ids start at 1 and are never reused."""
 
     __slots__ = ("_last_id", "_leases", "next_expiry")
 
@@ -31,7 +32,7 @@ class Leases:
         self._leases: dict[int, GrantedLease] = {}
         self._last_id = 0
         self.next_expiry: float = math.inf
-        """No lease expires before this time, so most calls need not look at the leases."""
+        """No lease expires before this time, so most calls can skip checking the leases."""
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -47,29 +48,29 @@ class Leases:
         return self._last_id
 
     def renew(self, lease: int, now: float) -> None:
-        """Give the lease its full time again; raise `LeaseLost` if it has ended."""
+        """Reset the lease to its full TTL. Raises `LeaseLost` if the lease no longer exists."""
         known = self._leases.get(lease)
         if known is None:
             raise lease_lost(lease)
         known.expires_at = now + known.ttl_s
 
     def attach(self, lease: int, key: str) -> None:
-        """Delete `key` with the lease."""
+        """Attach `key` to the lease, so that it is deleted when the lease ends."""
         self._leases[lease].keys[key] = None
 
     def detach(self, lease: int, key: str) -> None:
-        """Keep `key` when the lease ends."""
+        """Detach `key` from the lease, so that it survives when the lease ends."""
         known = self._leases.get(lease)
         if known is not None:
             known.keys.pop(key, None)
 
     def pop(self, lease: int) -> tuple[str, ...]:
-        """End the lease and return its keys; none if it has ended before."""
+        """Remove the lease and return its keys, or an empty tuple if it was already removed."""
         known = self._leases.pop(lease, None)
         return () if known is None else tuple(known.keys)
 
     def due(self, now: float) -> list[int]:
-        """Return the leases whose time is over, oldest first, and update `next_expiry`."""
+        """Return the expired leases, earliest first, and update `next_expiry`."""
         over = [(lease.expires_at, id_) for id_, lease in self._leases.items() if lease.expires_at <= now]
         living = (lease.expires_at for lease in self._leases.values() if lease.expires_at > now)
         self.next_expiry = min(living, default=math.inf)

@@ -37,13 +37,13 @@ class _Partition:
         return self.first + len(self.records)
 
     def wake(self) -> None:
-        """Wake the callers that wait now. Later ones wait for the next change."""
+        """Wake the callers that are currently waiting. Later callers wait for the next change."""
         self.changed.set()
         self.changed = asyncio.Event()
 
 
 class MemoryLog:
-    """`Log` in the memory of one process. Several nodes of the process may share one."""
+    """A `Log` in the memory of one process. Several nodes in that process may share an instance."""
 
     def __init__(self, *, clock: Clock) -> None:
         self._clock = clock
@@ -69,7 +69,8 @@ class MemoryLog:
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
         validate_records(records, LOG)
-        # As in the store: other appends may come first, and a cancelled caller has appended nothing.
+        # Yield first, as `MemoryStore.commit` does, so that concurrent appends can interleave. A caller that
+        # is cancelled here has appended nothing.
         await asyncio.sleep(0)
         found = self._partition(topic, partition)
         now = self._clock.time()
@@ -89,7 +90,7 @@ class MemoryLog:
         while found.next <= max(offset, found.first):
             await found.changed.wait()
             if self._partition(topic, partition) is not found:
-                raise NotFound(f"the topic {topic!r} was deleted, and made anew")
+                raise NotFound(f"the topic {topic!r} was deleted and created again")
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         found = self._partition(topic, partition)

@@ -36,16 +36,16 @@ __all__ = ["MemoryStore"]
 
 
 class MemoryStore:
-    """`Store` in the memory of one process. Several nodes of the process may share one."""
+    """A `Store` in the memory of one process. Several nodes in that process may share an instance."""
 
     def __init__(self, *, clock: Clock) -> None:
         self._clock = clock
         self._revision = 0
         self._entries: dict[str, Entry] = {}
-        self._keys: list[str] = []  # the keys of `_entries`, sorted: Python compares str by code points
-        self._tokens: dict[str, int] = {}  # the greatest that was committed under each fence
+        self._keys: list[str] = []  # The keys of `_entries`, sorted. Python compares by code point.
+        self._tokens: dict[str, int] = {}  # The greatest token committed under each fence.
         self._leases = Leases()
-        self._watches: dict[MemoryWatch, None] = {}  # a dict, since its order is repeatable
+        self._watches: dict[MemoryWatch, None] = {}  # A dict, unlike a set, has a deterministic order.
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
@@ -62,18 +62,18 @@ class MemoryStore:
         validate_scan(prefix, after, limit)
         self.refresh()
         entries: list[Entry] = []
-        for entry in self._under(prefix, after):
+        for entry in self._entries_under(prefix, after):
             if len(entries) == limit:
                 page = Page(tuple(entries), self._revision, more=True)
-                await asyncio.sleep(0)  # Others have their turn before the next page.
+                await asyncio.sleep(0)  # Let other tasks run before the next page.
                 return page
             entries.append(entry)
         return Page(tuple(entries), self._revision, more=False)
 
     async def commit(self, commit: Commit) -> int:
         validate_commit(commit, STORE)
-        # On a real engine other commits may come first, and so they may here, in one iteration of the loop.
-        # A caller that is cancelled meanwhile has written nothing.
+        # On a real engine, a concurrent commit may be applied first. Yielding for one event loop iteration
+        # allows the same here. A caller that is cancelled at this point has written nothing.
         await asyncio.sleep(0)
         self.refresh()
         self._check(commit)
@@ -94,7 +94,7 @@ class MemoryStore:
 
     async def revoke(self, lease: int) -> None:
         self.refresh()
-        self._end(lease)
+        self._end_lease(lease)
 
     def watch(self, prefix: str) -> Watch:
         validate_prefix(prefix)
@@ -118,19 +118,19 @@ class MemoryStore:
             "store_watches": len(self._watches),
         }
 
-    # For the watches
+    # Methods for `MemoryWatch`
 
     def refresh(self) -> None:
-        """End the leases whose time is over. Raises `Unavailable` if the store is closed.
+        """Remove expired leases and their entries. Raises `Unavailable` if the store is closed.
 
-        Every call does this first, so that no entry outlives its lease, however late the timer runs.
+        Every operation calls this first, so that no entry outlives its lease even if the timer fires late.
         """
         if self._closed:
             raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
         now = self._clock.monotonic()
         if now >= self._leases.next_expiry:
             for lease in self._leases.due(now):
-                self._end(lease)
+                self._end_lease(lease)
 
     def follow(self, watch: MemoryWatch) -> None:
         """Offer every later commit to `watch`."""
@@ -141,11 +141,11 @@ class MemoryStore:
         self._watches.pop(watch, None)
 
     def snapshot(self, prefix: str) -> ChangeBatch:
-        """Return every entry under `prefix` as it is now."""
-        changes = (Change(entry.key, entry.value, entry.version) for entry in self._under(prefix))
+        """Return a snapshot of all current entries under `prefix`."""
+        changes = (Change(entry.key, entry.value, entry.version) for entry in self._entries_under(prefix))
         return ChangeBatch(self._revision, tuple(changes), snapshot=True)
 
-    def _under(self, prefix: str, after: str = "") -> Iterator[Entry]:
+    def _entries_under(self, prefix: str, after: str = "") -> Iterator[Entry]:
         keys = self._keys
         for index in range(max(bisect_left(keys, prefix), bisect_right(keys, after)), len(keys)):
             if not keys[index].startswith(prefix):
@@ -163,7 +163,7 @@ class MemoryStore:
             if version != check.version:
                 raise Conflict(f"{check.key!r} is at version {version}, not {check.version}")
         for read in commit.ranges:
-            count = sum(not read.last or entry.key <= read.last for entry in self._under(read.prefix))
+            count = sum(not read.last or entry.key <= read.last for entry in self._entries_under(read.prefix))
             if count != read.count:
                 raise Conflict(f"{read.prefix!r} has {count} entries up to {read.last!r}, not {read.count}")
         for put in commit.puts:
@@ -177,12 +177,12 @@ class MemoryStore:
         self._revision += 1
         changes = []
         for put in commit.puts:
-            self._place(Entry(put.key, put.value, self._revision, put.lease))
+            self._put_entry(Entry(put.key, put.value, self._revision, put.lease))
             changes.append(Change(put.key, put.value, self._revision))
         self._publish(changes + self._remove(deleted))
         return self._revision
 
-    def _place(self, entry: Entry) -> None:
+    def _put_entry(self, entry: Entry) -> None:
         known = self._entries.get(entry.key)
         if known is None:
             insort(self._keys, entry.key)
@@ -203,7 +203,7 @@ class MemoryStore:
         return changes
 
     def _publish(self, changes: list[Change]) -> None:
-        prefixes = {watch.prefix for watch in self._watches}  # All nodes of a process watch the same few.
+        prefixes = {watch.prefix for watch in self._watches}  # A process's nodes watch the same few prefixes.
         under = {
             each: tuple(change for change in changes if change.key.startswith(each)) for each in prefixes
         }
@@ -211,14 +211,14 @@ class MemoryStore:
             if relevant := under[watch.prefix]:
                 watch.offer(ChangeBatch(self._revision, relevant))
 
-    def _end(self, lease: int) -> None:
+    def _end_lease(self, lease: int) -> None:
         keys = self._leases.pop(lease)
         if keys:
             self._revision += 1
             self._publish(self._remove(keys))
 
     def _set_timer(self) -> None:
-        """Set the one timer of all leases to the next expiry."""
+        """Set the timer, which all leases share, to the next expiry."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

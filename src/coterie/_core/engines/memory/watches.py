@@ -11,7 +11,7 @@ from ...ports.store import ChangeBatch, Watch
 __all__ = ["MAX_BUFFERED_CHANGES", "MemoryWatch", "Watchable"]
 
 MAX_BUFFERED_CHANGES = 1024
-"""How many changes a watch buffers for a slow reader. If there are more it starts over with a snapshot."""
+"""The most changes that a watch buffers for a slow reader before it starts over with a snapshot."""
 
 
 class Watchable(Protocol):

@@ -1,4 +1,16 @@
-"""The PostgreSQL engine: durable and linearizable for any number of machines, on a database they share."""
+"""The PostgreSQL engine: durable and linearizable for any number of machines that share a database.
+
+Each client batches its commits into one call of a stored procedure (`store_functions.py`). The procedure
+takes advisory locks only on what the batch touches, so unrelated commits run in parallel. Every batch has a
+number in a session and records its response, so it can be resent after a lost connection without being
+applied twice.
+
+Watches and log readers are fed by polling (`poller.py`, `changes.py`). NOTIFY only carries hints that trigger
+a poll sooner, so the engine stays correct when notifications are lost, as they are behind a connection
+pooler. In the SQL of this package, `@` stands for the name of the engine's schema.
+
+Read `store.py` first, then `lane.py` and `store_functions.py` for the path of a commit.
+"""
 
 from __future__ import annotations
 

@@ -1,16 +1,17 @@
 """Polls the database for changes, and publishes them to the watches of this process.
 
-Each poll reads the changes that became visible since the snapshot of the last one, by the transaction ids of
-the writers. So it misses none, though commits have no common order, and waits for no old transaction. The
-server only sends those that concern a watch.
+Each poll uses the writers' transaction ids to read the changes that became visible since the previous poll's
+snapshot. So it misses no change even though commits have no total order, and it never waits for an old
+transaction. The server returns only the changes that match a watch.
 
-Commits log only the changes that somebody has subscribed to, and send hints only for those. A subscription
-covers a kind of key, such as `shop/map/`, and is shared by all clients. It lasts for as long as any of them
-renews it. Each poll reads the subscriptions: if one was interrupted, its watches begin again.
+A commit logs a change, and sends a hint for it, only if some client has subscribed to the key. A subscription
+covers a whole class of keys, such as `shop/map/`. All clients share it, and it lasts as long as any of them
+renews it. Each poll reads the subscriptions, and restarts the watches of any subscription that was
+interrupted.
 
-After a crash the server reuses the ids of transactions that left no trace, and an old snapshot would hide new
-changes. So each poll reads the epoch, a random id in a table that a crash empties. If it has changed, the
-watches begin again.
+After a crash, the server reuses the ids of transactions that left no trace, so an old snapshot would hide new
+changes. To detect this, each poll reads the *epoch*: a random id in an unlogged table, which a crash empties.
+If the epoch has changed, all watches restart.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ from .store_functions import BEYOND_ALL
 __all__ = ["SUBSCRIPTION_S", "ChangeLog"]
 
 SUBSCRIPTION_S = 60.0
-"""How long a subscription lasts. A client that needs it renews it in the second half of that time."""
+"""How long a subscription lasts. A client that still needs it renews it in the second half of that time."""
 
-# $1 is the snapshot of the last poll, as text, or NULL. $2 has the prefixes that are watched. With $3, the
-# entries from $3 up to $4 are read, too.
-# The first row has the state of the server, and the answer to whatever else is asked. `lost` is whether
-# changes were deleted that the last poll did not see.
+# $1 is the previous poll's snapshot as text, or NULL. $2 holds the watched prefixes. If $3 is not NULL, the
+# statement also reads the entries from key $3 up to $4.
+# The first row holds the server's state and the value of the extra expression `also`. `lost` says whether
+# changes were pruned that the previous poll had not seen.
 _POLL = """
 WITH floor AS (SELECT seen FROM @.marks WHERE pruned ORDER BY at DESC LIMIT 1)
 SELECT NULL::boolean AS entry, 0::bigint AS version, json_build_object(
@@ -60,8 +61,8 @@ ORDER BY entry NULLS FIRST, version
 """
 _WATCHED = """cardinality($2::text[]) > 0
   AND EXISTS (SELECT FROM unnest($2::text[]) AS w (prefix) WHERE starts_with(key, prefix))"""
-# Whoever sees first that the last mark is old makes a new one, and prunes: one node for all. A mark from the
-# future was made before the server's clock was set back.
+# A mark records a snapshot and its time. The first node to see that the latest mark is old adds a new one and
+# prunes the change log for all nodes. A mark in the future was made before the server's clock was set back.
 _PRUNABLE = """NOT EXISTS (SELECT FROM @.marks
   WHERE at BETWEEN now() - interval '10 seconds' AND now() + interval '10 seconds')"""
 _BEGIN_EPOCH = "INSERT INTO @.epoch DEFAULT VALUES ON CONFLICT DO NOTHING"
@@ -87,14 +88,14 @@ class _State(msgspec.Struct):
     epoch: str | None
     prunable: bool
     subscriptions: dict[str, tuple[int, int]]
-    """By prefix: its id, and how many seconds it has left."""
+    """The id and the remaining seconds of each subscription, by prefix."""
 
 
 _decode = msgspec.json.Decoder(_State).decode
 
 
 class ChangeLog:
-    """The changes of one engine's database. `feed` has the watches."""
+    """Reads the database's change log and publishes the changes to the watches in `feed`."""
 
     def __init__(self, database: PostgresDatabase, feed: Feed) -> None:
         self._database = database
@@ -104,25 +105,25 @@ class ChangeLog:
         self._prunable = False
         self._subscriptions: dict[str, tuple[int, int]] = {}
         self.epoch: str | None = None
-        """Transaction ids of different epochs cannot be compared."""
+        """The epoch that the last poll saw. Transaction ids from different epochs cannot be compared."""
         self.polls: int = 0
-        """How often the database was polled. It orders changes and snapshots for the watches."""
+        """The number of polls so far. Watches use it to order changes relative to snapshots."""
         self.published: int = 0
         """How many commits were published."""
 
     async def poll(self, also: str, *values: object) -> bytes:
-        """Publish the changes since the last poll, and return the value of the expression `also` as text.
+        """Publish the changes since the last poll, and return the SQL expression `also` as text.
 
-        Its parameters, from $5 on, are `values`.
+        `values` are the expression's parameters, numbered from $5.
         """
         async with self._polling:
             answer, _ = await self._poll(also, None, None, *values)
             return answer
 
     async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
-        """Return the number of a poll, and all entries under `prefix` at its moment."""
+        """Poll, and return the poll's number and all entries under `prefix` as of that poll."""
         async with self._polling:
-            # The server takes no NUL, and no key has one: nothing is in that range.
+            # PostgreSQL rejects NUL in text. No key contains one, so read an empty range.
             first, end = ("-", "-") if "\0" in prefix else (prefix, end_of(prefix))
             _, entries = await self._poll("''", first, end)
             while (scope := _scope_of(prefix)) not in self._subscriptions:
@@ -133,7 +134,7 @@ class ChangeLog:
 
     async def _poll(self, also: str, *values: object) -> tuple[bytes, Sequence[Change]]:
         while True:
-            # A watch is among these before it asks for its snapshot, and so misses no later change.
+            # A watch registers before it requests its snapshot, so it misses no later change.
             prefixes = list({watch.prefix for watch in self.feed.watches if "\0" not in watch.prefix})
             rows = await self._database.query(_statement(also), self._seen, prefixes, *values, listener=True)
             self.polls += 1
@@ -141,15 +142,15 @@ class ChangeLog:
             state = _decode(head["key"])
             if state.epoch:
                 break
-            # The first poll of an epoch only begins it.
+            # There is no epoch yet. Create one, and poll again.
             await self._database.query(_BEGIN_EPOCH, listener=True)
-            self._begin_again(None, None)
+            self._reset_position(None, None)
         self._prunable = state.prunable
         self._note_subscriptions(state.subscriptions)
         if state.lost or state.epoch != self.epoch:
-            self._begin_again(state.now, state.epoch)
+            self._reset_position(state.now, state.epoch)
         else:
-            changes = takewhile(lambda row: not row["entry"], rows)  # They come before the entries.
+            changes = takewhile(lambda row: not row["entry"], rows)  # Changes sort before the entries.
             for version, commit in groupby(changes, key=lambda row: row["version"]):
                 self.feed.publish(
                     version, tuple(Change(row["key"], row["value"], version) for row in commit), self.polls
@@ -169,13 +170,13 @@ class ChangeLog:
     async def _subscribe(self, scope: str) -> None:
         await self._database.query("CALL @.subscribe($1, $2)", scope, SUBSCRIPTION_S)
 
-    def _begin_again(self, now: str | None, epoch: str | None) -> None:
+    def _reset_position(self, now: str | None, epoch: str | None) -> None:
         known, self._seen, self.epoch = self.epoch, now, epoch
         if known is not None:
             self.feed.lose_track()
 
     async def maintain(self) -> None:
-        """If it is time, renew the subscriptions of the watches, and delete what has expired."""
+        """Renew the watches' subscriptions and prune expired rows, if either is due."""
         for scope, (_, left_s) in self._subscriptions.items():
             if left_s < SUBSCRIPTION_S / 2 and any(_scope_of(w.prefix) == scope for w in self.feed.watches):
                 await self._subscribe(scope)
@@ -184,7 +185,7 @@ class ChangeLog:
 
 
 def _scope_of(prefix: str) -> str:
-    """Return the prefix of the subscription for a watch: its first two folders, as far as it has them."""
+    """Return the subscription prefix for a watch on `prefix`: at most its first two path segments."""
     return "".join(f"{folder}/" for folder in prefix.partition("\0")[0].split("/", 2)[:-1])
 
 

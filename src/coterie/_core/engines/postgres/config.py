@@ -1,4 +1,4 @@
-"""The engine's URL and its bounds."""
+"""The PostgreSQL engine's URL format and limits."""
 
 from __future__ import annotations
 
@@ -14,43 +14,46 @@ from ..common.urls import as_fields, split_url
 __all__ = ["PostgresConfig"]
 
 _SCHEMES = {"postgres", "postgresql"}
-_OWN = {"schema", "timeout_s", "poll_s", "idle_poll_s", "prepared"}
+_ENGINE_OPTIONS = {"schema", "timeout_s", "poll_s", "idle_poll_s", "prepared"}
 _Schema = Annotated[str, Form(r"[a-z_][a-z0-9_]{0,62}", "a name of lower-case letters, digits and _")]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PostgresConfig:
-    """The database's address and login, and the bounds that the client keeps. Validated on construction."""
+    """The database's address and credentials, and the client's limits. Validated on construction."""
 
     dsn: str = field(repr=False)
     """The URL for asyncpg: credentials, hosts, database, and options such as `sslmode` and `sslrootcert`."""
     schema: _Schema = "coterie"
     """The schema with the engine's tables and functions. The engine creates it if it is missing."""
     operation_timeout_s: Timeout = 10.0
-    """How long a call is tried, on one connection after another, before it fails."""
+    """How long a call is retried, on one connection after another, before it fails."""
     poll_s: Timeout = 0.02
-    """The shortest pause between two looks for what other clients have written, unless a hint comes."""
+    """The shortest interval between polls for other clients' writes. A hint can trigger a poll sooner."""
     idle_poll_s: Timeout = 1.0
-    """The longest such pause. It is twice as long while hints arrive, which they do not behind a pooler."""
+    """The longest interval between polls.
+
+    It is doubled while hints are being delivered, which they are not behind a connection pooler.
+    """
     prepared: bool = True
     """Whether statements stay prepared. Must be off behind a pooler in transaction mode."""
     max_waiting: int = 65_536
-    """How many operations may wait to be sent; more are refused."""
+    """The maximum number of operations waiting to be sent. Further operations are rejected."""
     max_batch: int = 512
-    """How many operations one transaction holds at most."""
+    """The maximum number of operations in one transaction."""
     max_batch_bytes: int = 8 * 1024 * 1024
-    """How many bytes of values one transaction holds, unless a single operation has more."""
+    """The maximum size of the values in one transaction. A single operation may exceed it."""
 
     def __post_init__(self) -> None:
         check_fields(self)
 
     @classmethod
     def from_url(cls, url: str) -> PostgresConfig:
-        """Return the configuration for `postgresql://user:password@host:5432/database?sslmode=verify-full`.
+        """Parse a URL such as `postgresql://user:password@host:5432/database?sslmode=verify-full`.
 
-        Several hosts, `host1:5432,host2:5432`, are tried until one takes writes. The options `schema`,
-        `timeout_s`, `poll_s`, `idle_poll_s` and `prepared` (`on`, `off`) are for the engine, all others for
-        asyncpg.
+        With several hosts, as in `host1:5432,host2:5432`, each is tried until one accepts writes. The options
+        `schema`, `timeout_s`, `poll_s`, `idle_poll_s` and `prepared` (`on` or `off`) configure the engine.
+        All other options are passed to asyncpg.
         """
         parts = split_url(url)
         if parts.scheme not in _SCHEMES or not parts.netloc or parts.fragment:
@@ -59,8 +62,8 @@ class PostgresConfig:
                 hint="write postgresql://user:password@host:5432/database",
             )
         query = parse_qsl(parts.query, keep_blank_values=True)
-        own = {name: value for name, value in query if name in _OWN}
-        rest = urlencode([(name, value) for name, value in query if name not in _OWN])
+        own = {name: value for name, value in query if name in _ENGINE_OPTIONS}
+        rest = urlencode([(name, value) for name, value in query if name not in _ENGINE_OPTIONS])
         dsn = urlunsplit(("postgresql", parts.netloc, parts.path, rest, ""))
         return cls(dsn=dsn, **as_fields(cls, own))
 
@@ -73,6 +76,6 @@ class PostgresConfig:
 
     @property
     def server_name(self) -> str:
-        """What messages call the server: its address and the database, without credentials."""
+        """The server's name for error messages: its address and database, without credentials."""
         parts = urlsplit(self.dsn)
         return f"PostgreSQL at {parts.netloc.rpartition('@')[2]}{parts.path}"

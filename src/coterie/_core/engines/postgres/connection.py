@@ -1,8 +1,9 @@
-"""How a connection to the database is made, and what its errors mean.
+"""Opens connections to the database, and converts driver errors to Coterie errors.
 
-A connection whose statement is late is dropped, but a backend that waits for a lock does not notice that. So
-each new connection first cancels the engine's statements that have waited for long, whoever has sent them.
-Unlike a setting of the session, that works through a pooler, and also for a process that is gone.
+The client drops a connection whose statement times out, but a backend that is waiting for a lock does not
+notice. So each new connection first cancels the engine's statements that have waited too long for a lock,
+whichever client sent them. Unlike a session setting, this works through a connection pooler, and also cleans
+up after a process that has died.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ from .config import PostgresConfig
 __all__ = ["STUCK_S", "connect", "connect_errors", "connect_options", "error_of", "tag_of", "text_of"]
 
 STUCK_S = 1.5
-"""Longer than a commit waits for a lock. If one were cancelled, it might not wait for its standbys."""
+"""A statement that has waited this long for a lock is cancelled.
+
+This is longer than a commit waits for a lock, because a cancelled commit might not wait for its standbys.
+"""
 _CANCEL_STUCK = f"""
 SELECT pg_cancel_backend(pid) FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE datname = current_database() AND usename = session_user AND starts_with(query, '{{tag}}')
@@ -37,15 +41,16 @@ WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database()
 """
 
 _REFUSES_CONNECTIONS = ("53300", "57P03", "57P01", "57P02")
-"""While connecting: too many connections, starting up, shutting down."""
+"""SQLSTATEs of a refused connection: too many connections, or the server is starting or stopping."""
 
 _NOT_PREPARED = ("26000", "42P05")
-"""A prepared statement is missing or exists already: a pooler has changed the connection."""
+"""SQLSTATEs of a missing or duplicate prepared statement, which mean that a pooler switched backends."""
 
 
 async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
-    """Connect, once. Return the connection, and what to say if somebody has locked a table of the engine.
+    """Make one attempt to connect, and return the connection and a diagnostic message.
 
+    The message names a process that has locked one of the engine's tables, and is empty if there is none.
     Raises `Unavailable`, `PermissionDenied` or `InvalidConfiguration`.
     """
     locked = ""
@@ -54,7 +59,7 @@ async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
             connection = await asyncpg.connect(timeout=None, **connect_options(config))
             try:
                 keep_transport_from_children(connection._transport)  # noqa: SLF001 - asyncpg has no other way
-                with suppress(asyncpg.InsufficientPrivilegeError):  # Some hosts hide the activity.
+                with suppress(asyncpg.InsufficientPrivilegeError):  # Some hosts hide the activity views.
                     await connection.execute(_CANCEL_STUCK.format(tag=tag_of(config)))
                     locked = await connection.fetchval(_LOCKED.format(schema=config.schema)) or ""
             except BaseException:
@@ -64,12 +69,12 @@ async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
 
 
 def tag_of(config: PostgresConfig) -> str:
-    """Return what the engine's statements begin with."""
+    """Return the SQL comment that marks a statement as the engine's in `pg_stat_activity`."""
     return f"/* Coterie in {config.schema} */ "
 
 
 def connect_options(config: PostgresConfig) -> dict[str, Any]:
-    """Return what asyncpg is to be told to connect."""
+    """Return the keyword arguments for `asyncpg.connect`."""
     several = "," in config.dsn.partition("//")[2].partition("/")[0]
     return {
         "dsn": config.dsn,
@@ -80,7 +85,7 @@ def connect_options(config: PostgresConfig) -> dict[str, Any]:
 
 @contextmanager
 def connect_errors(config: PostgresConfig) -> Iterator[None]:
-    """Raise what an error means: `Unavailable`, `PermissionDenied` or `InvalidConfiguration`."""
+    """Convert connection errors to `Unavailable`, `PermissionDenied` or `InvalidConfiguration`."""
     try:
         yield
     except (asyncpg.InvalidPasswordError, asyncpg.InvalidAuthorizationSpecificationError) as error:
@@ -105,7 +110,7 @@ def connect_errors(config: PostgresConfig) -> Iterator[None]:
 
 
 def error_of(error: asyncpg.PostgresError, config: PostgresConfig, outcome: Outcome) -> CoterieError:
-    """Return the error to raise for one of the server, which has rolled the statement back."""
+    """Convert an error from the server, which has rolled the statement back, to a Coterie error."""
     state = error.sqlstate or ""
     text = f"{config.server_name}: {error}"
     if state.startswith("42501"):
@@ -118,7 +123,7 @@ def error_of(error: asyncpg.PostgresError, config: PostgresConfig, outcome: Outc
         )
     if state in _NOT_PREPARED:
         return InvalidConfiguration(
-            f"the pooler before {config.server_name} does not keep prepared statements",
+            f"the pooler in front of {config.server_name} does not keep prepared statements",
             hint="add prepared=off to the URL",
             outcome=outcome,
         )
@@ -128,5 +133,5 @@ def error_of(error: asyncpg.PostgresError, config: PostgresConfig, outcome: Outc
 
 
 def text_of(error: Exception) -> str:
-    """Return the message of an error of the driver, or else its name."""
+    """Return a driver error's message, or its class name if the message is empty."""
     return str(error) or type(error).__name__

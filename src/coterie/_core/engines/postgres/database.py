@@ -1,4 +1,4 @@
-"""Runs statements on the connections of a pool, again if that is safe, and knows their outcomes."""
+"""Runs statements on pooled connections, retries them when that is safe, and tracks their outcome."""
 
 from __future__ import annotations
 
@@ -18,62 +18,62 @@ from .pool import ConnectionPool
 __all__ = ["QUERIES_AT_ONCE", "AlreadyApplied", "PostgresDatabase"]
 
 QUERIES_AT_ONCE = 3
-"""How many queries run at a time. The other connections are left to commits, which renew leases."""
+"""The maximum number of concurrent queries. The other connections stay free for commits and renewals."""
 _BACK_OFF_S = (0.02, 1.0)
 _CLOSE_S = 2.0
 
 # SQLSTATEs, by what they mean for the statement that failed.
 _RETRY = {"40001", "40P01", "55P03", "57014"}
-"""Serialization, deadlock, lock, cancelled: the statement was rolled back, and may succeed if repeated."""
-_ENDED = ("57P", "08")
-"""The server ends the connection, perhaps while a commit waits for standbys: the outcome is unknown."""
+"""Serialization failure, deadlock, lock timeout or cancellation: rolled back, and safe to retry."""
+_DISCONNECTED = ("57P", "08")
+"""The server closed the connection, perhaps while a commit waited for standbys. The outcome is unknown."""
 _READ_ONLY = "25006"
-"""A standby, or a primary that became one: another host may take writes."""
-_REPEATED = "CT001"
-"""Raised by the engine's own functions: the batch was applied before."""
+"""The server is a standby, or a primary that became one. Another host may accept writes."""
+_ALREADY_APPLIED = "CT001"
+"""Raised by the engine's own SQL functions when a batch was already applied."""
 
 
 class AlreadyApplied(Exception):
-    """A batch was sent again though it had been applied."""
+    """A batch was resent although it had already been applied."""
 
 
 class PostgresDatabase:
-    """A database as one engine sees it. It connects when it is first used."""
+    """One engine's access to a PostgreSQL database. It connects on first use."""
 
     def __init__(self, config: PostgresConfig, entropy: Entropy) -> None:
         self.config: PostgresConfig = config
         self.pool: ConnectionPool = ConnectionPool(config)
         self.listen: Callable[[Any], Awaitable[None]] | None = None
-        """Called with a connection before it becomes the listener."""
+        """Called with a connection just before it becomes the listener, which receives notifications."""
         self._entropy = entropy
         self._loop = asyncio.get_running_loop()
         self._tag = tag_of(config)
-        self._resting: dict[str, float] = {}
-        """For each statement that has timed out, when it may be sent again."""
+        self._retry_after: dict[str, float] = {}
+        """For each statement that has timed out, the earliest time at which it may be sent again."""
         self._queries = asyncio.Semaphore(QUERIES_AT_ONCE)
-        self._listeners_turn = asyncio.Semaphore()
+        self._listener_lock = asyncio.Semaphore()
         self._pending = 0
         self._ended = asyncio.Event()
 
     async def query(
         self, statement: str, *values: Any, idempotent: bool = True, listener: bool = False
     ) -> list[Any]:
-        """Do as `fetch` does with a statement in which `@` stands for the schema."""
+        """Like `fetch`, but first replace `@` in the statement with the name of the schema."""
         statement = statement.replace("@", self.config.schema)
         return await self.fetch(statement, *values, idempotent=idempotent, listener=listener)
 
     async def fetch(
         self, statement: str, *values: Any, idempotent: bool = True, listener: bool = False
     ) -> list[Any]:
-        """Return the rows of `statement`, which is tried until the timeout.
+        """Run `statement` and return its rows, retrying until the operation timeout.
 
-        If it is not `idempotent` it is not repeated once its outcome is unknown. Statements for the
-        `listener` run one after the other, and only once a connection listens. Raises `Unavailable` with the
-        true outcome, and `AlreadyApplied`.
+        A statement that is not `idempotent` is not retried once its outcome is unknown. Statements with
+        `listener` run one at a time, and only after a connection has started listening. Raises `Unavailable`
+        with an accurate outcome, or `AlreadyApplied`.
         """
         deadline = self._loop.time() + self.config.operation_timeout_s
-        # In its own task, which continues when the caller is cancelled. asyncpg would otherwise cancel the
-        # statement on the server, and keep the connection busy with that.
+        # Use a separate task that survives the caller's cancellation. Otherwise asyncpg would cancel the
+        # statement on the server, which keeps the connection busy.
         fetching = self._loop.create_task(
             self.fetch_in_turn(statement, values, deadline, idempotent, listener)
         )
@@ -91,10 +91,10 @@ class PostgresDatabase:
         idempotent: bool = True,
         listener: bool = False,
     ) -> list[Any]:
-        """Do as `fetch` until `deadline`, in the loop's time, for a caller that is never cancelled."""
+        """Like `fetch`, for a caller that is never cancelled. `deadline` is on the event loop's clock."""
         self._pending += 1
         try:
-            async with self._listeners_turn if listener else self._queries:
+            async with self._listener_lock if listener else self._queries:
                 return await self.fetch_now(statement, values, deadline, idempotent, listener)
         finally:
             self._pending -= 1
@@ -109,25 +109,28 @@ class PostgresDatabase:
         idempotent: bool = True,
         listener: bool = False,
     ) -> list[Any]:
-        """Do as `fetch_in_turn` ahead of waiting queries, for a caller that runs one statement at a time."""
+        """Like `fetch_in_turn`, but bypass the limit on concurrent queries.
+
+        This is for callers that run only one statement at a time.
+        """
         outcome = Outcome.NOT_APPLIED
         pause_s = _BACK_OFF_S[0]
-        if statement in self._resting:
-            await asyncio.sleep(min(self._resting[statement], deadline) - self._loop.time())
+        if statement in self._retry_after:
+            await asyncio.sleep(min(self._retry_after[statement], deadline) - self._loop.time())
         while True:
             try:
                 connection = await self.pool.take(deadline, listener=listener)
                 return await self._fetch(connection, statement, values, deadline, listener)
-            except CoterieError as error:  # It has got no connection.
+            except CoterieError as error:  # The pool could not provide a connection.
                 trouble: Exception = error
                 if not isinstance(error, Unavailable) or self.pool.closed:
                     error.outcome = outcome
                     raise
             except asyncpg.PostgresError as error:
                 trouble, state = error, error.sqlstate or ""
-                if state == _REPEATED:
+                if state == _ALREADY_APPLIED:
                     raise AlreadyApplied from None
-                if state.startswith(_ENDED):
+                if state.startswith(_DISCONNECTED):
                     outcome = Outcome.UNKNOWN
                 elif state not in _RETRY and state != _READ_ONLY:
                     raise error_of(error, self.config, outcome) from error
@@ -146,9 +149,9 @@ class PostgresDatabase:
     async def _fetch(
         self, connection: Any, statement: str, values: tuple[Any, ...], deadline: float, listener: bool
     ) -> list[Any]:
-        """Try once, and give the connection back; closed, if it is of no more use."""
+        """Run the statement once and return the connection to the pool, closing it first if unusable."""
         pool = self.pool
-        timer = self._loop.call_at(deadline, self._give_up, connection, statement, self._loop.time())
+        timer = self._loop.call_at(deadline, self._on_timeout, connection, statement, self._loop.time())
         try:
             if listener and self.listen and (pool.listener is None or pool.listener.is_closed()):
                 await self.listen(connection)
@@ -156,12 +159,12 @@ class PostgresDatabase:
             rows: list[Any] = await connection.fetch(self._tag + statement, *values)
             return rows
         except AttributeError as error:
-            # asyncpg raises it when the connection is closed between two steps of a query.
+            # asyncpg raises AttributeError if the connection is closed between two steps of a query.
             if not connection.is_closed():
                 raise
             raise asyncpg.InterfaceError("the connection was closed") from error
         except asyncpg.PostgresError as error:
-            if (error.sqlstate or "").startswith((*_ENDED, _READ_ONLY)):
+            if (error.sqlstate or "").startswith((*_DISCONNECTED, _READ_ONLY)):
                 connection.terminate()
             raise
         except (OSError, asyncpg.InterfaceError, asyncpg.InternalClientError):
@@ -171,15 +174,15 @@ class PostgresDatabase:
             timer.cancel()
             pool.give(connection)
 
-    def _give_up(self, connection: Any, statement: str, sent: float) -> None:
-        # Statements that were queued come with little time left. Each would leave a backend that is too
-        # young to be cancelled.
-        self._resting[statement] = until = sent + min(STUCK_S, self.config.operation_timeout_s / 2)
-        self._loop.call_at(until, self._resting.pop, statement, None)
+    def _on_timeout(self, connection: Any, statement: str, sent: float) -> None:
+        # Delay the next attempt at this statement. Queued statements arrive with little time left, and each
+        # would leave behind a backend that has not waited long enough (`STUCK_S`) to be cancelled.
+        self._retry_after[statement] = until = sent + min(STUCK_S, self.config.operation_timeout_s / 2)
+        self._loop.call_at(until, self._retry_after.pop, statement, None)
         connection.terminate()
 
     async def execute(self, script: str, deadline: float) -> None:
-        """Run a script of several statements, once."""
+        """Run a script of several statements, without retrying."""
         connection = await self.pool.take(deadline)
         timer = self._loop.call_at(deadline, connection.terminate)
         try:
@@ -193,10 +196,10 @@ class PostgresDatabase:
             self.pool.give(connection)
 
     async def close(self) -> None:
-        """Close all connections. Statements end with `Unavailable`, even those whose callers have left."""
+        """Close all connections. Running statements fail with `Unavailable`, even if their callers left."""
         self.pool.close()
         await self.pool.wait_closed()
         if self._pending:
             await wait_at_most(self._ended, _CLOSE_S)
-        # asyncio ends closed connections in the next turn of the loop.
+        # asyncio finishes closing transports in the next event loop iteration.
         await asyncio.sleep(0)

@@ -31,7 +31,7 @@ SELECT current_setting('max_connections')::int - current_setting('superuser_rese
 
 
 class PostgresEngine:
-    """`Engine` on PostgreSQL: two connections while it is idle, and at most eight."""
+    """An `Engine` on PostgreSQL. It uses two connections while idle, and at most eight."""
 
     name = "postgres"
 
@@ -47,7 +47,7 @@ class PostgresEngine:
         self._poller.start(self.store.changes, partial(self.store.end_lease, due=True))
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Yield the length and limit of each write queue."""
         for lane in self._lanes:
             yield Usage("engine", "postgres writes", lane.queued, self.database.config.max_waiting)
 
@@ -80,7 +80,7 @@ class PostgresEngine:
 
 
 async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, ConnectionUsage]:
-    """Implement `DescribeEngine`. The connections that count are those of ordinary users."""
+    """Implement `DescribeEngine`. The connection limit excludes the server's reserved connections."""
     database = PostgresDatabase(PostgresConfig.from_url(url), entropy)
     deadline = asyncio.get_running_loop().time() + database.config.operation_timeout_s
     try:
@@ -92,11 +92,11 @@ async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Conn
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> PostgresEngine:
-    """Open the engine at `url`; see `PostgresConfig.from_url`.
+    """Open the engine at `url`. See `PostgresConfig.from_url` for the format.
 
-    Raises `InvalidConfiguration` for a URL or a database that cannot be right, `PermissionDenied` for a
-    refused login, `CorruptData` for tables of another version, `Unavailable` when nobody answers or only
-    a standby does.
+    Raises `InvalidConfiguration` for an unusable URL or database, `PermissionDenied` for a rejected login,
+    `CorruptData` if the tables have another format version, and `Unavailable` if no server, or only a
+    standby, responds.
     """
     database = PostgresDatabase(PostgresConfig.from_url(url), entropy)
     deadline = asyncio.get_running_loop().time() + database.config.operation_timeout_s

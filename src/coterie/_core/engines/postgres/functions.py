@@ -1,8 +1,8 @@
-"""The SQL of the engine: what every part of it needs, and the functions of the log.
+"""The engine's SQL schema: the parts that the store and the log share, and the log's functions.
 
-A batch has a number in its session, recorded with what it answered. A batch that is sent again because its
-answer was lost finds the number there, rolls itself back with SQLSTATE CT001, and the recorded answer is read
-instead: so it is applied once.
+Each batch has a number within its session, and the server records the batch's response under that number. If
+the response is lost and the batch is resent, it finds its number already recorded and rolls back with
+SQLSTATE CT001. The client then reads the recorded response instead, so the batch is applied exactly once.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from .store_functions import BEGIN, STORE, STORE_TABLES
 __all__ = ["FORMAT", "SCHEMA"]
 
 FORMAT = 6
-"""The version of the tables and functions. A schema of another version is refused."""
+"""The format version of the tables and functions. A schema with another version is rejected."""
 
 _TABLES = """
 CREATE TABLE @.meta (one boolean PRIMARY KEY DEFAULT true CHECK (one), format int NOT NULL);
@@ -34,10 +34,13 @@ CREATE VIEW @.bounds AS SELECT topic, partition, first, coalesce(last.number + 1
 INSERT INTO @.meta VALUES (true, {format});
 """
 
-# `synchronous_commit = off` would acknowledge what is not on the disk; it is fixed for this transaction.
-# A wait for a lock ends by itself, in case the node has given up. Otherwise the node tries again.
-# Every statement finds its rows by an index. A plan that was cached while a table was small would scan all of
-# it until the next ANALYZE. The penalty for scans raises the estimated costs, which would turn on the JIT.
+# Settings that the writing functions apply to their own transaction:
+# - `synchronous_commit = off` would acknowledge writes that are not on disk, so it is overridden.
+# - Lock waits time out, in case the node has given up. A node that is still waiting retries.
+# - Sequential scans are disabled, because every statement can use an index. A plan that was cached while a
+#   table was small would otherwise scan the whole table until the next ANALYZE.
+# - The JIT is disabled, because the penalty for sequential scans raises the estimated costs enough to trigger
+#   it.
 _SAFE = """
   DECLARE v_set text := set_config('enable_seqscan', 'off', true) || set_config('jit', 'off', true)
     || set_config('plan_cache_mode', 'force_generic_plan', true); BEGIN END;
@@ -49,7 +52,7 @@ _SAFE = """
   END IF;
 """
 
-# Each batch ends with this. It records the answer, and rolls back a batch that was applied before.
+# The last step of every batch. It records the response, or rolls back if the batch was already applied.
 _RECORD = """
   INSERT INTO @.answers SELECT id, p_batch, o_codes, o_numbers FROM @.sessions WHERE id = p_session
     FOR KEY SHARE ON CONFLICT DO NOTHING;
@@ -58,7 +61,8 @@ _RECORD = """
   END IF;
 """
 
-# Also ends abandoned sessions. A foreign key would make each batch cost a fifth more.
+# This also deletes abandoned sessions. It deletes their responses explicitly, because a foreign key would
+# make each batch 20% more expensive.
 _END_SESSION = """
 CREATE FUNCTION @.end_session(p_id text) RETURNS void LANGUAGE plpgsql AS $body$
 DECLARE
@@ -70,8 +74,9 @@ BEGIN
 END $body$;
 """
 
-# Each place is a partition with the number of records for it. The answer is the offset of the first one, or
-# with the code 1, if there is no such place, the number of partitions that the topic has.
+# In this SQL, a "place" is a partition together with the number of records to append to it. The response for
+# each place is the offset of its first record. If the partition does not exist, the response is code 1 and
+# the topic's number of partitions.
 _APPEND = """
 CREATE PROCEDURE @.append(p_session text, p_batch bigint, p_topics text[], p_partitions int[],
   p_counts bigint[], p_places int[], p_ordinals bigint[], p_records bytea[],
@@ -157,7 +162,8 @@ BEGIN
 END $body$;
 """
 
-# The answer is the offset of the first record, or with the code 1 how many partitions the topic has.
+# Appends to a single partition. The response is the offset of the first record. If the partition does not
+# exist, the response is code 1 and the topic's number of partitions.
 _APPEND_HERE = """
 CREATE PROCEDURE @.append_here(p_session text, p_batch bigint,
   p_topic text, p_partition int, p_records bytea[],
@@ -194,4 +200,4 @@ SCHEMA = (
     .replace("{record}", _RECORD.strip())
     .replace("{format}", str(FORMAT))
 )
-"""Everything that is made once, with `@` for the name of the schema."""
+"""The script that creates all tables and functions. `@` stands for the name of the schema."""

@@ -1,4 +1,4 @@
-"""What the PostgreSQL engine guarantees, by the settings of the server."""
+"""What the PostgreSQL engine guarantees, depending on the server's settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class DurabilitySettings:
     synchronous_standby_names: str = ""
 
     def durability(self) -> tuple[Durability, tuple[str, ...]]:
-        """Return what an acknowledged write outlives, and why it is not more."""
+        """Return the durability of an acknowledged write, and notes that explain what limits it."""
         if self.fsync != "on" or self.full_page_writes != "on":
             return Durability.PROCESS_CRASH, (
                 "The server runs with fsync or full_page_writes off, so a power loss may lose or damage all.",
@@ -47,7 +47,10 @@ class DurabilitySettings:
 
 
 def _majority(names: str) -> bool:
-    """Whether the primary and the standbys that it waits for are a majority of all that are named."""
+    """Return whether the primary and the standbys it waits for are a majority of all the servers.
+
+    `names` is the value of `synchronous_standby_names`.
+    """
     found = re.fullmatch(
         r"\s*(?:(?:FIRST|ANY)?\s*(\d+)\s*\((.*)\)|(.*))\s*", names, re.IGNORECASE | re.DOTALL
     )

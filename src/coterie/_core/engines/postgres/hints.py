@@ -1,16 +1,17 @@
-"""Tells the other clients of a database by NOTIFY where something has changed, so that they poll at once.
+"""Sends hints by NOTIFY, so that the other clients of a database poll for a change immediately.
 
-A hint proves nothing, and may be lost: then the next poll finds the change. It is sent after the commit, in a
-transaction of its own that waits for no disk. Within the commit, NOTIFY would hold a lock of the whole server
-until the commit is durable, and so let commits run only one at a time.
+A hint is best effort. If it is lost, the next regular poll finds the change. A hint is sent after the commit,
+in its own transaction that does not wait for the disk. Inside the commit, NOTIFY would hold a server-wide
+lock until the commit is durable, which would serialize all commits.
 
-A hint names folders: `a/b/c` is in `a/b/`, in `a/` and in the empty one. It has only their checksums, since
-every user of the database may listen. Each hint wakes a process of the server for each listener. So all
-clients share one ration of hints, and what changes while a client waits for its turn goes into one hint.
+A hint names *folders*, which are key prefixes: `a/b/c` is in `a/b/`, in `a/` and in the empty folder. It
+contains only their checksums, because any user of the database may listen. Each hint wakes one server process
+per listener. So all clients share one rate limit, and a client merges the changes that it makes while
+throttled into a single hint.
 
-If turns come so rarely that polls would be quicker, a hint calls the folders that keep changing *busy*. For a
-second, those whom they concern then poll without hints, and the others are left in peace. What has
-changed meanwhile goes into the next hint, for those who have missed the first.
+If a client is throttled so much that polling would be faster, its hint marks the folders that keep changing
+as *busy*. For one second, the clients that watch those folders poll without hints, and the other clients are
+not woken. The changes from that second go into the next hint, for clients that missed the first one.
 """
 
 from __future__ import annotations
@@ -33,38 +34,38 @@ EVERYWHERE = "*"
 """Stands for all folders."""
 
 _MAX_FOLDERS = 500
-"""A notification holds less than 8,000 bytes."""
+"""The most folders in one hint. A NOTIFY payload must be shorter than 8,000 bytes."""
 _COST_S = 0.01
-"""How much of the ration a hint uses up, whoever sends it: there are 100 a second."""
+"""The share of the rate limit that a hint from any client uses. This allows 100 hints a second."""
 _POOLED_COST_S = 0.1
-"""The same for a client that does not hear the hints of others."""
+"""The cost of a hint for a client behind a pooler, which does not receive other clients' hints."""
 _BURST_S = 0.1
-"""How far ahead the ration may be used up before hints have to wait."""
+"""The burst allowance: how far ahead of the rate limit clients may get before hints are delayed."""
 _MAX_WAIT_S = 1.0
 _BUSY = "+"
-"""In a hint, the busy folders follow this."""
+"""The separator in a hint that precedes the busy folders."""
 _BUSY_S = 1.0
 _MIN_POLLS = 3
-"""A hint has busy folders only if there was time for so many polls while it waited."""
+"""A hint marks folders as busy only if it was delayed for at least this many poll intervals."""
 
 
 class Hints:
-    """Sends the hints of one engine, and passes on those of others."""
+    """Sends one engine's hints, and passes the hints of other clients to `on_hint`."""
 
     def __init__(self, database: PostgresDatabase, entropy: Entropy) -> None:
         self.on_hint: Callable[[set[str]], None] = lambda _: None
-        """Gets the checksums of a hint; `EVERYWHERE` also when hints may have been missed."""
+        """Called with the checksums in a hint, or with `EVERYWHERE` if hints may have been missed."""
         self.sent: int = 0
         self._database = database
         self._loop = asyncio.get_running_loop()
-        self._me = entropy.identifier()
+        self._sender_id = entropy.identifier()
         self._folders: Counter[str] = Counter()
-        """How often each has changed since the last hint."""
-        self._called_busy: set[str] = set()
-        """By the last hint. Their changes can wait."""
+        """How often each folder has changed since the last hint."""
+        self._marked_busy: set[str] = set()
+        """The folders that the last hint marked as busy. Hints about them can wait."""
         self._is_urgent = asyncio.Event()
         self._busy_until: dict[str, float] = {}
-        """By checksum, what others have called busy."""
+        """Until when each folder is busy according to other clients' hints, by checksum."""
         self._is_closing = False
         self._sending: asyncio.Task[None] | None = None
         self._pooled = True
@@ -73,18 +74,18 @@ class Hints:
 
     @property
     def prompt(self) -> bool:
-        """Whether hints arrive, and do not have to wait for the ration."""
+        """Whether hints are being received, and are not delayed by the rate limit."""
         return not self._pooled and self._spent_until < self._loop.time() + _BURST_S / 2
 
     @property
     def busy(self) -> set[str]:
-        """The checksums of the folders that may change without a hint for now."""
+        """The checksums of the folders that may currently change without a hint."""
         now = self._loop.time()
         self._busy_until = {each: until for each, until in self._busy_until.items() if until > now}
         return {*self._busy_until}
 
     def tell(self, paths: Iterable[str]) -> None:
-        """Tell the others soon that there is news at `paths`, which may be `EVERYWHERE`."""
+        """Schedule a hint to other clients that `paths` have changed. A path may be `EVERYWHERE`."""
         folders = set[str]()
         for path in paths:
             if path == EVERYWHERE or max(len(folders), len(self._folders)) >= _MAX_FOLDERS:
@@ -95,13 +96,13 @@ class Hints:
                 folders.add(folder)
                 folder = _folder_of(folder[:-1])
         self._folders.update(folders)
-        if not folders <= self._called_busy:
+        if not folders <= self._marked_busy:
             self._is_urgent.set()
         if folders and (self._sending is None or self._sending.done()):
             self._sending = self._loop.create_task(self._send(), name="hints to PostgreSQL")
 
     async def close(self) -> None:
-        """Send what is left, if that is quick: a command may end right after its commit."""
+        """Send any pending hint, with a short timeout. A command may exit right after its commit."""
         if self._sending is not None:
             self._is_closing = True
             self._is_urgent.set()
@@ -112,40 +113,40 @@ class Hints:
         since = self._loop.time()
         while self._folders:
             await asyncio.sleep(self._spent_until - _BURST_S - self._loop.time())
-            hint, since = self._take(self._loop.time() - since), self._loop.time()
+            hint, since = self._take_hint(self._loop.time() - since), self._loop.time()
             self._spend(_POOLED_COST_S if self._pooled else _COST_S)
             with suppress(CoterieError):
                 await self._database.query("SELECT pg_notify('@', $1)", hint, listener=True)
                 self.sent += 1
-                if self._called_busy:
+                if self._marked_busy:
                     await wait_at_most(self._is_urgent, since + _BUSY_S - self._loop.time())
 
-    def _take(self, waited_s: float) -> str:
-        """Return a hint of all that has changed within `waited_s`."""
-        folders, self._folders, self._called_busy = self._folders, Counter(), set()
+    def _take_hint(self, waited_s: float) -> str:
+        """Build a hint from the changes that accumulated during the last `waited_s`, and clear them."""
+        folders, self._folders, self._marked_busy = self._folders, Counter(), set()
         self._is_urgent.clear()
         if EVERYWHERE in folders or len(folders) > _MAX_FOLDERS:
-            return f"{self._me} {EVERYWHERE}"
+            return f"{self._sender_id} {EVERYWHERE}"
         if (polls := waited_s / self._database.config.poll_s) >= _MIN_POLLS and not self._is_closing:
-            self._called_busy = {folder for folder, changes in folders.items() if changes >= polls}
-        quiet = folders.keys() - self._called_busy
-        return " ".join((self._me, *map(checksum, quiet), _BUSY, *map(checksum, self._called_busy)))
+            self._marked_busy = {folder for folder, changes in folders.items() if changes >= polls}
+        quiet = folders.keys() - self._marked_busy
+        return " ".join((self._sender_id, *map(checksum, quiet), _BUSY, *map(checksum, self._marked_busy)))
 
     def _spend(self, cost_s: float) -> None:
         now = self._loop.time()
         self._spent_until = min(max(self._spent_until, now) + cost_s, now + _BURST_S + _MAX_WAIT_S)
 
     async def _listen(self, connection: Any) -> None:
-        # A pooler greets with a process id of its own making. It would accept LISTEN, and then hand the
-        # session to other clients.
+        # A pooler reports a made-up process id when a client connects. It would accept LISTEN, but then hand
+        # the server session to other clients.
         self._pooled = await connection.fetchval("SELECT pg_backend_pid()") != connection.get_server_pid()
         if not self._pooled:
-            await connection.add_listener(self._database.config.schema, self._hear)
+            await connection.add_listener(self._database.config.schema, self._on_notification)
             connection.add_termination_listener(lambda _: self.on_hint({EVERYWHERE}))
 
-    def _hear(self, _connection: Any, _process: int, _channel: str, hint: str) -> None:
+    def _on_notification(self, _connection: Any, _process: int, _channel: str, hint: str) -> None:
         sender, *checksums = hint.split(" ")
-        if sender != self._me:
+        if sender != self._sender_id:
             self._spend(_COST_S)
             busy = hint.partition(_BUSY)[2].split()
             self._busy_until |= dict.fromkeys(busy, self._loop.time() + _BUSY_S)
@@ -153,7 +154,7 @@ class Hints:
 
 
 def checksum(path: str) -> str:
-    """Return what hints say if something changes that begins with `path`."""
+    """Return the checksum that appears in a hint when a key that starts with `path` changes."""
     return f"{zlib.crc32(_folder_of(path).encode()):x}"
 
 

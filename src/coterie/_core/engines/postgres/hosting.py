@@ -1,8 +1,9 @@
-"""Commits of the Store within a transaction that a program has begun in the engine's own database.
+"""Runs a Store commit inside a transaction that the application began in the engine's own database.
 
-Such a commit is the last thing in that transaction. One message takes its locks, applies it and commits. So
-the locks are never held while the program runs, or while a node stands still. And as whoever holds one never
-waits for a row of the program, the two kinds of lock make no deadlock.
+The commit is the last thing in that transaction. A single message to the server takes its locks, applies it
+and commits. So the locks are never held while application code runs or while a node is paused. And because a
+holder of these locks never waits for one of the application's rows, they cannot deadlock with the
+application's row locks.
 """
 
 from __future__ import annotations
@@ -23,19 +24,22 @@ from .session import RECALL, PostgresSession
 
 __all__ = ["Hosting"]
 
-# Only the same database of the same running server shares advisory locks. A copy or a standby does not.
+# The branch takes a random advisory lock, and the engine checks whether it sees that lock. Only connections
+# to the same database on the same running server share advisory locks. A copy or a standby does not.
 _MARK = """
 SELECT pg_advisory_xact_lock(hashtextextended($1, 0)), current_setting('transaction_isolation'), current_user,
   (SELECT has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'UPDATE')
     FROM pg_class WHERE relname = 'kv' AND relnamespace = to_regnamespace($2))
 """
 _IS_MARKED = "SELECT NOT pg_try_advisory_xact_lock(hashtextextended($1, 0))"
-# A message of several statements has no parameters. So a cursor gets them, and does nothing until it moves.
+# A message with several statements cannot have parameters. So the parameters are bound to a cursor, which
+# does not run its query until `MOVE`.
 _DECLARE = """DECLARE coterie NO SCROLL CURSOR FOR
 SELECT @.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)"""
 _COMMIT = "MOVE coterie; COMMIT"
 _REFUSED = "CT003"
-# Waits for a batch that is being committed. One that has not got so far finds its number taken, and fails.
+# Settles an unknown outcome by claiming the batch's number. This waits for a batch that is being committed. A
+# batch that has not got that far will find its number taken, and fail.
 _SETTLE = """
 INSERT INTO @.answers AS a SELECT id, $2 FROM @.sessions WHERE id = $1
 ON CONFLICT (session, batch) DO UPDATE SET numbers = a.numbers RETURNING numbers
@@ -43,7 +47,10 @@ ON CONFLICT (session, batch) DO UPDATE SET numbers = a.numbers RETURNING numbers
 
 
 class Hosting:
-    """Commits within branches. Each is a batch of a session, as in a `Lane`, but cannot be sent again."""
+    """Runs commits inside branches, which are the application's own SQL transactions.
+
+    Each commit is a numbered batch in a session, as in `BatchLane`, but it cannot be resent.
+    """
 
     def __init__(self, database: PostgresDatabase, entropy: Entropy) -> None:
         self._database = database
@@ -51,7 +58,11 @@ class Hosting:
         self._idle_sessions: list[PostgresSession] = []
 
     async def hosts(self, branch: PostgresBranch) -> bool:
-        """See `Host`. If the branch is in this database and must prepare all the same, it is told why."""
+        """Return whether a commit can run inside `branch`. See `Host`.
+
+        If the branch is in this database but still needs a two-phase commit, `branch.remedy` is set to say
+        how to avoid that.
+        """
         mark, schema = self._entropy.identifier(), self._database.config.schema
         with branch.meanings():
             _, isolation, user, may_write = await branch.connection.fetchrow(_MARK, mark, schema)
@@ -64,7 +75,10 @@ class Hosting:
         return not branch.remedy
 
     async def commit(self, branch: PostgresBranch, operation: Operation) -> int:
-        """Commit both, and return the revision. If the operation is refused, the branch is as before."""
+        """Commit `operation` together with `branch`, and return the revision.
+
+        If the operation is rejected, the branch is left unchanged.
+        """
         session = self._idle_sessions.pop() if self._idle_sessions else PostgresSession(self._entropy)
         key, config = await session.next_batch(self._database.query), self._database.config
         trouble: Exception | None = None
@@ -86,11 +100,12 @@ class Hosting:
         )
 
     async def _send(self, connection: Any, key: tuple[str, int], operation: Operation) -> Exception | None:
-        """Return None once the transaction has committed, or else why the operation is refused."""
+        """Apply the operation and commit. Return None on success, or the error that rejects it."""
         await connection.execute("SAVEPOINT coterie")
         declare = _DECLARE.replace("@", self._database.config.schema)
         await connection.execute(declare, *key, *pack(True, [operation]))
-        # If the server were told of a cancellation, it would commit without waiting for its standbys.
+        # Shield the commit: if a cancellation reached the server, it would commit without waiting for
+        # standbys.
         committing = asyncio.create_task(connection.execute(_COMMIT))
         committing.add_done_callback(ignore_error)
         try:

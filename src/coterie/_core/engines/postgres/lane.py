@@ -1,4 +1,4 @@
-"""Group commit: operations that wait while one transaction is under way share the next one."""
+"""Group commit: operations that arrive while a transaction is in flight share the next one."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ __all__ = ["Answer", "BatchLane"]
 O = TypeVar("O")  # noqa: E741 - an operation
 
 Answer = Sequence[Any]
-"""The row that answers a batch. It begins with a code, and then a number, for each operation.
+"""The response row of a batch. Its first two columns hold a code and a number for each operation.
 
-Only these two columns are recorded. Others are missing if the first answer was lost.
+The server records only these two columns, so any others are missing if the original response was lost.
 """
 
 _CLOSE_S = 2.0
 
 
 class BatchLane(Generic[O]):
-    """Sends batches of operations, one after the other. Each is applied exactly once.
+    """Sends batches of operations, one at a time, and applies each batch exactly once.
 
-    `pack` returns the statement for a batch, and its values after the session and the batch's number.
-    `unpack` returns the result of each operation from the answer.
+    `pack` returns the statement for a batch and its parameters, except for the first two, which are the
+    session and the batch number. `unpack` extracts the result of each operation from the response.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class BatchLane(Generic[O]):
         """How many transactions were sent."""
 
     def ask(self, operation: O, size: int = 0) -> asyncio.Future[int]:
-        """Return the future of the operation's result. `size` is how many bytes of values it has."""
+        """Queue `operation` and return a future for its result. `size` is its values' size in bytes."""
         return self._batcher.ask(operation, size / self._config.max_batch_bytes)
 
     @property
@@ -67,7 +67,7 @@ class BatchLane(Generic[O]):
             try:
                 [answer] = await self._database.fetch_now(statement, (*key, *values), deadline)
             except AlreadyApplied:
-                [answer] = await self._recall(key, deadline)
+                [answer] = await self._read_recorded_response(key, deadline)
         except CoterieError as error:
             if error.outcome is Outcome.UNKNOWN:
                 self._session.doubt()
@@ -75,8 +75,8 @@ class BatchLane(Generic[O]):
         self.batches += 1
         return self._unpack(operations, answer)
 
-    async def _recall(self, key: tuple[str, int], deadline: float) -> list[Any]:
-        """Read the answer that the server recorded when it applied the batch."""
+    async def _read_recorded_response(self, key: tuple[str, int], deadline: float) -> list[Any]:
+        """Read the response that the server recorded when it applied the batch."""
         trouble: CoterieError | None = None
         try:
             rows = await self._query(deadline, RECALL, *key)
@@ -94,9 +94,9 @@ class BatchLane(Generic[O]):
         return await self._database.fetch_now(statement.replace("@", self._config.schema), values, deadline)
 
     async def close(self) -> None:
-        """Let operations end within two seconds. The caller closes the database."""
+        """Give pending operations two seconds to finish, then fail them. The caller closes the database."""
         if not await self._batcher.drain(_CLOSE_S):
-            self._database.pool.close()  # Ends what is under way, with its true outcome.
+            self._database.pool.close()  # Fails the batch in flight with an accurate outcome.
             await self._batcher.drain(_CLOSE_S)
         else:
             await self._session.close(partial(self._query, self._loop.time() + _CLOSE_S))

@@ -1,7 +1,7 @@
-"""`Log` on PostgreSQL.
+"""The `Log` port on PostgreSQL.
 
-An append locks the row of its partition until it is committed. So offsets have no gaps, and a reader that
-sees a record has seen all before it.
+An append locks its partition's row until it commits. So offsets have no gaps, and once a record is visible,
+all earlier records are visible too.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ from .poller import Poller
 
 __all__ = ["PendingAppend", "PostgresLog", "pack_appends", "pack_here", "unpack_appends"]
 
-# A page is one row with its records as one msgpack array, which begins with 0xdd. It takes client and server
-# half the time of a row for each record. The aggregates keep the order of the subquery.
+# A page comes back as one row, with its records concatenated into a msgpack array (header byte 0xdd). For
+# both client and server, that takes half the time of one row per record. The aggregates preserve the order of
+# the subquery.
 _READ = """
 SELECT t.partitions, b.first, r.low, r.high, r.times, r.records FROM @.topics t
 LEFT JOIN @.partitions b ON b.topic = t.id AND b.partition = $2
@@ -50,13 +51,13 @@ LEFT JOIN LATERAL (
 _PAGE = """(SELECT number, time, record FROM @.records
     WHERE topic = t.id AND partition = $2 AND number >= $3 ORDER BY number LIMIT $4) page"""
 _MAX_PAGE_BYTES = 16 * 1024 * 1024
-# This also ends a page that has enough bytes. It takes half as long again, so it is for large records only.
-_COUNTED = f"""(SELECT number, time, record FROM
+# This variant also limits the size of a page in bytes. It takes 50% longer, so it is only for large records.
+_SIZE_LIMITED_PAGE = f"""(SELECT number, time, record FROM
     (SELECT *, sum(octet_length(record)) OVER (ORDER BY number) - octet_length(record) AS before
       FROM {_PAGE}) sized
     WHERE before < {_MAX_PAGE_BYTES} ORDER BY number) counted"""  # noqa: S608 - constants
 _READ_QUICKLY = _READ.replace("PAGE", _PAGE)
-_READ_LARGE = _READ.replace("PAGE", _COUNTED)
+_READ_LARGE = _READ.replace("PAGE", _SIZE_LIMITED_PAGE)
 _QUICK_LIMIT = 1000
 _BOUNDS = """
 SELECT t.id, t.partitions, b.first, b.next FROM @.topics t
@@ -83,15 +84,15 @@ class PendingAppend:
     partition: int
     records: list[bytes]
     place: int = 0
-    """The number of the partition in the batch, from 1."""
+    """The 1-based index of this append's partition within the batch."""
     end: int = 0
-    """How many records the batch has for the partition, up to the last one of this append."""
+    """The number of records in the batch for this partition, up to and including this append's."""
 
 
 def pack_appends(appends: Sequence[PendingAppend]) -> tuple[Any, ...]:
-    """Return the columns of the partitions and those of the records.
+    """Return the parameters of the `append` procedure: arrays for the partitions, then for the records.
 
-    Partitions are sorted, so that two writers lock them in the same order and never wait for each other.
+    Partitions are sorted, so that two writers lock them in the same order and cannot deadlock.
     """
     sizes: dict[tuple[str, int], int] = {}
     for append in sorted(appends, key=lambda append: (append.topic, append.partition)):
@@ -113,7 +114,7 @@ def pack_appends(appends: Sequence[PendingAppend]) -> tuple[Any, ...]:
 
 
 def pack_here(appends: Sequence[PendingAppend]) -> tuple[Any, ...] | None:
-    """Return the partition and the records if all appends are for the same one, and None otherwise."""
+    """Return the parameters of `append_here` if all appends go to one partition, and otherwise None."""
     topic, partition = appends[0].topic, appends[0].partition
     records: list[bytes] = []
     for append in appends:
@@ -139,7 +140,7 @@ def unpack_appends(appends: Sequence[PendingAppend], answer: Answer) -> list[int
 
 
 class PostgresLog(BaseLog):
-    """Topics and records are rows of the engine's schema."""
+    """A `Log` that stores topics and records as rows in the engine's schema."""
 
     def __init__(
         self, database: PostgresDatabase, poller: Poller, guarantees: LogGuarantees, entropy: Entropy
@@ -162,12 +163,12 @@ class PostgresLog(BaseLog):
             merge_equal=True,
         )
         self._record_bytes = math.inf
-        """The average size of the records that were read last."""
+        """The average record size in the last page that was read."""
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done once the log is closed, for readers that wait."""
+        """Completes when the log is closed, to wake waiting readers."""
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Yield the length and limit of the read queue."""
         yield self._reads.usage("postgres reads")
 
     async def _create(self, topic: str, partitions: int) -> int:
@@ -181,7 +182,7 @@ class PostgresLog(BaseLog):
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
         validate_records(records, self.guarantees)
         self._check()
-        self._validate_place(topic, partition)
+        self._validate_partition(topic, partition)
         encoded = [_encode(record) for record in records]
         size = sum(map(len, encoded))
         if size > _MAX_APPEND_BYTES:
@@ -205,14 +206,14 @@ class PostgresLog(BaseLog):
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         validate_limit(limit)
         self._check()
-        self._validate_place(topic, partition)
+        self._validate_partition(topic, partition)
         return await self._reads.ask((topic, partition, clamp_offset(offset), limit))
 
     async def _read(self, pages: list[_Page], deadline: float) -> list[Segment]:
         """Read one page."""
         [page] = pages
         topic, partition, offset, limit = page
-        # Records are taken to be as large as the last ones. At worst one page of 1,000 is too large.
+        # Assume that records are as large as in the last page. At worst, one page of 1,000 is oversized.
         quick = limit <= _QUICK_LIMIT and limit * self._record_bytes <= _MAX_PAGE_BYTES
         statement = self._quick if quick else self._large
         try:
@@ -251,7 +252,7 @@ class PostgresLog(BaseLog):
 
     async def trim(self, topic: str, partition: int, before: int) -> None:
         self._check()
-        self._validate_place(topic, partition)
+        self._validate_partition(topic, partition)
         [[missing]] = await self._database.query(
             "SELECT @.trim_topic($1, $2, $3)", topic, partition, clamp_offset(before), idempotent=False
         )
@@ -260,7 +261,7 @@ class PostgresLog(BaseLog):
 
     async def delete(self, topic: str) -> None:
         self._check()
-        self._validate_place(topic, 0)
+        self._validate_partition(topic, 0)
         await self._database.query("CALL @.delete_topic($1)", topic, idempotent=False)
         self._poller.changed_anything()
 
@@ -269,13 +270,13 @@ class PostgresLog(BaseLog):
             self._closed = True
             self._ended.set_result(None)
 
-    def _validate_place(self, topic: str, partition: int) -> None:
+    def _validate_partition(self, topic: str, partition: int) -> None:
         validate_partition(topic, partition)
-        if "\0" in topic:  # PostgreSQL would refuse the text.
+        if "\0" in topic:  # PostgreSQL rejects NUL in text.
             raise no_partition(topic, partition, 0)
 
     async def _bounds(self, topic: str, partition: int) -> tuple[int, Bounds]:
-        self._validate_place(topic, partition)
+        self._validate_partition(topic, partition)
         rows = await self._database.query(_BOUNDS, topic, partition)
         if not rows or rows[0]["first"] is None:
             raise no_partition(topic, partition, rows[0]["partitions"] if rows else 0)

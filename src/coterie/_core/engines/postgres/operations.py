@@ -1,4 +1,4 @@
-"""Turns operations into the parameters of the procedure `apply`, and its answer into results. No I/O."""
+"""Converts operations to parameters of the `apply` procedure, and its response to results. No I/O."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from .store_functions import KIND
 __all__ = ["Busy", "LeaseOperation", "Operation", "pack", "unpack"]
 
 _Condition: TypeAlias = tuple[int, int, str | None, int, str | None]
-"""The number of its operation, its kind, a name, the number that is expected, and the end of a range."""
+"""A condition: its operation's number, its kind, a name, the expected number, and the end of a range."""
 _Write: TypeAlias = tuple[int, str, bytes | None, int]
-"""The number of its operation, a key, its value or None to delete it, and a lease."""
+"""A write: its operation's number, the key, the value (None to delete the key), and a lease."""
 _key_of, _name_of = attrgetter("key"), attrgetter("name")
 
 
 class Busy(Exception):
-    """Another commit has a lock that this operation needs. It has had no effect."""
+    """Another commit holds a lock that this operation needs. The operation had no effect."""
 
 
 class LeaseOperation(msgspec.Struct, frozen=True):
-    """Grants a lease of `number` microseconds, or renews the lease with that number."""
+    """Grants a lease of `number` microseconds, or renews the lease whose id is `number`."""
 
     kind: int
     number: int
@@ -40,10 +40,11 @@ Operation: TypeAlias = Commit | LeaseOperation
 
 
 def pack(wait: bool, operations: Sequence[Operation]) -> tuple[Any, ...]:
-    """Return the values for the procedure `apply`. With `wait` it waits for locks that others have.
+    """Return the parameters of the `apply` procedure. With `wait`, the procedure waits for locks.
 
-    The server checks all operations of a segment before it writes any. So an operation begins a new segment
-    if it touches what an earlier one of the segment writes.
+    The batch is divided into segments, and the server checks all operations in a segment before it writes any
+    of them. So an operation starts a new segment if it touches a key that an earlier operation in the segment
+    writes.
     """
     conditions: list[_Condition] = []
     writes: list[_Write] = []
@@ -74,7 +75,7 @@ def pack(wait: bool, operations: Sequence[Operation]) -> tuple[Any, ...]:
 
 
 def _conditions(number: int, operation: Operation) -> list[_Condition]:
-    """Return the conditions of an operation. Of those that fail, the first decides its error."""
+    """Return the conditions of an operation. The first condition that fails determines the error."""
     if isinstance(operation, LeaseOperation):
         return [(number, operation.kind, None, operation.number, None)]
     conditions: list[_Condition] = [
@@ -91,13 +92,13 @@ def _conditions(number: int, operation: Operation) -> list[_Condition]:
 
 
 def _end(read: KeyRange) -> str | None:
-    """Return the first text beyond a range, or None if it has no end."""
-    # No key has a NUL, which the server cannot hold. So \x01 is the least character that can follow.
+    """Return the exclusive upper bound of a range, or None if it is unbounded."""
+    # PostgreSQL cannot store NUL and no key contains one, so \x01 is the smallest character that can follow.
     return read.last + "\x01" if read.last else end_of(read.prefix)
 
 
 def unpack(operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
-    """Return each operation's number, or the error that it ends with."""
+    """Return the result of each operation: an integer such as its revision, or its error."""
     codes, numbers = answer[:2]
     results: list[int | Exception] = list(numbers)
     if any(codes):

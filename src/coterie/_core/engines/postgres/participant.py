@@ -1,4 +1,4 @@
-"""A PostgreSQL database that takes part in the transactions of an app."""
+"""Lets a PostgreSQL database take part in an app's transactions, as a `Participant`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from .database import PostgresDatabase
 __all__ = ["PostgresBranch", "PostgresParticipant"]
 
 _MAX_CONNECTIONS = 10
-"""How many transactions of a node have a connection at once. Others wait up to `operation_timeout_s`."""
-_AGAIN = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError, asyncpg.LockNotAvailableError)
-"""The transaction lost a race, or waited too long for a lock."""
-_LOST = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError)
-"""What statements raise on a connection that ends."""
-# Deferred triggers and held cursors are the program's code: they run now or never, not during the commit.
+"""The maximum number of concurrent transactions per node. Others wait up to `operation_timeout_s`."""
+_CONFLICT_ERRORS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError, asyncpg.LockNotAvailableError)
+"""Errors that mean the transaction conflicted with another one, or waited too long for a lock."""
+_CONNECTION_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError)
+"""The errors that a statement may raise when its connection is lost."""
+# Deferred triggers and held cursors are application code. They must run now or never, not during the commit.
 _FINISH = """
 SET CONSTRAINTS ALL IMMEDIATE; CLOSE ALL;
 SET LOCAL role TO DEFAULT; SET LOCAL search_path = pg_catalog, pg_temp
@@ -33,12 +33,12 @@ SET LOCAL role TO DEFAULT; SET LOCAL search_path = pg_catalog, pg_temp
 
 
 class PostgresBranch:
-    """`Branch` on a connection of the pool."""
+    """A `Branch`: one transaction on a pooled connection."""
 
     def __init__(self, pool: Any, connection: Any, transaction: Any, config: PostgresConfig) -> None:
         self.connection: Any = connection
         self.remedy: str = ""
-        """What would spare it from preparing, if it is in the engine's own database."""
+        """How the user could avoid a two-phase commit, if this branch is in the engine's own database."""
         self._pool = pool
         self._transaction = transaction
         self._config = config
@@ -57,13 +57,14 @@ class PostgresBranch:
         return number or ""
 
     async def prepare(self, name: str) -> None:
-        # The server answers with ROLLBACK if a statement has failed, but then `number` has failed before.
+        # If a statement has failed, the server rolls back instead of preparing, without an error. That cannot
+        # go unnoticed, because `number` would already have failed.
         with self.meanings():
             await self.connection.execute(f"PREPARE TRANSACTION '{name}'")
 
     @contextmanager
     def meanings(self) -> Iterator[None]:
-        """Translate the errors of the database into Coterie's, by `meaning`."""
+        """Convert database errors raised in the block to Coterie errors, using `meaning`."""
         try:
             yield
         except Exception as error:
@@ -79,9 +80,9 @@ class PostgresBranch:
         try:
             if not self._is_lost():
                 if not self.connection.is_in_transaction():
-                    await self.connection.execute("BEGIN")  # Only so that asyncpg can end its transaction.
+                    await self.connection.execute("BEGIN")  # Gives asyncpg a transaction to roll back.
                 await self._transaction.rollback()
-        except BaseException as error:  # Whatever it is, the server rolls back when the connection ends.
+        except BaseException as error:  # Dropping the connection makes the server roll back.
             self.terminate()
             if not isinstance(error, Exception):
                 raise
@@ -89,24 +90,24 @@ class PostgresBranch:
             await self._pool.release(self.connection)
 
     def terminate(self) -> None:
-        """End the connection at once."""
+        """Close the connection immediately."""
         if not self._is_lost():
             self.connection.terminate()
 
     def _is_lost(self) -> bool:
         try:
             return bool(self.connection.is_closed())
-        except asyncpg.InterfaceError:  # The pool has taken it back by itself.
+        except asyncpg.InterfaceError:  # The pool has already reclaimed the connection.
             return True
 
     def meaning(self, error: Exception) -> Exception:
         server = self._config.server_name
-        if isinstance(error, _AGAIN):
+        if isinstance(error, _CONFLICT_ERRORS):
             return Conflict(f"{server}: {error}")
         if isinstance(error, asyncpg.InFailedSQLTransactionError):
             return InvalidArgument(
                 f"a statement has failed in {server}, so the transaction cannot be committed there",
-                hint="to go on after an error, put the statement in `async with connection.transaction():`",
+                hint="to recover from an error, put the statement in `async with connection.transaction():`",
             )
         if isinstance(error, asyncpg.ObjectNotInPrerequisiteStateError) and "disabled" in str(error):
             hint = "set it to the number of its connections, for instance 100, and restart the server"
@@ -114,13 +115,13 @@ class PostgresBranch:
                 f"{server} cannot prepare transactions: its setting max_prepared_transactions is 0",
                 hint=f"{self.remedy}; or {hint}" if self.remedy else hint,
             )
-        if isinstance(error, _LOST) and self._is_lost():
+        if isinstance(error, _CONNECTION_ERRORS) and self._is_lost():
             return Unavailable(f"{server} has closed the connection: {error}", outcome=Outcome.NOT_APPLIED)
         return error
 
 
 class PostgresParticipant:
-    """`Participant` on PostgreSQL. It connects when it is first used."""
+    """A `Participant` on PostgreSQL. It connects on first use."""
 
     def __init__(self, url: str, *, entropy: Entropy) -> None:
         self._config = PostgresConfig.from_url(url)
@@ -129,7 +130,7 @@ class PostgresParticipant:
         self._ends: PostgresDatabase | None = None
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Yield the number of pooled connections in use, and the limit."""
         used = 0 if self._pool is None else self._pool.get_size() - self._pool.get_idle_size()
         yield Usage("database", self._config.server_name, used, _MAX_CONNECTIONS)
 
@@ -147,7 +148,7 @@ class PostgresParticipant:
                 if self._pool.get_size() < _MAX_CONNECTIONS:
                     raise
                 raise Overloaded(
-                    f"{_MAX_CONNECTIONS} transactions of this node are at work in {config.server_name}",
+                    f"{_MAX_CONNECTIONS} transactions of this node are open in {config.server_name}",
                     hint="keep them short, or start more nodes",
                 ) from None
         transaction = connection.transaction()
@@ -155,7 +156,7 @@ class PostgresParticipant:
         try:
             with branch.meanings():
                 await transaction.start()
-                # Two transactions that wait for each other in different databases are found by neither.
+                # Neither database can detect a deadlock that spans two databases, so lock waits time out.
                 timeout_ms = round(config.operation_timeout_s * 1000)
                 await connection.execute(f"SET LOCAL lock_timeout = {timeout_ms}")
         except BaseException:
@@ -194,7 +195,7 @@ class PostgresParticipant:
             await self._ends.close()
         if self._pool is not None:
             self._pool.terminate()
-        await asyncio.sleep(0)  # asyncio ends closed connections in the next turn of the loop.
+        await asyncio.sleep(0)  # asyncio finishes closing transports in the next event loop iteration.
 
 
 async def _keep_from_children(connection: Any) -> None:

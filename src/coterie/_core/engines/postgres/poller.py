@@ -1,7 +1,8 @@
-"""Polls: one statement asks which keys have changed, which partitions have grown, and which leases are due.
+"""Polls for changed keys, new log records and expired leases, all in one statement.
 
-It polls when a hint concerns a watch or a reader, when the next lease ends, and otherwise rarely. Where hints
-do not arrive, as behind a pooler, or arrive late, the pause grows with the time since the last news.
+A poll runs when a hint matches a watch or a reader, when the next lease expires, and otherwise rarely. If
+hints are delayed or missing, as behind a connection pooler, the interval between polls grows with the time
+since the last change.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ __all__ = ["Place", "Poller"]
 
 Place = tuple[str, int]
 
-# $5 has the topics that are waited for. Of their partitions it returns those that the transaction $6 or a
-# later one has appended to, and those in $7 and $8. `statement_timestamp`, unlike `clock_timestamp`, can use
-# an index. Nodes that find many leases due each take other ones.
+# $5 holds the ids of the topics that readers are waiting for. Of their partitions, `grown` lists those that
+# transaction $6 or a later one appended to, and those given in $7 and $8. `statement_timestamp`, unlike
+# `clock_timestamp`, can use an index. `due` is a random sample, so that nodes work on different leases when
+# many have expired.
 _OUTLOOK = """json_build_object(
   'since', pg_snapshot_xmin(pg_current_snapshot())::text,
   'grown', ARRAY(SELECT json_build_array(topic, partition, next) FROM @.bounds
@@ -41,15 +43,15 @@ _OUTLOOK = """json_build_object(
   'next_due_s', (SELECT date_part('epoch', min(ends) - statement_timestamp()) FROM @.leases
     WHERE ends > statement_timestamp()))"""
 _PAUSE_PER_POLL = 4
-"""The pause after a poll is this many times as long as the poll: polls take at most a fifth of the time."""
+"""The delay after a poll, as a multiple of its duration. Polling takes at most a fifth of the time."""
 _PAUSE_PER_QUIET = 0.25
-"""Without hints, the pause is this part of the time since the last news."""
+"""Without hints, the delay between polls is this fraction of the time since the last change."""
 _SPREAD_S = 0.05
-"""Nodes look at a lease up to this long after its end. So the first one ends it, and not all at once."""
+"""The maximum jitter after a lease's expiry, so that one node removes it instead of all nodes trying."""
 
 
 class _Outlook(msgspec.Struct):
-    """The answer to `_OUTLOOK`."""
+    """The decoded result of `_OUTLOOK`."""
 
     since: str
     grown: list[tuple[int, int, int]]
@@ -78,7 +80,7 @@ class _Reader:
 
 
 class Poller:
-    """Feeds the watches, wakes the readers of the log, and ends leases."""
+    """Feeds the watches, wakes waiting log readers, and removes expired leases."""
 
     def __init__(self, config: PostgresConfig, hints: Hints, entropy: Entropy) -> None:
         self._config = config
@@ -87,37 +89,37 @@ class Poller:
         self._loop = asyncio.get_running_loop()
         self._feed: Feed | None = None
         self._readers: dict[str, list[_Reader]] = {}
-        """By the checksum that hints have for their partition."""
+        """The waiting readers, by the checksum that identifies their partition in hints."""
         self._new: set[_Reader] = set()
-        """Readers that no poll has asked for. Their records may have come before the last one."""
+        """Readers that no poll has covered yet. Their records may have arrived before the last poll."""
         self._appended: dict[Place, int] = {}
         """The offset of this client's last append to each partition."""
         self._since: str | None = None
         self._epoch: str | None = None
-        self._news_at = self._loop.time()
+        self._last_change_at = self._loop.time()
         self._idle = False
         self._woken = asyncio.Event()
         self._background = Background(entropy.random)
-        hints.on_hint = self._heed
+        hints.on_hint = self._on_hint
 
     def start(self, changes: ChangeLog, end_lease: Callable[[int], Awaitable[None]]) -> None:
-        """Begin to poll. `end_lease` is called with each lease that is due."""
+        """Start polling. `end_lease` is called for each expired lease."""
         self._feed = changes.feed
         self._background.run("the poller of PostgreSQL", partial(self._run, changes, end_lease))
 
     def changed(self, keys: Sequence[str]) -> None:
-        """This client has written `keys`."""
+        """Report that this client has written `keys`, to other clients and to its own watches."""
         self._hints.tell(keys)
         if self._feed and self._feed.concerns(keys):
             self._woken.set()
 
     def changed_anything(self) -> None:
-        """This client has ended a lease or deleted a topic, which may concern anybody."""
+        """Report a change that may affect any client, such as an ended lease or a deleted topic."""
         self._hints.tell([EVERYWHERE])
         self._woken.set()
 
     def granted(self, ttl_s: float) -> None:
-        """This client has got a lease. If it is short, the next polls may come after its end."""
+        """Report a new lease. A short one triggers polls, since it may expire before the next regular one."""
         if ttl_s < 2 * self._config.idle_poll_s:
             self.changed_anything()
 
@@ -130,8 +132,8 @@ class Poller:
                 reader.wake()
 
     def expect_news(self) -> None:
-        """A watch begins. What it waits for is likely to happen soon."""
-        self._news_at = self._loop.time()
+        """Poll more often, because a watch is starting and the change it waits for is likely to come soon."""
+        self._last_change_at = self._loop.time()
         if self._idle and (self._hints.busy or not self._hints.prompt):
             self._woken.set()
 
@@ -156,11 +158,11 @@ class Poller:
             reader.wake()
         await self._background.stop()
 
-    def _heed(self, checksums: set[str]) -> None:
-        if self._is_concerned(checksums):
+    def _on_hint(self, checksums: set[str]) -> None:
+        if self._is_relevant(checksums):
             self._woken.set()
 
-    def _is_concerned(self, checksums: set[str]) -> bool:
+    def _is_relevant(self, checksums: set[str]) -> bool:
         watches = self._feed.watches if self._feed and checksums else ()
         return (
             EVERYWHERE in checksums
@@ -175,7 +177,7 @@ class Poller:
             outlook = await self._poll(changes)
             now = self._loop.time()
             if self._wake_readers(outlook) or changes.published > published:
-                self._news_at = now
+                self._last_change_at = now
             for lease in outlook.due:
                 await end_lease(lease)
             await changes.maintain()
@@ -187,12 +189,12 @@ class Poller:
         config, now = self._config, self._loop.time()
         shortest_s = min(max(config.poll_s, _PAUSE_PER_POLL * poll_took_s), config.idle_poll_s)
         await wait_at_most(self._woken, min(shortest_s, due_at - now))
-        if self._is_concerned(self._hints.busy) or self._new:
+        if self._is_relevant(self._hints.busy) or self._new:
             return
         if self._hints.prompt:
             pause_s = 2 * config.idle_poll_s
         else:
-            pause_s = min(_PAUSE_PER_QUIET * (now - self._news_at), config.idle_poll_s)
+            pause_s = min(_PAUSE_PER_QUIET * (now - self._last_change_at), config.idle_poll_s)
         self._idle = True
         await wait_at_most(self._woken, min(now + pause_s, due_at) - self._loop.time())
         self._idle = False
@@ -203,7 +205,7 @@ class Poller:
         places = [reader.topic for reader in new], [reader.place[1] for reader in new]
         outlook = _decode(await changes.poll(_OUTLOOK, topics, self._since, *places))
         self._new.difference_update(new)
-        if changes.epoch != self._epoch:  # `_since` meant nothing to this server.
+        if changes.epoch != self._epoch:  # `_since` is a transaction id from another epoch.
             self._new.update(self._all_readers())
         self._since, self._epoch = outlook.since, changes.epoch
         return outlook

@@ -1,7 +1,8 @@
-"""The connections of one engine. Each statement borrows one, so any number of them is enough.
+"""One engine's connection pool.
 
-The pool grows while statements have to wait, and shrinks to two connections when they do not. If the server
-has none to spare, statements take turns.
+A connection is borrowed for a single statement, so the engine works with any number of connections. The pool
+grows while statements have to wait, and shrinks to two connections when they do not. If the server refuses
+more connections, statements take turns on the existing ones.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ __all__ = ["KEPT", "MOST", "ConnectionPool"]
 
 KEPT = 2
 MOST = 8
-_PATIENCE_S = 0.025
-"""For how long statements wait before the pool grows beyond `KEPT`: a burst needs no more connections."""
+_GROW_DELAY_S = 0.025
+"""How long statements wait before the pool grows beyond `KEPT`, so that a short burst does not grow it."""
 _PERIOD_S = 3.0
 _FEW = 10
 """A connection beyond `KEPT` is closed if it has run fewer statements than this in `_PERIOD_S`."""
 _REFUSED_S = 1.0
-"""The pause after the server has refused one more connection."""
+"""The backoff after the server has refused an additional connection."""
 _log = logging.getLogger("coterie.postgres")
 
 
 class ConnectionPool:
-    """Lends asyncpg's connections, first come, first served."""
+    """Lends asyncpg connections, first come, first served."""
 
     def __init__(self, config: PostgresConfig) -> None:
         self._config = config
@@ -40,32 +41,39 @@ class ConnectionPool:
         self._open: Counter[Any] = Counter()
         """All connections, and how often each was used in this period."""
         self._idle: list[Any] = []
-        """The last one is lent first, so that the others fall out of use."""
+        """The idle connections. The last one is lent first, so that surplus connections fall out of use."""
         self._waiting: deque[asyncio.Future[Any]] = deque()
         self._growing: asyncio.Task[None] | None = None
         self._shrinking: asyncio.TimerHandle | None = None
         self._refusal = ""
         self.listener: Any = None
-        """The connection that is lent last: it gets no notifications while a statement runs."""
+        """The connection that receives notifications.
+
+        It is lent last, because it receives none while a statement is running.
+        """
         self._locked, self._locked_until = "", 0.0
         self.closed: bool = False
         self.connects: int = 0
-        """How often a connection was made."""
+        """The number of connections that have been opened."""
 
     @property
     def locked(self) -> str:
-        """Who had locked a table when the pool last connected, as it does after each late statement."""
+        """A message naming the process that had locked a table when the pool last connected, or "".
+
+        The pool reconnects after each statement that times out, so this can explain a timeout.
+        """
         return self._locked if self._loop.time() < self._locked_until else ""
 
     async def take(self, deadline: float, *, listener: bool = False) -> Any:
-        """Return a connection, which the caller must `give` back; with `listener` that one, if it is idle.
+        """Borrow a connection, which the caller must return with `give`.
 
-        Raises `Unavailable` at `deadline`, and as `connect` does if there is no connection at all.
+        With `listener`, the listening connection is preferred if it is idle. Raises `Unavailable` at
+        `deadline`. If the pool has no connection at all, it raises the errors of `connect`.
         """
         if self.closed:
             raise engine_closed()
         if self._loop.time() >= deadline:
-            raise self._too_late()
+            raise self._timeout_error()
         idle = self._idle
         while idle:
             connection = idle.pop(0 if listener and idle[0] is self.listener else -1)
@@ -84,7 +92,7 @@ class ConnectionPool:
             if not turn.done():
                 self._waiting.remove(turn)
         if not turn.done():
-            raise self._too_late()
+            raise self._timeout_error()
         return turn.result()
 
     def give(self, connection: Any) -> None:
@@ -108,7 +116,7 @@ class ConnectionPool:
             self._locked = ""
             raise
         self._locked_until = self._loop.time() + 2 * self._config.operation_timeout_s
-        if self.closed:  # Meanwhile.
+        if self.closed:  # The pool was closed while connecting.
             connection.terminate()
             raise engine_closed()
         self.connects += 1
@@ -117,7 +125,7 @@ class ConnectionPool:
         self._begin_period()
 
     def close(self) -> None:
-        """Close all connections, also those that are lent."""
+        """Close all connections, including borrowed ones."""
         self.closed = True
         for pending in (self._growing, self._shrinking):
             if pending is not None:
@@ -127,11 +135,11 @@ class ConnectionPool:
             connection.terminate()
 
     async def wait_closed(self) -> None:
-        """Return when it no longer tries to connect."""
+        """Wait until the pool has stopped trying to connect."""
         await cancel_and_wait([self._growing] if self._growing else [])
 
     def _count(self) -> int:
-        """Forget the connections that were lost, and count the others."""
+        """Discard closed connections, and return the number that remain."""
         for lost in [each for each in self._open if each.is_closed()]:
             del self._open[lost]
         return len(self._open)
@@ -143,7 +151,7 @@ class ConnectionPool:
     async def _keep_growing(self) -> None:
         while self._waiting and self._count() < MOST:
             if self._count() >= KEPT:
-                await asyncio.sleep(_PATIENCE_S)
+                await asyncio.sleep(_GROW_DELAY_S)
                 if not self._waiting:
                     return
             try:
@@ -153,7 +161,7 @@ class ConnectionPool:
                     self._fail_all(error)
                     return
                 if not self._refusal:
-                    _log.warning("this node makes do with %d connections: %s", self._count(), error)
+                    _log.warning("this node continues with only %d connections: %s", self._count(), error)
                 self._refusal = f"; {error}"
                 await asyncio.sleep(_REFUSED_S)
 
@@ -175,5 +183,5 @@ class ConnectionPool:
         fail(self._waiting, error)
         self._waiting.clear()
 
-    def _too_late(self) -> CoterieError:
+    def _timeout_error(self) -> CoterieError:
         return Unavailable(f"no connection became free in time{self._refusal}", outcome=Outcome.NOT_APPLIED)

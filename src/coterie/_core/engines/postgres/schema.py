@@ -1,4 +1,4 @@
-"""Looks at the server when the engine opens, and makes the schema."""
+"""Checks the server when the engine opens, and creates the schema."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ SELECT current_setting('server_version_num')::int AS version, current_setting('s
   current_setting('synchronous_standby_names') AS standbys,
   pg_is_in_recovery() AS standby, current_setting('transaction_read_only') AS read_only
 """
-# Several nodes may start at once. The second one waits for the lock, and then sees the tables of the first:
-# each statement has a new snapshot. The transaction holds the lock, so it also works through a pooler.
+# Several nodes may start concurrently. The second waits for the lock and then sees the first one's tables,
+# because each statement takes a new snapshot. The lock is held by the transaction, not the session, so this
+# also works through a connection pooler.
 _MAKE = """
 BEGIN ISOLATION LEVEL READ COMMITTED;
 DO $make$ BEGIN
@@ -31,9 +32,9 @@ DO $make$ BEGIN
 END $make$;
 COMMIT;
 """
-_OLDEST = 140_000
+_MIN_SERVER_VERSION = 140_000
 _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
-"""Servers that speak the protocol and claim a version of PostgreSQL, by what `version()` says of them."""
+"""Servers that imitate PostgreSQL's protocol and version, keyed by a substring of their `version()`."""
 
 
 async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySettings:
@@ -42,17 +43,17 @@ async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySett
     Raises `InvalidConfiguration`, and `Unavailable` for a standby.
     """
     config = database.config
-    await database.pool.connect(deadline)  # Only once, as the error of the first attempt is the most precise.
-    [[version]] = await database.query("SELECT version()")  # By itself: lookalikes may lack settings.
+    await database.pool.connect(deadline)  # No retry: the first attempt gives the most precise error.
+    [[version]] = await database.query("SELECT version()")  # Separate: lookalikes may lack the settings.
     for mark, name in _LOOKALIKES.items():
         if mark in version:
             raise InvalidConfiguration(
                 f"{config.server_name} is {name}. The engine needs PostgreSQL's own transaction ids and "
                 "snapshots, advisory locks, and sequences that rise in order, or it may lose updates",
-                hint="use PostgreSQL itself, or another engine of docs/engines.md",
+                hint="use PostgreSQL itself, or another engine",
             )
     [row] = await database.query(_SETTINGS)
-    if row["version"] < _OLDEST:
+    if row["version"] < _MIN_SERVER_VERSION:
         raise InvalidConfiguration(f"{config.server_name} is older than 14", hint="upgrade it")
     if row["encoding"] != "UTF8":
         raise InvalidConfiguration(
@@ -78,7 +79,7 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     config = database.config
     [[made]] = await database.query("SELECT to_regclass($1) IS NOT NULL", f"{config.schema}.meta")
     if not made:
-        await database.execute(_make(config.schema), deadline)
+        await database.execute(_creation_script(config.schema), deadline)
     [[found]] = await database.query("SELECT format FROM @.meta")
     if found != FORMAT:
         raise CorruptData(
@@ -88,6 +89,6 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
         )
 
 
-def _make(schema: str) -> str:
+def _creation_script(schema: str) -> str:
     key = int.from_bytes(schema.encode()[:6], "big")
     return _MAKE.replace("{script}", SCHEMA).replace("{key}", str(key)).replace("@", schema)

@@ -1,9 +1,9 @@
-"""`PostgresSession`: gives batches the numbers by which each is applied once, and its answer is found again.
+"""Numbers batches within a session, so that each is applied once and its response can be recovered.
 
-A batch inserts its answer under its number, so the same batch cannot be applied again. That needs the row of
-its session. Deleting this row waits for a batch that is being committed, and makes the server refuse any that
-comes later; then the answers can go. No row is ever updated: during a backup the server keeps all versions of
-a row, and each commit would read them all.
+A batch inserts its response under its number, so the same batch cannot be applied again. The insert requires
+the session's row. Deleting that row waits for any batch that is being committed, and makes the server reject
+later ones. After that, the responses can safely be deleted. No row is ever updated, because during a backup
+the server retains all versions of a row, and each commit would have to read them all.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from ...ports.entropy import Entropy
 __all__ = ["RECALL", "PostgresSession", "Query"]
 
 Query = Callable[..., Awaitable[list[Any]]]
-"""Takes a statement, in which `@` stands for the schema, and its values. Returns the rows."""
+"""A function that runs a statement with parameters and returns the rows. `@` stands for the schema."""
 
 RECALL = "SELECT codes, numbers FROM @.answers WHERE session = $1 AND batch = $2"
-"""Finds the answer of a batch that was applied."""
-# The server makes the id, so that this statement cannot bring a deleted session back if it comes late. While
-# a standby is away, the lock keeps more than one attempt from waiting for it.
+"""Reads the recorded response of a batch that was applied."""
+# The server generates the id, so that a delayed copy of this statement cannot bring a deleted session back.
+# While a standby is down, the lock ensures that only one attempt waits for it.
 _OPEN = """
 INSERT INTO @.sessions SELECT gen_random_uuid(), now()
 FROM pg_advisory_xact_lock(@.lock_id('session', $2)), @.end_session($1) RETURNING id
@@ -32,11 +32,11 @@ FROM pg_advisory_xact_lock(@.lock_id('session', $2)), @.end_session($1) RETURNIN
 _CLOSE = "SELECT @.end_session($1)"
 _MAX_BATCHES = 500
 _MAX_AGE_S = 3600.0
-"""For how long a session is used. Nodes delete those that are a day old."""
+"""How long a session is used before it is replaced. Nodes delete sessions that are a day old."""
 
 
 class PostgresSession:
-    """For one batch at a time. It is opened when it is first used, and replaced from time to time."""
+    """A session for one batch at a time. It is opened on first use, and replaced periodically."""
 
     def __init__(self, entropy: Entropy) -> None:
         self._name = entropy.identifier()
@@ -46,7 +46,7 @@ class PostgresSession:
         self._until = 0.0
 
     async def next_batch(self, query: Query) -> tuple[str, int]:
-        """Return the id of the session and the number for a batch."""
+        """Return the session id and the number for the next batch."""
         if self._batches >= _MAX_BATCHES or self._time() >= self._until:
             try:
                 [[self._id]] = await query(_OPEN, self._id, self._name)
@@ -58,12 +58,15 @@ class PostgresSession:
         return self._id, self._batches
 
     def doubt(self) -> None:
-        """Note that the last batch may still be under way. It will not be applied after the next one."""
+        """Record that the last batch may still be in flight.
+
+        The next batch then replaces the session, so that the last batch cannot be applied after it.
+        """
         self._until = 0.0
 
     async def close(self, query: Query) -> None:
-        """Delete the session with its answers."""
+        """Delete the session and its recorded responses."""
         id_, self._id = self._id, ""
         if id_:
-            with suppress(CoterieError):  # Another node deletes it in a day.
+            with suppress(CoterieError):  # If this fails, another node deletes the session a day later.
                 await query(_CLOSE, id_)

@@ -1,4 +1,4 @@
-"""`Store` on PostgreSQL."""
+"""The `Store` port on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ _SCAN = f"""
 SELECT key, value, version, lease FROM @.kv
 WHERE key >= $1 AND key > $3 AND key < coalesce($2, {BEYOND_ALL}) ORDER BY key LIMIT $4
 """  # noqa: S608 - a constant
-# What is visible at one moment was true at that moment, so a commit that only checks needs no locks.
+# A single statement sees a state that really existed at one moment, so a commit that only checks needs no
+# locks.
 _CHECK = """
 SELECT c.key, coalesce(k.version, 0) AS found, c.version, (SELECT last_value FROM @.version) AS last
 FROM unnest($1::text[], $2::bigint[]) AS c (key, version) LEFT JOIN @.kv k ON k.key = c.key
@@ -43,7 +44,8 @@ ORDER BY coalesce(k.version, 0) = c.version LIMIT 1
 _APPLY = "CALL @.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, NULL, NULL, NULL)"
 _END_LEASE = "CALL @.end_lease($1, $2)"
 # `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
-# with over 2,000 entries is marked as over, which keeps renewals out, and then shrinks by ordinary commits.
+# with more than 2,000 entries is first marked as expired, which blocks renewals, and its surplus entries are
+# then deleted by ordinary commits.
 _SURPLUS = """
 WITH surplus AS (SELECT key, version FROM @.kv WHERE lease = $1 AND lease <> 0 OFFSET 2000 LIMIT 1000),
   ended AS (UPDATE @.leases SET ends = least(ends, clock_timestamp()), ttl_us = 0
@@ -56,7 +58,11 @@ _value_of = attrgetter("value")
 
 
 class PostgresStore(BaseStore):
-    """Linearizable: every read is of the primary, and sees what was committed before it was sent."""
+    """A `Store` on PostgreSQL.
+
+    It is linearizable because every read goes to the primary, and sees everything committed before it was
+    sent.
+    """
 
     def __init__(
         self, database: PostgresDatabase, poller: Poller, guarantees: StoreGuarantees, entropy: Entropy
@@ -76,20 +82,20 @@ class PostgresStore(BaseStore):
         self.contended: BatchLane[Operation] = BatchLane(
             database, entropy, pack=lambda batch: (apply, pack(True, batch)), unpack=self._unpack
         )
-        """Commits that wait for locks, so that other commits need not wait behind them."""
+        """A second lane for commits that must wait for locks, so that they do not hold up the others."""
         self._hosting = Hosting(database, entropy)
-        self.feed: Feed = Feed(self, _nothing)
+        self.feed: Feed = Feed(self, _already_following)
         self.changes: ChangeLog = ChangeLog(database, self.feed)
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Yield the length and limit of the read queue."""
         yield self._gets.usage("postgres reads")
 
     async def _get(self, key: str) -> Entry | None:
         return await self._gets.ask(key)
 
     async def _get_all(self, keys: list[str], deadline: float) -> list[Entry | None]:
-        """Read several keys by one query."""
+        """Read several keys in one query."""
         if len(keys) == 1:
             rows = await self._database.fetch_now(self._get_one, (keys[0],), deadline)
             return [Entry(keys[0], *rows[0]) if rows else None]
@@ -99,8 +105,8 @@ class PostgresStore(BaseStore):
 
     async def _scan(self, prefix: str, after: str, limit: int) -> Page:
         if "\0" in prefix:
-            return Page((), 0, more=False)  # The server takes no NUL, and no key has one.
-        # The keys beyond "a\0b" are those beyond "a".
+            return Page((), 0, more=False)  # PostgreSQL rejects NUL, and no key contains one.
+        # No key contains NUL, so the keys after "a\0b" are the keys after "a".
         after = after.partition("\0")[0]
         rows = await self._database.query(_SCAN, prefix, end_of(prefix), after, limit + 1)
         entries = tuple(Entry(*row) for row in rows[:limit])
@@ -128,15 +134,15 @@ class PostgresStore(BaseStore):
             return await self.contended.ask(operation, size)
 
     def _unpack(self, operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
-        # Tell the poller here and not in `_commit`, whose caller may have been cancelled.
-        if len(answer) == 2:  # The first answer was lost, and with it the keys that somebody watches.
+        # Notify the poller here and not in `_commit`, whose caller may have been cancelled.
+        if len(answer) == 2:  # A recovered response does not list the subscribed keys that changed.
             self._poller.changed_anything()
         elif logged := answer[2]:
             self._poller.changed(logged)
         return unpack(operations, answer)
 
     async def _check_versions(self, checks: tuple[Check, ...]) -> int:
-        # Without checks, one that always holds makes the query return the last version.
+        # With no checks, use a check that always passes, so that the query still returns the latest version.
         keys = [check.key for check in checks] or [""]
         versions = [check.version for check in checks] or [0]
         [row] = await self._database.query(_CHECK, keys, versions)
@@ -157,14 +163,14 @@ class PostgresStore(BaseStore):
         await self.end_lease(lease, due=False)
 
     async def end_lease(self, lease: int, *, due: bool) -> None:
-        """End a lease and delete its entries. With `due`, only if its time is over by then."""
+        """Remove a lease and delete its entries. With `due`, do so only if the lease is still expired."""
         while entries := await self._database.query(_SURPLUS, lease, due):
-            if not entries[0]["ended"]:  # It was renewed meanwhile.
+            if not entries[0]["ended"]:  # The lease was renewed in the meantime.
                 return
             parts = (entries[first : first + _AT_ONCE] for first in range(0, len(entries), _AT_ONCE))
             await asyncio.gather(*map(self._delete_unchanged, parts))
             if due:
-                return  # The next poll continues, so that watches and other leases do not wait.
+                return  # The next poll continues the work, so that watches and other leases are not held up.
         await self._database.query(_END_LEASE, lease, due)
         self._poller.changed_anything()
 
@@ -180,14 +186,14 @@ class PostgresStore(BaseStore):
         self._closed = True
         self.feed.lose_track()
 
-    # For the watches.
+    # Methods for `Feed`
 
     async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
-        """Return all entries under `prefix`, and their place among the polls."""
+        """Return the number of the poll that took a snapshot of `prefix`, and the snapshot itself."""
         self.check()
         self._poller.expect_news()
         return await self.changes.snapshot(prefix)
 
 
-async def _nothing() -> None:
-    """A snapshot is itself a poll, after which every commit is published."""
+async def _already_following() -> None:
+    """Do nothing, as `Feed.follow`. A snapshot is itself a poll, and every later commit is published."""

@@ -1,19 +1,22 @@
-"""The SQL of the Store. A commit locks only what it touches, so unrelated commits run side by side.
+"""The Store's SQL. A commit locks only what it touches, so unrelated commits run in parallel.
 
-A batch of commits is one call. It takes advisory locks on the names that it writes or checks, then checks,
-then takes its versions from a sequence, then writes. The locks are released when the batch is visible. So
-versions are a serial order of all commits that conflict, and a key's version rises also when the key is
-deleted in between.
+A batch of commits is one procedure call. It takes advisory locks on the names that it writes or checks, runs
+the checks, takes its versions from a sequence, and then writes. The locks are released when the batch becomes
+visible. So versions give a serial order of all conflicting commits, and a key's version increases even if the
+key is deleted in between.
 
-Every write also shares two wider locks. One is that of its key's group (`group_of`), which a commit that
-checks a range takes exclusively. The other is the root lock, which `subscribe` takes exclusively.
+Every write also takes two wider locks in shared mode. One is the lock of its key's group (`group_of`), which
+a commit that checks a range takes exclusively. The other is the root lock, which `subscribe` takes
+exclusively.
 
-`p_wait` tells the two lanes of a node apart. In the first one a commit that does not get all its locks at
-once is answered with the code -1 and has no effect; the node sends it again in the second one, which waits.
-So a key that all nodes write slows down nothing else. Locks are awaited in one order, to avoid deadlocks.
+`p_wait` distinguishes a node's two lanes. In the first lane, a commit that cannot get all its locks
+immediately has no effect and returns the code -1. The node then resends it in the second lane, which waits
+for locks. So a key that all nodes write does not slow down other commits. Locks are awaited in a fixed order
+to avoid deadlocks.
 
-The procedures need READ COMMITTED, where a statement sees what was committed before it began: the checks
-after a lock. Where the database has a stricter default they begin the transaction again.
+The procedures need READ COMMITTED, in which each statement sees everything committed before it began, so that
+the checks see the latest state once the locks are held. If the database has a stricter default, the
+procedures restart the transaction.
 """
 
 from __future__ import annotations
@@ -24,13 +27,16 @@ __all__ = ["BEGIN", "BEYOND_ALL", "KIND", "STORE", "STORE_TABLES"]
 
 
 class KIND:
-    """The kinds of condition in a batch. Granting and renewing a lease count among them."""
+    """The kinds of condition in a batch. Granting and renewing a lease are also encoded as conditions."""
 
     CHECK, FENCE, RANGE, ALIVE, GRANT, RENEW = range(6)
 
 
 BEYOND_ALL = "repeat(chr(1114111), 1024)"
-"""A text after every key. With `$1 IS NULL OR key < $1`, a cached plan would read to the end of the table."""
+"""A SQL expression for a string that sorts after every key, used when a range has no upper bound.
+
+With `$1 IS NULL OR key < $1` instead, a cached plan would read to the end of the table.
+"""
 
 STORE_TABLES = """
 CREATE SEQUENCE @.version;
@@ -65,7 +71,7 @@ BEGIN = """
   END IF;
 """
 
-# If the ids of two names collide, their commits only wait for each other.
+# A hash collision between two lock ids is harmless: the commits merely wait for each other.
 _LOCKS = """
 CREATE FUNCTION @.lock_id(p_kind text, p_name text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $body$
   SELECT hashtextextended('@' || p_kind || p_name, 7)
@@ -94,8 +100,9 @@ BEGIN
 END $body$;
 """
 
-# Nobody could renew a lease while the server was away. So whatever judges leases calls this first, before it
-# takes a lock. After a restart or a promotion, one caller extends them and gets true, and the others wait.
+# No client can renew a lease while the server is down. So any code that decides whether a lease has expired
+# calls `resume` first, before it takes a lock. After a restart or a promotion, one caller extends the leases
+# and gets true, while the other callers wait.
 _RESUME = """
 CREATE FUNCTION @.resume() RETURNS boolean LANGUAGE plpgsql AS $body$
 BEGIN
@@ -114,8 +121,8 @@ END $body$;
     "{spared}", f"clock_timestamp() + (least(ttl_us / 1e6, {GRACE_S}) + {RECONNECT_S}) * interval '1 s'"
 )
 
-# The locks that the operations of a batch need. Fencing tokens only rise, so one that is already recorded
-# needs no exclusive lock.
+# The locks that the operations of a batch need. Fencing tokens only increase, so a token that is already
+# recorded needs no exclusive lock.
 _LOCKS_OF_BATCH = """(
   SELECT op, CASE WHEN kind = {CHECK} THEN @.lock_id('key', name)
       WHEN kind = {FENCE} THEN @.lock_id('fence', name)
@@ -131,13 +138,15 @@ _LOCKS_OF_BATCH = """(
     FROM (SELECT unnest(w_op) op, unnest(w_key) AS key) w
 ) AS locks"""
 
-# The parameters that begin with `c_` are the columns of the batch's conditions, and those with `w_` of its
-# writes. `op` is the number of the operation, from 1. `p_ends` cuts the batch into segments, within which no
-# operation depends on an earlier one: see `pack`. So one statement checks a segment, and one writes it.
+# The `c_` parameters are the columns of the batch's conditions, and the `w_` parameters are the columns of
+# its writes. `op` is the operation's number, starting at 1. `p_ends` divides the batch into segments in which
+# no operation depends on an earlier one (see `pack`). So one statement can check a segment, and one can write
+# it.
 #
-# An operation's code is 0, -1 if it is busy, or the number of its condition that has failed. Its number is
-# the version, the lease that was granted, or what the failed condition has found. `o_logged` has the keys
-# whose changes were logged, because somebody has subscribed to them.
+# An operation's code is 0 for success, -1 if it could not get its locks, or the number of the condition that
+# failed. Its entry in `o_numbers` is the version, the id of the granted lease, or the value that the failed
+# condition found. `o_logged` lists the keys whose changes were logged because a client has subscribed to
+# them.
 _APPLY = """
 CREATE PROCEDURE @.apply(p_session text, p_batch bigint, {parameters},
   INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[]) LANGUAGE plpgsql AS $body$
@@ -225,7 +234,8 @@ _PARAMETERS = """p_wait boolean, p_relaxed boolean, p_ends int[],
   w_op int[], w_key text[], w_value bytea[], w_lease bigint[]"""
 _IS_SUBSCRIBED = "EXISTS (SELECT FROM @.subscriptions WHERE starts_with(key, prefix))"
 
-# The root lock waits for the commits that have not seen a new subscription, and holds back all others.
+# Taking the root lock waits for the commits that have not seen the new subscription, and blocks later commits
+# until it is visible.
 _SUBSCRIBE = """
 CREATE PROCEDURE @.subscribe(p_prefix text, p_seconds float) LANGUAGE plpgsql AS $body$
 BEGIN
@@ -240,7 +250,8 @@ BEGIN
 END $body$;
 """
 
-# One commit within a transaction of the program: see `hosting.py`. The error releases the locks at once.
+# Runs one commit inside an application's transaction (see `hosting.py`). Raising the error releases the locks
+# immediately.
 _APPLY_WITHIN = """
 CREATE FUNCTION @.apply_within(p_session text, p_batch bigint, {parameters})
 RETURNS void LANGUAGE plpgsql AS $body$
@@ -261,7 +272,7 @@ BEGIN
 END $body$;
 """
 
-# With `p_due` only if its time is over: it may have been renewed meanwhile.
+# With `p_due`, the lease is removed only if it is still expired. It may have been renewed in the meantime.
 _END_LEASE = """
 CREATE PROCEDURE @.end_lease(p_lease bigint, p_due boolean) LANGUAGE plpgsql AS $body$
 DECLARE

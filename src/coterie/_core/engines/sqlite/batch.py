@@ -1,7 +1,7 @@
-"""Applies a batch of operations to the file in one transaction. Runs on the writer thread.
+"""Applies a batch of operations to the database in one transaction. Runs on the writer thread.
 
-An operation that is refused changes nothing and leaves the others alone: it is checked before it
-writes. If the transaction itself fails, none of the batch was applied.
+Each operation is checked before it writes, so a rejected operation changes nothing and does not affect the
+rest of the batch. If the transaction itself fails, none of the batch is applied.
 """
 
 from __future__ import annotations
@@ -44,17 +44,20 @@ _PUT = (
 _ROW = "(?, ?, ?, ?)"
 _COLUMNS = 4
 _ROWS = 8
-"""How many entries one statement writes. With 16 or more, what SQLite would have to undo if the statement
-failed does not fit into the memory for it (64 KiB), and SQLite creates a temporary file each time."""
+"""The number of entries that one statement writes.
+
+With 16 or more, SQLite's statement journal (the undo data for a failed statement) outgrows its 64 KiB of
+memory, and SQLite creates a temporary file each time.
+"""
 _PUT_ONE = _PUT.format(_ROW)
 _PUT_ROWS = _PUT.format(", ".join([_ROW] * _ROWS))
 _RECORDS = 16
-"""How many records one statement appends. After each statement, the writer has to wait for the GIL."""
+"""The number of records that one statement appends. The writer waits for the GIL after each statement."""
 _DELETE_ROWS = f"DELETE FROM kv WHERE key IN ({', '.join('?' * _ROWS)})"  # noqa: S608 - only placeholders
 _VERSION = "SELECT version FROM kv WHERE key = ?"
 _COUNT = "SELECT count(*) FROM kv WHERE key >= ? AND key < ?"
 _MAX_VERSIONS = 8192
-"""How many versions each of the two generations in memory holds; a batch may exceed it."""
+"""The size of each of the two generations of the version cache. A batch may exceed it."""
 _FENCE = (
     "INSERT INTO fences VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET token = max(token, excluded.token)"
 )
@@ -64,7 +67,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @dataclass(slots=True)
 class Applied:
-    """What a batch did: a result for each operation, and what to tell watches and waiting readers."""
+    """The effects of a batch: each operation's result, and the changes for watches and log readers."""
 
     results: list[Result] = field(default_factory=list)
     commits: list[tuple[int, Sequence[Put], Sequence[str]]] = field(default_factory=list)
@@ -72,10 +75,10 @@ class Applied:
     appended: dict[tuple[str, int], int] = field(default_factory=dict)
     """The next offset by topic and partition; -1 if the topic was deleted."""
     next_expiry: float | None = None
-    """When the first lease ends, in seconds since boot."""
+    """When the next lease expires, in seconds since boot."""
 
     def changes(self, prefixes: tuple[str, ...]) -> Iterator[tuple[int, tuple[Change, ...]]]:
-        """Yield the revision of each commit that changes keys with these prefixes, and those changes."""
+        """Yield `(revision, changes)` for each commit that changed keys under one of `prefixes`."""
         for revision, puts, deleted in self.commits:
             changes = [Change(put.key, put.value, revision) for put in puts if put.key.startswith(prefixes)]
             if deleted:
@@ -91,7 +94,7 @@ class _LeaseRow:
 
 
 class Applier:
-    """Holds the writing connection, and keeps in memory what operations would otherwise have to read."""
+    """Applies operations on the write connection, and caches what they would otherwise have to query."""
 
     def __init__(self, connection: sqlite3.Connection, clock: Clock, boot: str) -> None:
         self._sql = connection
@@ -101,21 +104,22 @@ class Applier:
         self._applied = Applied()
         [self._synchronous] = connection.execute("PRAGMA synchronous").fetchone()
         self._relaxed = False
-        """Whether the connection commits without a sync at the moment."""
+        """Whether the connection currently commits without syncing to disk."""
         self._stale = True
-        """Whether memory may differ from the file."""
+        """Whether the cached state may differ from the database."""
         self._data_version = 0
-        """Changes when another program writes to the file."""
+        """SQLite's `data_version`, which changes when another program writes to the database."""
         self._puts: list[str | bytes | int] = []
-        """Puts for `_flush`: key, value, version and lease of each, one after the other."""
+        """Pending puts for `_flush`, as a flat list with the key, value, version and lease of each."""
         self._deletes: dict[str, None] = {}
         """Keys that `_flush` deletes, after the puts."""
-        # The versions of recently used keys, 0 for an absent one, so that a compare-and-set of them needs no
-        # query. No other process writes to the file while this one holds the writer lock. When the younger
-        # generation is full it becomes the older one, and the keys that were not used since are dropped.
+        # A cache of the versions of recently used keys (0 if absent), so that a compare-and-set needs no
+        # query. This is safe because no other process writes while this one holds the writer lock. When the
+        # younger generation is full, it replaces the older one, which evicts the keys that were not used
+        # recently.
         self._versions: dict[str, int] = {}
         self._older_versions: dict[str, int] = {}
-        self._do: dict[type, Callable[[Any], Result]] = {
+        self._handlers: dict[type, Callable[[Any], Result]] = {
             DoCommit: self._commit,
             GrantLease: self._grant,
             Renew: self._renew,
@@ -147,7 +151,7 @@ class Applier:
             name: (id_, count)
             for id_, name, count in self._execute("SELECT id, name, partitions FROM topics")
         }
-        self._ends: dict[tuple[int, int], int] = {
+        self._next_offsets: dict[tuple[int, int], int] = {
             (topic, partition): following
             for topic, partition, following in self._execute("SELECT topic, partition, next FROM bounds")
         }
@@ -156,9 +160,9 @@ class Applier:
         self._stale = False
 
     def _after_boot(self) -> None:
-        # Time since boot starts from 0, so the time left of each lease is unknown: each gets its full time.
+        # A reboot resets the clock, so the time left on each lease is unknown. Give each its full TTL.
         now = self._clock.boottime()
-        self._execute("SAVEPOINT boot")  # Perhaps within a transaction.
+        self._execute("SAVEPOINT boot")  # Unlike BEGIN, this also works inside a transaction.
         self._execute("UPDATE leases SET ends = ? + ttl_s", (now,))
         self._execute("DELETE FROM sessions")  # No follower survived the reboot.
         self._execute("UPDATE meta SET value = ? WHERE name = 'boot'", (self._boot,))
@@ -167,11 +171,11 @@ class Applier:
             lease.ends = now + lease.ttl_s
 
     def sessions(self) -> list[tuple[str, bytes]]:
-        """Return the stored sessions and their results; see `sessions`."""
+        """Return the id and encoded results of each stored session. See the `sessions` module."""
         return list(self._execute("SELECT id, outcomes FROM sessions"))
 
     def next_expiry(self) -> float | None:
-        """Return when the first lease ends, in seconds since boot."""
+        """Return when the next lease expires, in seconds since boot."""
         return min((lease.ends for lease in self._leases.values()), default=None)
 
     def apply(
@@ -181,21 +185,21 @@ class Applier:
     ) -> Applied:
         """Apply `operations` in order, in one transaction.
 
-        `sessions_of` gets the results and returns the sessions to store in the same transaction. Raises
-        `sqlite3.Error` when nothing of the batch was applied.
+        `sessions_of` is called with the results, and returns the sessions to store in the same transaction.
+        Raises `sqlite3.Error` if the transaction fails, in which case none of the batch was applied.
         """
         applied = self._applied = Applied()
         if len(self._versions) > _MAX_VERSIONS:
             self._older_versions, self._versions = self._versions, {}
         relaxed = all(type(each) is DoCommit and each.commit.relaxed for each in operations)
         if relaxed != self._relaxed:
-            # Without a sync of its own, this transaction is on the disk as soon as a later one is.
+            # A relaxed transaction skips the sync. It becomes durable when a later transaction syncs.
             self._execute(f"PRAGMA synchronous = {'normal' if relaxed else self._synchronous}")
             self._relaxed = relaxed
         try:
             self._execute("BEGIN IMMEDIATE")
             self._refresh()
-            do, results = self._do, applied.results
+            do, results = self._handlers, applied.results
             for operation in operations:
                 try:
                     results.append(do[type(operation)](operation))
@@ -212,14 +216,14 @@ class Applier:
             raise
         self._stored_revision = self._newest_revision = self._revision
         if self._next_expiry is None or not _LEASE_OPERATIONS.isdisjoint(map(type, operations)):
-            self._next_expiry = self.next_expiry()  # There may be thousands of leases.
+            self._next_expiry = self.next_expiry()  # Not on every batch: it scans all leases.
         applied.next_expiry = self._next_expiry
         return applied
 
     def _refresh(self) -> None:
-        """Read again what is kept in memory if another program has written to the file.
+        """Reload the cached state if another program has written to the database.
 
-        Within the transaction, so that nobody can write in between.
+        This runs inside the transaction, so that no other write can come between the reload and the batch.
         """
         [data_version] = self._execute("PRAGMA data_version").fetchone()
         if self._stale or data_version != self._data_version:
@@ -227,7 +231,7 @@ class Applier:
             self._data_version = data_version
         if self._revision < self._newest_revision:
             raise Unavailable(
-                "somebody has put the database back to an older state while nodes run",
+                "the database was restored to an older state while nodes were running",
                 hint="stop all processes that use it, and start them again",
                 outcome=Outcome.NOT_APPLIED,
             )
@@ -245,11 +249,11 @@ class Applier:
         )
 
     def forget_sessions(self, unseen_s: float) -> None:
-        """Delete the sessions that have been silent for longer than `unseen_s`."""
+        """Delete the sessions that have been inactive for longer than `unseen_s`."""
         self._execute("DELETE FROM sessions WHERE seen < ?", (self._clock.monotonic() - unseen_s,))
 
     def _flush(self) -> None:
-        """Write the puts and deletes, several in one statement, which takes a third of the time."""
+        """Write the pending puts and deletes. Multi-row statements take a third of the time."""
         columns = self._puts
         if columns:
             step = _COLUMNS * _ROWS
@@ -283,7 +287,7 @@ class Applier:
             self._check_range(read)
         for put in puts:
             if put.lease:
-                self._live(put.lease)
+                self._require_live_lease(put.lease)
         revision = self._revision + 1
         for put in puts:
             key = put.key
@@ -311,7 +315,7 @@ class Applier:
         if version is None:
             version = self._older_versions.get(key)
             if version is None:
-                # Writes that are not flushed have their versions in memory, so the file has the rest.
+                # Every unflushed write is in the cache, so the database is up to date for other keys.
                 row = self._execute(_VERSION, (key,)).fetchone()
                 version = ABSENT if row is None else row[0]
             self._versions[key] = version
@@ -319,7 +323,7 @@ class Applier:
 
     def _check_range(self, read: KeyRange) -> None:
         self._flush()
-        # No text is greater than any blob.
+        # SQLite sorts every string before every blob, so an empty blob means no upper bound.
         end = read.last + "\0" if read.last else end_of(read.prefix) or b""
         [count] = self._execute(_COUNT, (read.prefix, end)).fetchone()
         if count != read.count:
@@ -333,7 +337,7 @@ class Applier:
 
     # Leases
 
-    def _live(self, id_: int) -> _LeaseRow:
+    def _require_live_lease(self, id_: int) -> _LeaseRow:
         lease = self._leases.get(id_)
         if lease is None or lease.ends <= self._clock.boottime():
             raise lease_lost(id_)
@@ -349,22 +353,22 @@ class Applier:
         return id_
 
     def _renew(self, operation: Renew) -> int:
-        lease = self._live(operation.lease)
+        lease = self._require_live_lease(operation.lease)
         lease.ends = self._clock.boottime() + lease.ttl_s
         self._execute("UPDATE leases SET ends = ? WHERE id = ?", (lease.ends, operation.lease))
         return 0
 
     def _revoke(self, operation: Revoke) -> int:
-        self._end([operation.lease])
+        self._end_leases([operation.lease])
         return 0
 
     def _expire(self, _operation: Expire) -> int:
         now = self._clock.boottime()
         ended = [id_ for id_, lease in self._leases.items() if lease.ends <= now]
-        self._end(ended)
+        self._end_leases(ended)
         return len(ended)
 
-    def _end(self, ids: Sequence[int]) -> None:
+    def _end_leases(self, ids: Sequence[int]) -> None:
         self._flush()
         for id_ in ids:
             if self._leases.pop(id_, None) is None:
@@ -397,7 +401,7 @@ class Applier:
         self._execute("INSERT INTO topics VALUES (?, ?, ?)", (id_, operation.topic, operation.partitions))
         bounds = [(id_, partition) for partition in range(operation.partitions)]
         self._sql.executemany("INSERT INTO bounds VALUES (?, ?, 0, 0)", bounds)
-        self._ends.update(dict.fromkeys(bounds, 0))
+        self._next_offsets.update(dict.fromkeys(bounds, 0))
         self._topics[operation.topic] = (id_, operation.partitions)
         return operation.partitions
 
@@ -409,13 +413,13 @@ class Applier:
                 self._execute(f"DELETE FROM {table} WHERE topic = ?", (id_,))  # noqa: S608 - the names are above
             self._execute("DELETE FROM topics WHERE id = ?", (id_,))
             for partition in range(partitions):
-                self._ends.pop((id_, partition), None)
+                self._next_offsets.pop((id_, partition), None)
                 self._applied.appended[operation.topic, partition] = -1
         return 0
 
     def _append(self, operation: Append) -> int:
         place = (self._topic(operation.topic, operation.partition), operation.partition)
-        offset: int = self._ends[place]
+        offset: int = self._next_offsets[place]
         now = self._clock.time()
         blobs = list(map(_encode, operation.records))
         for start in range(0, len(blobs), _RECORDS):
@@ -423,13 +427,13 @@ class Applier:
             self._execute(_append_statement(len(part)), (*place, offset + start, now, *part))
         following: int = offset + len(blobs)
         self._execute("UPDATE bounds SET next = ? WHERE topic = ? AND partition = ?", (following, *place))
-        self._ends[place] = following
+        self._next_offsets[place] = following
         self._applied.appended[operation.topic, operation.partition] = following
         return following - 1
 
     def _trim(self, operation: Trim) -> int:
         place = (self._topic(operation.topic, operation.partition), operation.partition)
-        before = min(operation.before, self._ends[place])
+        before = min(operation.before, self._next_offsets[place])
         self._execute(
             "DELETE FROM records WHERE topic = ? AND partition = ? AND offset < ?", (*place, before)
         )
@@ -441,7 +445,10 @@ class Applier:
 
 @functools.cache
 def _append_statement(count: int) -> str:
-    """Return the statement that takes a topic, a partition, the first offset, a time and `count` records."""
+    """Return a statement that appends `count` records.
+
+    Its parameters are the topic, the partition, the first offset, the time, and then the records.
+    """
     rows = ", ".join(f"({index}, ?)" for index in range(count))
     # OR FAIL needs no statement journal. Any error rolls back the whole transaction anyway.
     return f"INSERT OR FAIL INTO records SELECT ?, ?, ? + column1, ?, column2 FROM (VALUES {rows})"  # noqa: S608

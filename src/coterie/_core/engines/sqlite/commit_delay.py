@@ -1,10 +1,12 @@
-"""Decides whether the writer waits for other processes before it starts the next transaction. Pure.
+"""Decides whether the writer waits for other processes before it starts the next transaction.
 
-The process that writes gets its results at once and submits its next operations in time for the very next
-transaction. Another process gets its results over a socket and would be in time only for the one after, so
-it would have half the throughput. Therefore the writer waits for a moment for the processes that it has just
-answered, as PostgreSQL's `commit_delay` does. If a process submits nothing in that moment, the writer waits
+The leader's process gets its results immediately, so it submits more operations in time for the very next
+transaction. A follower gets its results over a socket and would only be in time for the transaction after
+that, which would halve its throughput. So the writer briefly waits for the processes that it has just
+answered, like PostgreSQL's `commit_delay`. If a process submits nothing during that delay, the writer waits
 for it less often.
+
+This module is pure logic. `Writer` runs the timer.
 """
 
 from __future__ import annotations
@@ -14,20 +16,20 @@ from collections.abc import Iterable
 __all__ = ["CommitDelay"]
 
 _MAX_SKIPS = 64
-"""The most results that a slow process gets before the writer tries waiting for it again."""
+"""The most times in a row that the writer answers a slow process without waiting for it."""
 
 
 class CommitDelay:
-    """Learns which processes, by their sessions, submit operations as soon as they have their results."""
+    """Tracks which processes submit new operations as soon as they get results. Keyed by session."""
 
     def __init__(self) -> None:
         self.expected: set[str] = set()
-        """The processes to wait for."""
+        """The sessions that the writer should wait for."""
         self._skips: dict[str, int] = {}
         self._backoff: dict[str, int] = {}
 
     def answered(self, sessions: Iterable[str]) -> None:
-        """Note that these processes were just sent results."""
+        """Record that results were just sent to `sessions`."""
         for session in sessions:
             skips = self._skips.get(session, 0)
             if skips:
@@ -36,20 +38,20 @@ class CommitDelay:
                 self.expected.add(session)
 
     def submitted(self, session: str) -> None:
-        """Note that this process has submitted an operation."""
+        """Record that `session` has submitted an operation."""
         if session in self.expected:
             self.expected.remove(session)
             self._backoff[session] = self._backoff.get(session, 1) // 2
 
     def time_out(self) -> None:
-        """Note that the moment is over, and the processes that are still expected submitted nothing."""
+        """Record that the delay has elapsed, and back off from the sessions that submitted nothing."""
         for session in self.expected:
             backoff = self._skips[session] = max(1, self._backoff.get(session, 0))
             self._backoff[session] = min(_MAX_SKIPS, 2 * backoff)
         self.expected.clear()
 
     def forget(self, session: str) -> None:
-        """Note that this process has disconnected."""
+        """Discard the state of a session that has disconnected."""
         self.expected.discard(session)
         self._skips.pop(session, None)
         self._backoff.pop(session, None)

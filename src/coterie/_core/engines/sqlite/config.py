@@ -1,4 +1,4 @@
-"""The engine's URL and its bounds."""
+"""The SQLite engine's URL format and limits."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ __all__ = ["SqliteConfig"]
 
 
 class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the file is, and the bounds that the engine keeps. Validated on construction."""
+    """The path of the database file and the engine's limits. Validated on construction."""
 
     path: Path
     synchronous: Literal["full", "normal"] = "full"
-    """`full` syncs each commit to the disk; `normal` loses the last ones when the power fails."""
+    """`full` syncs each commit to disk. `normal` can lose the latest commits in a power failure."""
     operation_timeout_s: float = 5.0
-    """How long a process waits for another one to write before the outcome is unknown.
+    """How long a follower waits for the leader to answer before the outcome counts as unknown.
 
-    The process that writes waits for its own disk for as long as it takes.
+    The leader itself waits for the disk without a timeout.
     """
     max_queue: int = 65_536
-    """How many operations may wait for the writer; more are refused."""
+    """The maximum number of operations waiting for the writer. Further operations are rejected."""
     max_batch: int = 1024
-    """How many operations one transaction of the file holds at most."""
+    """The maximum number of operations in one SQLite transaction."""
     max_unanswered: int = 512
-    """How many operations a process sends to the writer before it has their results."""
+    """The maximum number of operations that a follower has in flight to the leader."""
     session_s: float = 600.0
-    """How long the results for a process that disconnected are kept, in case it comes back."""
+    """How long the results for a disconnected follower are retained, in case it reconnects."""
 
     def __post_init__(self) -> None:
         check_fields(self)
 
     @classmethod
     def from_url(cls, url: str) -> SqliteConfig:
-        """Return the configuration that `url` stands for: `sqlite:///relative.db`, `sqlite:////absolute.db`."""
+        """Parse a URL of the form `sqlite:///relative.db` or `sqlite:////absolute.db`."""
         parts = split_url(url)
         path = unquote(parts.path)
         if (

@@ -1,7 +1,7 @@
-"""The connection between the leader and a follower, over a Unix socket beside the file.
+"""The protocol between the leader and a follower, over a Unix socket next to the database file.
 
-A frame is a 32-bit length and a msgpack array. Both ends run the same version of Coterie on the same machine
-as the same user: no other user can open the socket.
+A frame is a 32-bit length followed by a msgpack array. Both ends run the same version of Coterie, on the same
+machine and as the same user. No other user can open the socket.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ _MAX_FRAME_BYTES = 256 * 1024 * 1024  # A commit of 128 values of 1 MiB fits.
 
 
 class JoinSession(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The first message of a follower: its session."""
+    """A follower's first message, which names its session."""
 
     session: str
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Do `operation`. The follower has received all results up to the number `acknowledged`."""
+    """Asks the leader to apply `operation`. The follower has received all results up to `acknowledged`."""
 
     number: int
     acknowledged: int
@@ -46,33 +46,40 @@ class Submit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Send what is committed under these prefixes; `Subscribed` answers it."""
+    """Asks the leader to send the commits under `prefixes`. The leader replies with `Subscribed`."""
 
     number: int
     prefixes: tuple[str, ...]
 
 
 class Results(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Results of operations, by number."""
+    """The results of operations, each paired with the operation's number."""
 
     results: list[tuple[int, Result]]
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Commits, as revision and new values by key, and partitions with their next offsets."""
+    """Reports new commits and appended records to a follower.
+
+    Each commit is a revision and its new values by key. Each item of `appended` is a topic, a partition and
+    its next offset.
+    """
 
     commits: list[tuple[int, list[tuple[str, bytes | None]]]]
     appended: list[tuple[str, int, int]]
 
 
 class Subscribed(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The answer to `Subscribe`; with number 0 that to `JoinSession`: notifications of new records begin now."""
+    """The reply to `Subscribe`.
+
+    With number 0 it is the reply to `JoinSession`, and means that notifications of new records start now.
+    """
 
     number: int
 
 
 class Resync(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The leader has left out notifications, because the follower did not read them in time."""
+    """The leader dropped notifications because the follower did not read them in time."""
 
 
 Message = JoinSession | Submit | Subscribe | Results | Notification | Subscribed | Resync
@@ -83,7 +90,7 @@ _pack = PREFIX.pack
 
 
 class MessageSocket(asyncio.Protocol):
-    """One end of a connection. Messages of one iteration of the loop are sent together."""
+    """One end of a connection. Messages sent in one event loop iteration are written together."""
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
@@ -125,7 +132,10 @@ class MessageSocket(asyncio.Protocol):
         self.congested = False
 
     def send(self, message: Any) -> None:
-        """Send `message`; it is lost if the connection is. Raises `TooLarge`, or what msgspec raises."""
+        """Send `message`, without any guarantee of delivery if the connection is lost.
+
+        Raises `TooLarge`, or msgspec's error if the message cannot be encoded.
+        """
         if self._transport is None:
             return
         frame = _encode(message)
@@ -141,13 +151,13 @@ class MessageSocket(asyncio.Protocol):
             self._transport.write(data)
 
     def close(self) -> None:
-        """Close after everything is sent."""
+        """Close the connection after all buffered messages have been sent."""
         if self._transport is not None:
             self._flush()
             self._transport.close()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
         if self._transport is not None:
             self._transport.abort()
 

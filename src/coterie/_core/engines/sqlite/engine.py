@@ -22,7 +22,10 @@ __all__ = ["SqliteEngine", "open_engine"]
 
 
 class SqliteEngine:
-    """`Engine` on a SQLite file. It reads on the thread of the event loop, and `WriterCandidate` writes."""
+    """An `Engine` on a SQLite file.
+
+    Reads run directly on the event loop's thread. Writes go through `WriterCandidate`.
+    """
 
     name = "sqlite"
 
@@ -30,7 +33,7 @@ class SqliteEngine:
         self.member: WriterCandidate = member
         self._reader = reader
         store, log = guarantees(member.config.synchronous)
-        reader.execute("SELECT 1 FROM meta").fetchone()  # SQLite opens its log with the first read.
+        reader.execute("SELECT 1 FROM meta").fetchone()  # SQLite opens the WAL file on the first read.
         file = OpenFile(member.config.path)
         self.store: SqliteStore = SqliteStore(member, reader, file, store)
         self.log: SqliteLog = SqliteLog(member, reader, file, log)
@@ -38,7 +41,7 @@ class SqliteEngine:
 
     @classmethod
     async def open(cls, config: SqliteConfig, clock: Clock, entropy: Entropy) -> SqliteEngine:
-        """Join the processes that share the file. Raises as `open_engine` does."""
+        """Join the processes that share the file. Raises the same errors as `open_engine`."""
         member = WriterCandidate(config, clock, entropy)
         await member.join()
         try:
@@ -48,7 +51,7 @@ class SqliteEngine:
             raise
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Yield the length and limit of the write queue."""
         waiting = int(self.member.statistics()["operations_waiting"])
         yield Usage("engine", "sqlite writes", waiting, self.member.config.max_queue)
 
@@ -65,7 +68,7 @@ class SqliteEngine:
         await self.log.close()
         if self._leaving is None:
             self._leaving = asyncio.create_task(self._leave(), name="coterie-sqlite-close")
-        await asyncio.shield(self._leaving)  # Half a close would keep the writer lock from the others.
+        await asyncio.shield(self._leaving)  # An interrupted close would leave the writer lock held.
 
     async def _leave(self) -> None:
         await self.member.leave()
@@ -80,10 +83,10 @@ def _size(path: Path) -> int:
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> SqliteEngine:
-    """Open the file at `url`, and create it if there is none.
+    """Open the database file at `url`, creating it if necessary.
 
-    Raises `InvalidConfiguration` when the URL, the folder or the file cannot be used, `CorruptData`
-    when the file is damaged or newer, `Unavailable` when the process that writes it does not answer.
+    Raises `InvalidConfiguration` if the URL, the directory or the file cannot be used, `CorruptData` if the
+    file is damaged or has a newer format, and `Unavailable` if the leader process does not respond.
     """
     config = SqliteConfig.from_url(url)
     try:

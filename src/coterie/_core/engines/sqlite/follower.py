@@ -25,7 +25,7 @@ __all__ = ["Follower"]
 
 
 class Follower(MessageSocket):
-    """Submits operations and hands their results to `on_result`, by number."""
+    """Submits operations to the leader, and calls `on_result` with the number and result of each."""
 
     def __init__(self, session: str, notifier: Notifier, on_result: Callable[[int, Result], None]) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Follower(MessageSocket):
         self.send(JoinSession(self._session))
 
     def submit(self, operation: Operation, number: int, acknowledged: int) -> None:
-        """Send an operation. If that is impossible the result is an error."""
+        """Send an operation. If it is too large or cannot be encoded, its result is an error."""
         try:
             self.send(Submit(number, acknowledged, operation))
         except TooLarge as error:
@@ -50,7 +50,7 @@ class Follower(MessageSocket):
             self.loop.call_soon(self._on_result, number, refused)
 
     async def subscribe(self, prefixes: tuple[str, ...]) -> None:
-        """Return when the leader sends all later commits under `prefixes`."""
+        """Wait until the leader confirms that it will send all later commits under `prefixes`."""
         if not self.open:
             raise Unavailable("the connection to the writer is lost", outcome=Outcome.NOT_APPLIED)
         self._last_subscription += 1
@@ -74,7 +74,8 @@ class Follower(MessageSocket):
                 )
                 self._notifier.readers.wake((topic, partition) for topic, partition, _ in message.appended)
             case Subscribed(number=0):
-                self._notifier.readers.wake_all()  # Records may have come before the notifications began.
+                # Records may have been appended before notifications began.
+                self._notifier.readers.wake_all()
             case Subscribed():
                 future = self._subscriptions.get(message.number)
                 if future is not None and not future.done():

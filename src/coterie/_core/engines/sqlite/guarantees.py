@@ -1,4 +1,4 @@
-"""What the SQLite engine guarantees, by how it syncs the file."""
+"""What the SQLite engine guarantees for each value of its `synchronous` option."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The process that holds the writer lock: it writes for itself and for its followers."""
+"""The leader: the process that holds the writer lock and writes for itself and its followers."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ __all__ = ["WriteLeader"]
 _CLOSING_S = 1.0
 """How long followers may take to read the last results when the leader closes."""
 _ACCEPT_ROUNDS = 10
-"""How many iterations of the loop it may take until an accepted socket is a connection."""
+"""The most event loop iterations that asyncio may need to turn an accepted socket into a connection."""
 _RETRY_EXPIRY_S = 0.5
-"""How long after a failure, such as a full disk, the leader tries again to end leases."""
+"""How long the leader waits before it retries expiring leases after a failure, such as a full disk."""
 
 
 class _FollowerSession:
-    """A follower, over all its connections."""
+    """The leader's state for one follower, which survives reconnections."""
 
     __slots__ = ("last_seen", "peer", "pending", "results")
 
     def __init__(self) -> None:
         self.peer: _Peer | None = None
-        """The newest connection, while it is open."""
+        """The follower's latest connection, or None while it is disconnected."""
         self.pending: set[int] = set()
         self.results: dict[int, Result] = {}
         """Results that the follower has not acknowledged, by number."""
@@ -68,7 +68,7 @@ class _Peer(MessageSocket):
 
     def received(self, message: Message) -> None:
         if self._leader.closing:
-            return  # The follower sends it to the next leader.
+            return  # The follower will resend the message to the next leader.
         match message:
             case Submit():
                 self._submit(message)
@@ -85,7 +85,8 @@ class _Peer(MessageSocket):
         self._leader.forget_sessions()
         session = self._session = self._leader.sessions.setdefault(id_, _FollowerSession())
         if session.peer is not None and session.peer is not self:
-            # The follower sends again whatever is still in the old connection. Doing both would repeat it.
+            # The follower resends whatever is still buffered in the old connection. Reading from both
+            # connections would apply those operations twice.
             session.peer.abort()
         session.peer = self
         self._leader.peers.add(self)
@@ -100,13 +101,13 @@ class _Peer(MessageSocket):
             del results[number]
         known = results.get(message.number)
         if known is not None:
-            self.answer(message.number, known)  # The follower sent it again because the result was lost.
+            self.answer(message.number, known)  # A resend: the follower never got the result.
         elif message.number not in session.pending:
             session.pending.add(message.number)
             self._leader.submit_remote(message, self._id, session)
 
     def answer(self, number: int, result: Result) -> None:
-        """Send a result, together with the others of this iteration of the loop."""
+        """Send a result, batched with the other results of this event loop iteration."""
         if not self._results:
             self.loop.call_soon(self._send_results)
         self._results.append((number, result))
@@ -148,9 +149,9 @@ class _Peer(MessageSocket):
 
 
 class WriteLeader:
-    """Runs the writer, and the socket that followers connect to. It belongs to the writer's thread.
+    """Runs the `Writer` and the socket server for followers. Use it only on the writer thread.
 
-    `publish` gets what each transaction did, nothing if it failed.
+    `publish` is called with the effects of each transaction, or with an empty `Applied` if it failed.
     """
 
     def __init__(
@@ -167,24 +168,24 @@ class WriteLeader:
             session.results = decode_results(blob)
             session.last_seen = self._loop.time()
         self.connections: set[_Peer] = set()
-        """All connections, also those whose follower has not joined yet."""
+        """All connections, including those whose follower has not joined a session yet."""
         self.peers: set[_Peer] = set()
         self.closing: bool = False
         self._server: asyncio.Server | None = None
         self._descriptor = -1
         self._expiry: asyncio.TimerHandle | None = None
         self._expires: float | None = None
-        """What `_expiry` was last set to."""
+        """The lease expiry time that the `_expiry` timer was last set for."""
         self._set_expiry(self.writer.applier.next_expiry())
 
     def forget_sessions(self) -> None:
-        """Forget the followers that left long ago."""
+        """Discard the sessions of followers that have been disconnected for longer than `session_s`."""
         before = self._loop.time() - self._config.session_s
         for id_ in [i for i, s in self.sessions.items() if s.peer is None and s.last_seen < before]:
             del self.sessions[id_]
 
     async def serve(self, listening: socket.socket) -> None:
-        """Accept followers at a socket that is bound."""
+        """Start accepting followers on `listening`, a socket that is already bound."""
         self._server = await self._loop.create_unix_server(lambda: _Peer(self), sock=listening)
         self._descriptor = listening.fileno()
         keep_from_children(self._descriptor)
@@ -195,7 +196,7 @@ class WriteLeader:
         return {} if found is None else dict(found.results)
 
     def submit_remote(self, message: Submit, id_: str, session: _FollowerSession) -> None:
-        """Do an operation of a follower."""
+        """Queue a follower's operation for the writer, or reject it if the queue is full."""
 
         def finish(number: int, result: Result) -> None:
             session.pending.discard(number)
@@ -217,7 +218,10 @@ class WriteLeader:
         self._publish(applied or Applied())
 
     def written_elsewhere(self, applied: Applied | None) -> None:
-        """Note what another thread has written. It calls this while it holds the writer's lock."""
+        """Account for a transaction that ran on another thread.
+
+        That thread calls this method while it holds the writer's lock.
+        """
         expires = self._expires if applied is None else applied.next_expiry
         if self.connections or self.writer.space.idle or expires != self._expires:
             self._loop.call_soon_threadsafe(self._catch_up)
@@ -229,7 +233,7 @@ class WriteLeader:
             ends = self.writer.applier.next_expiry()
         self._set_expiry(ends)
         self.writer.space.look_later(self._loop)
-        for peer in self.peers:  # They have joined during that transaction, and were not notified.
+        for peer in self.peers:  # These followers joined during that transaction and missed its changes.
             peer.send(Resync())
 
     def _set_expiry(self, ends: float | None) -> None:
@@ -256,7 +260,8 @@ class WriteLeader:
         self.closing = True
         self._set_expiry(None)
         if self._server is not None:
-            # If a server is closed while it makes an accepted socket a connection, that socket stays open.
+            # Closing a server while asyncio is turning an accepted socket into a connection leaks that
+            # socket. So stop accepting first, and let those connections finish.
             self._loop.remove_reader(self._descriptor)
             for _ in range(_ACCEPT_ROUNDS):
                 await asyncio.sleep(0)
@@ -266,7 +271,7 @@ class WriteLeader:
         await asyncio.sleep(0)  # Lets the peers send the results of the last transaction.
         for peer in tuple(self.connections):
             peer.close()
-        if self.connections:  # A follower that reads nothing does not get the rest.
+        if self.connections:  # The timeout cuts off followers that are not reading.
             await asyncio.wait([peer.lost for peer in self.connections], timeout=_CLOSING_S)
         for peer in tuple(self.connections):
             peer.abort()

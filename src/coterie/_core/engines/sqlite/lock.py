@@ -1,4 +1,4 @@
-"""The lock whose holder writes the file. The kernel releases it when the process dies."""
+"""The file lock that elects the writing process. The kernel releases it when that process dies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["WriterLock"]
 
 
 class WriterLock:
-    """The writer lock of one file, and the socket at which other processes reach its holder."""
+    """The writer lock of one database, and the socket on which other processes reach the lock holder."""
 
     def __init__(self, path: Path) -> None:
         self._database = path
@@ -47,42 +47,42 @@ class WriterLock:
                 f"{self._lock} cannot be locked: {error.strerror}", hint="the file must be on a local disk"
             ) from error
         self._held = descriptor
-        keep_from_children(descriptor)  # A child would hold the lock after its parent has died.
+        keep_from_children(descriptor)  # A forked child would keep the lock after its parent died.
         return True
 
     def holder(self) -> str:
-        """Return what messages call the process that holds the lock."""
+        """Return a name for the process that holds the lock, for use in error messages."""
         try:
             return f"process {int(self._lock.read_bytes())}"
         except (OSError, ValueError):
             return "it"
 
     def release(self) -> None:
-        """Let another process take the lock. Idempotent."""
+        """Release the lock so that another process can take it. Idempotent."""
         if self._held is not None:
             return_to_children(self._held)
             os.close(self._held)
             self._held = None
 
     def note_database(self) -> bool:
-        """Write the number of this process into the lock file; return whether there was one before.
+        """Write this process's PID to the lock file, and return whether the file already contained a PID.
 
-        If so, there was a database beside it.
+        An earlier PID shows that a database existed at this path before.
         """
         assert self._held is not None  # noqa: S101 - only the writer calls this
         noted = os.fstat(self._held).st_size > 0
-        note = b"%-10d\n" % os.getpid()  # Always of one length, so that it also fits on a full disk.
+        note = b"%-10d\n" % os.getpid()  # Fixed width, so that overwriting it works on a full disk.
         os.pwrite(self._held, note, 0)
         os.truncate(self._held, len(note))
         return noted
 
     def listening_socket(self) -> socket.socket:
-        """Return the socket for other processes of this user, bound and not yet listening."""
-        self._socket.unlink(missing_ok=True)  # The last writer has left it; it held the lock before.
+        """Create the followers' socket, bound but not yet listening. Only this user can connect."""
+        self._socket.unlink(missing_ok=True)  # Left behind by the previous lock holder.
         bound = socket.socket(socket.AF_UNIX)
         try:
             bound.bind(self.socket_path())
-            self._socket.chmod(0o600)  # Before it listens, so that no other user can connect.
+            self._socket.chmod(0o600)  # Before listening, so that no other user can ever connect.
             self._give_to_owner()
             self._bound = self.socket_identity()
         except BaseException:
@@ -91,7 +91,10 @@ class WriterLock:
         return bound
 
     def _give_to_owner(self) -> None:
-        """Let the owner of the database use the files that root has made, as SQLite does with its own."""
+        """When running as root, give the lock and socket files to the owner of the database.
+
+        Otherwise the owner could not use them. SQLite does the same with its own auxiliary files.
+        """
         with suppress(OSError):
             owner = self._database.stat()
             if os.geteuid() == 0 != owner.st_uid:
@@ -99,9 +102,9 @@ class WriterLock:
                     os.lchown(path, owner.st_uid, owner.st_gid)
 
     def is_intact(self) -> bool:
-        """Return whether other processes find the lock of this holder, and its socket.
+        """Return whether the lock file and the socket on disk are still the ones that this process holds.
 
-        Otherwise somebody has removed one of the files, and another process may take the lock as well.
+        If not, one of the files was removed, and another process may be able to take the lock as well.
         """
         try:
             same = self._held is not None and os.path.samestat(os.fstat(self._held), self._lock.stat())
@@ -110,7 +113,10 @@ class WriterLock:
         return same and self.socket_identity() == self._bound
 
     def socket_identity(self) -> tuple[int, int] | None:
-        """Return what distinguishes the socket of this holder from those of others; None without a socket."""
+        """Return the socket file's inode and modification time, or None if there is no socket.
+
+        The pair distinguishes the sockets of successive lock holders.
+        """
         try:
             found = self._socket.stat()
         except OSError:
@@ -118,10 +124,10 @@ class WriterLock:
         return found.st_ino, found.st_mtime_ns
 
     def socket_path(self) -> str:
-        """Return a path of the socket that is short enough to bind and connect to.
+        """Return a path to the socket that is short enough to bind and connect to.
 
-        The address of a Unix socket has room for 107 bytes. If the path is longer, this process reaches
-        the socket by the descriptor of its folder.
+        A Unix socket address is limited to 107 bytes. For a longer path, this process reaches the socket
+        through a file descriptor of its directory.
         """
         path = str(self._socket.resolve())
         if len(path.encode()) < 100:
@@ -131,7 +137,7 @@ class WriterLock:
         return f"/proc/self/fd/{self._folder}/{self._socket.name}"
 
     def close(self) -> None:
-        """Release the lock and whatever else is open. Idempotent."""
+        """Release the lock and close all file descriptors. Idempotent."""
         self.release()
         if self._folder is not None:
             os.close(self._folder)

@@ -1,4 +1,4 @@
-"""`Log` on SQLite."""
+"""The `Log` port on SQLite."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _MAX_APPEND_BYTES = 128 * 1024 * 1024
 
 
 class SqliteLog(BaseLog):
-    """Topics as rows of the same file, written by the same writer as the store."""
+    """A `Log` that shares its database file and its writer with the store."""
 
     def __init__(
         self, member: WriterCandidate, reader: sqlite3.Connection, file: OpenFile, guarantees: LogGuarantees
@@ -77,7 +77,7 @@ class SqliteLog(BaseLog):
         rows = self._rows(_READ, (topic, partition, offset, limit))
         records = tuple([Stored(at, _decode(blob), time) for at, time, blob in rows])
         if len(records) == limit:
-            await asyncio.sleep(0)  # Others have their turn before the next read.
+            await asyncio.sleep(0)  # Let other tasks run before the next read.
         if records:
             return Segment(records, records[-1].offset + 1)
         _, bounds = self._bounds(topic, partition)
@@ -88,7 +88,8 @@ class SqliteLog(BaseLog):
         expected = None
         while True:
             self._check()
-            # Registered before the file is read, so that no record is missed that comes after that.
+            # Register before reading the bounds, so that a record appended right after the read is not
+            # missed.
             append = self._member.notifier.readers.add((topic, partition))
             try:
                 id_, bounds = self._bounds(topic, partition)

@@ -1,4 +1,4 @@
-"""One of the processes that share a file. One of them writes for all; the others send it their writes."""
+"""A process's role among those that share a database file: the one leader, or a follower."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _TICK_S = 0.25
 """How often timeouts are checked."""
 _FIRST_WAIT_S = 0.002
 _POLL_S = 0.5
-"""How often the writer makes sure that other processes can find it."""
+"""How often the leader checks that its lock file and socket still exist."""
 
 
 class _Pending:
@@ -49,14 +49,15 @@ class _Pending:
 
 
 class WriterCandidate:
-    """Leads while this process holds the writer lock, and follows the process that holds it otherwise.
+    """Acts as the leader while this process holds the writer lock, and as a follower otherwise.
 
-    Each operation has a number and is pending until a writer answers it. When the writer dies, its followers
-    send their pending operations to the next writer, which knows from the file what the dead one did.
+    A follower numbers each operation and keeps it pending until a leader answers. When the leader dies, its
+    followers resend their pending operations to the next leader, which reads from the database which of them
+    were already applied.
     """
 
     def __init__(self, config: SqliteConfig, clock: Clock, entropy: Entropy) -> None:
-        # The lock is named after the file, so all processes must agree on the name of the file.
+        # The lock is named after the database file, so all processes must resolve symlinks to the same path.
         self.config: SqliteConfig = msgspec.structs.replace(config, path=Path(os.path.realpath(config.path)))
         self.notifier: Notifier = Notifier()
         self._clock = clock
@@ -65,7 +66,7 @@ class WriterCandidate:
         self._session = entropy.identifier()
         self._lock = WriterLock(self.config.path)
         self._writer: WriterThread | None = None
-        """Runs while this process leads."""
+        """The writer thread while this process is the leader, and None otherwise."""
         self._follower: Follower | None = None
         self._followed: tuple[int, int] | None = None
         self._pending: dict[int, _Pending] = {}
@@ -81,7 +82,7 @@ class WriterCandidate:
         self._closed = False
 
     async def join(self) -> None:
-        """Return when this process leads or follows. Raises as `open_engine` does."""
+        """Wait until this process is the leader or a follower. Raises the same errors as `open_engine`."""
         make_folder(self.config.path.parent)
         self._background.run("the search for the writer of the SQLite file", self._run)
         try:
@@ -99,7 +100,7 @@ class WriterCandidate:
             raise
 
     def statistics(self) -> dict[str, int | float | str]:
-        """Return the role of this process, and counters of what it writes."""
+        """Return this process's role and its write counters."""
         leader = None if self._writer is None else self._writer.leader
         return {
             "role": "follower" if leader is None else "writer",
@@ -111,7 +112,7 @@ class WriterCandidate:
         }
 
     async def leave(self) -> None:
-        """Wait for the pending operations, then let another process write."""
+        """Wait for the pending operations, then disconnect and release the writer lock if it is held."""
         self._closed = True
         if self._pending:
             self._drained = self._loop.create_future()
@@ -136,11 +137,12 @@ class WriterCandidate:
     # Operations
 
     def submit(self, operation: Operation) -> asyncio.Future[int]:
-        """Have the writer do `operation`, and return the future of its result or error."""
+        """Submit `operation` to the leader, and return a future for its result or error."""
         if self._closed:
             raise engine_closed()
         if self._writer is not None:
-            # The writer lives and dies with this process, so no other writer is ever sent this operation.
+            # The writer thread dies with this process, so the operation never has to be resent to another
+            # leader.
             return self._writer.submit(operation)
         if len(self._pending) >= self.config.max_queue:
             raise overloaded(len(self._pending))
@@ -168,7 +170,7 @@ class WriterCandidate:
     def _finish(self, number: int, result: Result) -> None:
         pending = self._pending.get(number)
         if pending is None:
-            return  # It has timed out.
+            return  # The operation has already timed out.
         resolve(pending.future, result)
         self._remove(number)
         if self._unsent:
@@ -181,7 +183,7 @@ class WriterCandidate:
             self._drained.set_result(None)
 
     def _check_timeouts(self) -> None:
-        """Fail operations that have been pending for too long. The oldest come first."""
+        """Fail the operations that have been pending for too long. `_pending` is ordered oldest first."""
         self._timer = None
         now = self._loop.time()
         for number, pending in list(self._pending.items()):
@@ -208,9 +210,9 @@ class WriterCandidate:
         self._remove(number)
 
     def _check_writer(self, follower: Follower) -> None:
-        """Disconnect if the writer is dead. A child that it forked may keep the connection open.
+        """Disconnect if the leader is dead, since a child that it forked may keep the connection open.
 
-        The writer is dead if its lock is free, or if another process listens at the socket.
+        The leader is dead if its lock is free, or if another process has replaced the socket.
         """
         with suppress(CoterieError):
             if self._lock.acquire() or self._lock.socket_identity() != self._followed:
@@ -219,21 +221,23 @@ class WriterCandidate:
     # Leading and following
 
     async def _run(self) -> None:
-        """Follow one writer after the other, and write while this process holds the lock."""
+        """Become the leader whenever the lock is free, and follow the current leader otherwise."""
         wait_s = _FIRST_WAIT_S
         while True:
             try:
                 if self._lock.acquire():
-                    if self._writer is None:  # After a stray cancellation, it may lead already.
+                    if self._writer is None:  # A stray cancellation may have left it leading.
                         await self._lead()
-                    if not await self._lost_lock():
+                    if not await self._wait_for_lock_loss():
                         return
                     await self._step_down()
                     continue
                 began = self._loop.time()
                 if await self._follow() and self._loop.time() - began > _TICK_S:
                     wait_s = _FIRST_WAIT_S
-                    continue  # The writer has died. After a shorter time it may have refused this process.
+                    # The leader died, so retry without a delay. A shorter connection may mean that the leader
+                    # refused this process, which calls for backoff.
+                    continue
                 self._last_error = ""
             except Exception as error:  # noqa: BLE001 - without this task no operation would ever end
                 self._last_error = str(error)
@@ -261,36 +265,36 @@ class WriterCandidate:
         for number, pending in list(self._pending.items()):
             if number in results:
                 resolve(pending.future, results[number])
-            else:  # It has no timeout any more: what this process writes itself has a known outcome.
+            else:  # No timeout from here on: the leader always learns the outcome of its own writes.
                 writer.add(pending.operation, pending.future)
             self._remove(number)
-        self._start_anew()
+        self._on_new_leader()
 
-    async def _lost_lock(self) -> bool:
-        """Return True once somebody has removed the lock or its socket; False if the database is gone too."""
+    async def _wait_for_lock_loss(self) -> bool:
+        """Wait until the lock file or socket is removed, and return whether the database still exists."""
         file = OpenFile(self.config.path)
         while self._lock.is_intact():  # noqa: ASYNC110 - the kernel tells nobody
             await asyncio.sleep(_POLL_S)
         try:
             file.check()
         except Unavailable:
-            return False  # The writer refuses all operations until this process starts again.
-        _log.warning("somebody has removed the writer's lock or socket of %s", self.config.path)
+            return False  # The writer rejects all operations until this process restarts.
+        _log.warning("the writer's lock or socket of %s was removed", self.config.path)
         return True
 
     async def _step_down(self) -> None:
-        """Finish what was submitted, and let any process write. Later operations wait for that one."""
+        """Finish the submitted operations and release the lock. Later ones wait for the next leader."""
         assert self._writer is not None  # noqa: S101 - this process leads
         writer, self._writer = self._writer, None
         closing = asyncio.create_task(writer.close())
         try:
             await asyncio.shield(closing)
         finally:
-            await closing  # Also if this process leaves meanwhile.
+            await closing  # Finish closing even if this task is cancelled because the process is leaving.
             self._lock.release()
 
     async def _follow(self) -> bool:
-        """Follow the writer until it is lost; return whether there was one."""
+        """Follow the leader until the connection is lost. Return False if there was no leader."""
         self._followed = self._lock.socket_identity()
         try:
             _, follower = await self._loop.create_unix_connection(
@@ -302,7 +306,7 @@ class WriterCandidate:
         self._in_flight.clear()
         self._unsent = deque(self._pending)
         self._send()
-        self._start_anew()
+        self._on_new_leader()
         try:
             await asyncio.shield(follower.lost)
         finally:
@@ -313,8 +317,8 @@ class WriterCandidate:
         self.notifier.resync()
         return True
 
-    def _start_anew(self) -> None:
-        """Begin with another writer: what was committed meanwhile was not published here."""
+    def _on_new_leader(self) -> None:
+        """Resync the watches after a change of leader, since commits in between were not published."""
         self.notifier.resync()
         self._last_error = ""
         if not self._joined.done():
@@ -329,17 +333,17 @@ class WriterCandidate:
             self.notifier.readers.wake(applied.appended)
 
     async def subscribe(self) -> None:
-        """Return when the notifier will publish every later commit to keys that are watched."""
+        """Wait until the notifier is guaranteed to publish every later commit to watched keys."""
         while self._writer is None and not self._closed:
             if self._follower is not None:
                 with suppress(Unavailable):
                     await self._follower.subscribe(self.notifier.prefixes())
                     return
-            await asyncio.sleep(0.005)  # Until there is a writer again.
+            await asyncio.sleep(0.005)  # Wait for a new leader.
 
 
 def boot_id() -> str:
-    """Return what tells this boot of the machine from others, or "" where that is not known."""
+    """Return an id that is unique to this boot of the machine, or "" if the system provides none."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:

@@ -1,4 +1,4 @@
-"""Tells the watches and the waiting readers of this process what any process has committed."""
+"""Notifies this process's watches and waiting log readers of commits made by any process."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ __all__ = ["Notifier"]
 
 
 class Notifier:
-    """Belongs to the thread of the event loop."""
+    """Delivers changes to watches and log readers. Use it only on the event loop's thread."""
 
     def __init__(self) -> None:
         self.feed: Feed | None = None
-        """The watches of the store, once there is a store."""
+        """The store's feed of watches. None until the store is created."""
         self.readers: Waiters[tuple[str, int]] = Waiters()
         """Callers that wait for new records, by topic and partition."""
 
@@ -36,7 +36,7 @@ class Notifier:
                 self.feed.publish(revision, changes)
 
     def resync(self) -> None:
-        """Start over because commits may have been missed: each watch with a snapshot."""
+        """Restart every watch from a snapshot and wake all readers, because commits may have been missed."""
         if self.feed is not None:
             self.feed.lose_track()
         self.readers.wake_all()

@@ -1,4 +1,4 @@
-"""The operations that the writer does, and their results: the same in one process and between processes."""
+"""The writer's operations and their results. The leader and its followers use the same types."""
 
 from __future__ import annotations
 
@@ -33,31 +33,35 @@ __all__ = [
 
 
 class DoCommit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
-    """Results in the commit's revision."""
+    """Applies a commit. The result is its revision."""
 
     commit: Commit
 
 
 class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Results in the lease's id."""
+    """Grants a lease. The result is its id."""
 
     ttl_s: float
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """Resets a lease to its full TTL."""
+
     lease: int
 
 
 class Revoke(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """Ends a lease and deletes its entries."""
+
     lease: int
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """End the leases whose time is over. Results in their number. Only the leader submits it."""
+    """Removes the expired leases. The result is their count. Only the leader submits this."""
 
 
 class CreateTopic(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """Results in the number of partitions that the topic has."""
+    """Creates a topic unless it exists. The result is the topic's actual number of partitions."""
 
     topic: str
     partitions: int
@@ -68,7 +72,7 @@ class DeleteTopic(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6)
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Results in the offset of the last record."""
+    """Appends records to a partition. The result is the offset of the last record."""
 
     topic: str
     partition: int
@@ -76,6 +80,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
 
 
 class Trim(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
+    """Deletes a partition's records below the offset `before`."""
+
     topic: str
     partition: int
     before: int
@@ -85,7 +91,7 @@ Operation = DoCommit | GrantLease | Renew | Revoke | Expire | CreateTopic | Dele
 
 
 class FailedOperation(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An error as a result. `outcome` is a value of `Outcome`."""
+    """The serializable result of an operation that failed. `outcome` is a value of `Outcome`."""
 
     code: str
     message: str
@@ -97,12 +103,12 @@ Result = int | FailedOperation
 
 
 def failed(error: CoterieError) -> FailedOperation:
-    """Return `error` as a result."""
+    """Convert `error` to a serializable result."""
     return FailedOperation(error.code, error.message, error.hint, error.outcome.value)
 
 
 def resolve(future: asyncio.Future[int], result: Result) -> None:
-    """End `future` with `result`, or with the error that it stands for, unless its caller has left."""
+    """Complete `future` with `result`, or with the error that it encodes, unless it is already done."""
     if future.done():
         return
     if isinstance(result, int):
@@ -113,11 +119,14 @@ def resolve(future: asyncio.Future[int], result: Result) -> None:
 
 
 def overloaded(waiting: int) -> Overloaded:
-    """Return the error of an operation that exceeds the limit of the queue."""
+    """Return the error for an operation that is rejected because the queue is full."""
     return Overloaded(f"{waiting} operations wait to be written", hint="write less at once")
 
 
 Callback = Callable[[Any, Result], None]
 Request = tuple[Operation, Callback, Any, tuple[str, int] | None]
-"""An operation; what to call with its tag and its result; the tag; and, for an operation of a follower,
-the session and the number up to which the follower has acknowledged results."""
+"""An item in the writer's queue: `(operation, callback, tag, origin)`.
+
+The writer calls `callback(tag, result)`. `origin` is None for the leader's own operations. For a follower's
+operation, it holds the session and the number up to which the follower has acknowledged results.
+"""

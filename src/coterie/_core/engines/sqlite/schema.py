@@ -1,4 +1,4 @@
-"""The file: how it is opened, what is in it, and how it is told apart from others."""
+"""The database file: its schema, how it is opened, and how a foreign or replaced file is detected."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ CREATE TABLE sessions (id TEXT PRIMARY KEY, seen REAL NOT NULL, outcomes BLOB NO
 INSERT INTO meta VALUES ('revision', 0), ('next_lease', 1), ('next_topic', 1), ('boot', ''),
   ('id', lower(hex(randomblob(16))));
 """
-# `ends` of a lease is in seconds since the boot that meta.boot names, `seen` of a session by the monotonic
-# clock of that boot. A topic's id is never used again, so that readers of a deleted topic never see the
-# records of one that was recreated.
+# `leases.ends` is in seconds since the boot that `meta.boot` names, and `sessions.seen` is on the monotonic
+# clock of that boot. Topic ids are never reused, so that readers of a deleted topic never see the records of
+# a new topic with the same name.
 
 
 def connect(config: SqliteConfig, *, writer: bool) -> sqlite3.Connection:
     """Open a connection. Raises `CorruptData`, `InvalidConfiguration` or `Unavailable`."""
     try:
-        # A plain path, not a URI: no character of it means anything to SQLite.
+        # Pass a plain path instead of a URI, so that SQLite treats no character as special.
         connection = sqlite3.connect(
             str(config.path),
             isolation_level=None,
             cached_statements=64,
             timeout=5,
-            check_same_thread=not writer,  # `Writer.lock` keeps two threads from using it at once.
+            check_same_thread=not writer,  # `Writer.lock` prevents concurrent use by two threads.
         )
     except sqlite3.Error as error:
         raise InvalidConfiguration(
-            f"{config.path} cannot be opened: {error}", hint=_why_not(config.path)
+            f"{config.path} cannot be opened: {error}", hint=_open_error_hint(config.path)
         ) from error
     try:
         if writer:
@@ -69,22 +69,22 @@ def connect(config: SqliteConfig, *, writer: bool) -> sqlite3.Connection:
 
 
 def prepare(config: SqliteConfig) -> bool:
-    """Create the database if there is none, and make sure that it is one of ours. Needs the writer role.
+    """Create the database if necessary, verify that it is Coterie's, and return whether it is new.
 
-    Returns whether it is new.
+    The caller must hold the writer lock.
     """
     path = config.path
     if path.is_dir():
         raise InvalidConfiguration(f"{path} is a folder, not a file", hint="name a file in it")
     if path.exists() and path.stat().st_size:
         _look(path)
-    _close_to_others(path)
+    _make_private(path)
     with closing(connect(config, writer=True)) as connection:
         try:
             if _is_ours(connection, path):
                 return False
-            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # Only an empty file takes this.
-            # Created empty, then everything in one transaction: a crash leaves all of it or nothing.
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # Only takes effect on an empty file.
+            # The schema is created in one transaction, so a crash leaves either all of it or an empty file.
             mode = connection.execute("PRAGMA journal_mode = WAL").fetchone()[0]
             if mode != "wal":
                 raise InvalidConfiguration(
@@ -101,38 +101,41 @@ def prepare(config: SqliteConfig) -> bool:
 
 
 def make_folder(path: Path) -> None:
-    """Create a folder and those above it that are missing, all for this user only."""
+    """Create a directory and any missing parents, all accessible only to this user."""
     missing = [folder for folder in path.parents if not folder.exists()]
     for folder in (*reversed(missing), path):
         folder.mkdir(mode=0o700, exist_ok=True)
 
 
-def _close_to_others(path: Path) -> None:
-    """Create the file if there is none, and let no other user read it. SQLite gives its log the same mode."""
+def _make_private(path: Path) -> None:
+    """Create the database file if necessary, and make it inaccessible to other users.
+
+    SQLite creates the WAL file with the same permissions.
+    """
     with suppress(FileExistsError):
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
-    for file in (path, _log_of(path), path.with_name(path.name + "-shm")):
-        with suppress(FileNotFoundError, PermissionError):  # It may belong to another user who shares it.
+    for file in (path, _wal_path(path), path.with_name(path.name + "-shm")):
+        with suppress(FileNotFoundError, PermissionError):  # Another user may own and share the file.
             if file.stat().st_mode & 0o077:
                 file.chmod(0o600)
 
 
-def _log_of(path: Path) -> Path:
+def _wal_path(path: Path) -> Path:
     return path.with_name(path.name + "-wal")
 
 
 class OpenFile:
-    """The database as a connection has it open, to notice that somebody has removed or replaced it.
+    """Detects that the database file was removed or replaced while a connection has it open.
 
-    SQLite continues with the files that it has opened, though no other process can find them any more, and
-    though somebody has copied another file over them.
+    SQLite keeps using the files that it opened, even if other processes can no longer find them or another
+    file was copied over them.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._time = asyncio.get_running_loop().time
-        self._next_look = 0.0
-        self._files = (str(path), str(_log_of(path)))
+        self._next_check = 0.0
+        self._files = (str(path), str(_wal_path(path)))
         self._known, self._changed_ns = self._look()
         self._content = _content_of(path)
 
@@ -147,14 +150,14 @@ class OpenFile:
             )
 
     def check_for_read(self) -> None:
-        """As `check`, but look at most ten times a second: a read costs little more than that."""
+        """Like `check`, but at most ten times a second, because a check costs almost as much as a read."""
         now = self._time()
-        if now >= self._next_look:
+        if now >= self._next_check:
             self.check()
-            self._next_look = now + 0.1
+            self._next_check = now + 0.1
 
     def _look(self) -> tuple[tuple[int, ...], int]:
-        """Return what identifies the files, and when the database itself was last written."""
+        """Return the devices and inodes of the database and its WAL, and the database's change time."""
         try:
             file, log = map(os.stat, self._files)
         except OSError:
@@ -162,9 +165,10 @@ class OpenFile:
         return (file.st_dev, file.st_ino, log.st_dev, log.st_ino), file.st_ctime_ns
 
     def _is_checkpoint(self, changed_ns: int) -> bool:
-        """Return whether the database was written by a checkpoint: then it is the same one, and no older.
+        """Return whether a checkpoint explains the change to the main database file.
 
-        Commits go to the log, so nothing else of SQLite writes it.
+        Commits go to the WAL, so SQLite writes the main file only in checkpoints. After a checkpoint the file
+        still holds the same database, at the same or a later revision.
         """
         content = _content_of(self._path)
         if content is None or (self._content is not None and not content.follows(self._content)):
@@ -174,11 +178,11 @@ class OpenFile:
 
 
 class _Content(NamedTuple):
-    """What is in the file of a database, without its log."""
+    """The identity and revision of the main database file, ignoring the WAL."""
 
     id: str
     schema: int
-    """SQLite's counter of changes to the schema. In a backup that SQLite made it is another one."""
+    """SQLite's schema change counter. A backup made by SQLite has a different value."""
     revision: int
 
     def follows(self, earlier: _Content) -> bool:
@@ -186,10 +190,13 @@ class _Content(NamedTuple):
 
 
 def _content_of(path: Path) -> _Content | None:
-    """Return what is in the file; None if that is no database, or its tables are still in the log."""
+    """Read the main file's `_Content`. Return None if it is not a database or has no tables yet.
+
+    The tables of a new database are only in the WAL until the first checkpoint.
+    """
     with suppress(sqlite3.Error, LookupError), closing(_connect_without_log(path)) as connection:
         # During a checkpoint, the header counts pages that the file does not have yet. Without this pragma,
-        # SQLite takes that for corruption. The connection stays read-only.
+        # SQLite reports that as corruption. The connection stays read-only.
         connection.execute("PRAGMA writable_schema = ON")
         [schema] = connection.execute("PRAGMA schema_version").fetchone()
         meta = dict(connection.execute("SELECT name, value FROM meta"))
@@ -198,16 +205,17 @@ def _content_of(path: Path) -> _Content | None:
 
 
 def _connect_without_log(path: Path) -> sqlite3.Connection:
-    """Open the file to read it as it is, without its log: SQLite neither locks nor recovers it.
+    """Open the main database file read-only, ignoring the WAL, without locking or recovery.
 
-    It is not read with `open`: to close any descriptor of a file drops all locks that this process has on
-    it, and those of a connection that reads it keep other processes from deleting the log that is written.
+    Do not read the file with `open` instead. Closing any descriptor of a file drops all of this process's
+    POSIX locks on it, and the locks of open connections are what stops other processes from deleting a WAL
+    that is in use.
     """
     return sqlite3.connect(f"file:{quote(str(path))}?mode=ro&immutable=1", uri=True)
 
 
 def _look(path: Path) -> None:
-    """Refuse a file that is not ours before SQLite opens it in earnest, which might change it."""
+    """Reject a file that is not Coterie's before a normal connection opens and possibly modifies it."""
     try:
         with closing(_connect_without_log(path)) as connection:
             _is_ours(connection, path)
@@ -217,7 +225,7 @@ def _look(path: Path) -> None:
         ) from error
     except sqlite3.DatabaseError as error:
         if error.sqlite_errorname.startswith("SQLITE_CORRUPT"):
-            return  # Or its writer died in a checkpoint, and the log, which was not looked at, fixes it.
+            return  # The writer may have died during a checkpoint. The WAL, ignored here, would fix that.
         raise CorruptData(
             f"{path} is no SQLite database, or a damaged one; it was left as it is ({error})",
             hint="restore it from a backup, or name another file",
@@ -225,14 +233,17 @@ def _look(path: Path) -> None:
 
 
 def _is_ours(connection: sqlite3.Connection, path: Path) -> bool:
-    """Whether our tables are in the file; raises if others are, or ours of a newer version."""
+    """Return whether the file has Coterie's tables, or False if it is empty.
+
+    Raises an error if the file belongs to another program or has a newer format.
+    """
     application, version, tables = (
         connection.execute(question).fetchone()[0]
         for question in ("PRAGMA application_id", "PRAGMA user_version", "SELECT count(*) FROM sqlite_master")
     )
     if application != APPLICATION_ID:
         if application == 0 and version == 0 and tables == 0:
-            return False  # What a crash leaves right after the file was created.
+            return False  # An empty database, as left by a crash right after the file was created.
         raise InvalidConfiguration(
             f"{path} is a database of another program; it was left as it is", hint="name another file"
         )
@@ -244,14 +255,17 @@ def _is_ours(connection: sqlite3.Connection, path: Path) -> bool:
     return True
 
 
-def _why_not(path: Path) -> str:
+def _open_error_hint(path: Path) -> str:
     if not path.parent.is_dir():
         return f"there is no folder {path.parent}"
     return "may this user write in its folder?"
 
 
 def foreign(error: sqlite3.Error, path: Path) -> CorruptData | Unavailable:
-    """Return SQLite's `error` as ours. Whatever failed was rolled back, unless it was an I/O error."""
+    """Convert a SQLite error to a Coterie error.
+
+    The failed transaction is known to be rolled back, except after an I/O error.
+    """
     name = getattr(error, "sqlite_errorname", "") or ""
     if name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
         return CorruptData(f"{path} is damaged: {error}", hint="restore it from a backup")

@@ -1,9 +1,9 @@
-"""Results for followers, stored together with what the writer did for them.
+"""Stores the results of followers' operations, so that a resent operation is applied only once.
 
-A follower that loses its leader does not know which of its operations were applied. It sends them to the
-next leader, under the same session and numbers, and gets the first results: they were committed in the same
-transaction as the operations. So nothing is applied twice, and no outcome stays unknown (exactly-once RPC as
-in Ongaro's thesis on Raft, section 6.3).
+A follower that loses its leader does not know which of its operations were applied. It resends them to the
+next leader with the same session and numbers, and gets the original results, because those were committed in
+the same transaction as the operations. So nothing is applied twice, and no outcome stays unknown
+(exactly-once RPC as in Ongaro's thesis on Raft, section 6.3).
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from .operations import Request, Result
 __all__ = ["SessionLog", "decode_results"]
 
 _MAX_SESSIONS = 10_000
-"""How many followers are remembered; of more, those that have been silent the longest are forgotten."""
+"""The maximum number of sessions in memory. Beyond it, the least recently used are evicted."""
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_results: Callable[[bytes], dict[int, Result]] = msgspec.msgpack.Decoder(dict[int, Result]).decode
-"""Return the results by number that a stored session holds."""
+"""Decode a stored session into its results, by operation number."""
 
 
 class SessionLog:
-    """The results that followers have not acknowledged, by session. Belongs to the writer thread."""
+    """The results that followers have not acknowledged, by session. Use it only on the writer thread."""
 
     def __init__(self, stored: Iterable[tuple[str, bytes]]) -> None:
         self._sessions: dict[str, dict[int, Result]] = {id_: decode_results(blob) for id_, blob in stored}
@@ -45,10 +45,10 @@ class SessionLog:
         return [(session, _encode(known)) for session, known in self._next.items()]
 
     def confirm(self) -> None:
-        """Remember what the last `prepare` returned."""
+        """Adopt the sessions from the last `prepare`, now that their transaction has committed."""
         for session, results in self._next.items():
             self._sessions.pop(session, None)
-            self._sessions[session] = results  # The session that was used last comes last.
+            self._sessions[session] = results  # Reinserting keeps the dict in LRU order.
         self._next = {}
         while len(self._sessions) > _MAX_SESSIONS:
             del self._sessions[next(iter(self._sessions))]

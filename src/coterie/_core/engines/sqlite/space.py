@@ -1,4 +1,4 @@
-"""Gives the space of deleted entries back to the file system."""
+"""Returns the disk space of deleted entries to the file system, by incremental vacuum."""
 
 from __future__ import annotations
 
@@ -10,51 +10,51 @@ from contextlib import suppress
 __all__ = ["Space"]
 
 _PAUSE_S = 1.0
-"""How long after a write the file is looked at, at most once in that time."""
+"""The delay between a write and the check for free pages. Writes during the delay share one check."""
 _STEP_PAGES = 1024
-"""How many pages one transaction gives back, so that commits need not wait for long."""
+"""The number of pages that one transaction releases. It is small so that commits do not wait long."""
 _KEPT_PAGES = 1024
-"""How many free pages the file keeps for new entries at least; a quarter of a larger file."""
+"""The minimum number of free pages kept for new entries. A large file keeps a quarter of its pages."""
 
 
 class Space:
-    """Shortens the file while many of its pages are free. Belongs to the writer's thread."""
+    """Shrinks the database file while many of its pages are free. Use it only on the writer thread."""
 
     def __init__(self, connection: sqlite3.Connection, lock: threading.Lock) -> None:
         self._execute = connection.execute
         self._lock = lock
         self._timer: asyncio.TimerHandle | None = None
-        self._gave = False
-        """Whether pages were given back since the last checkpoint."""
+        self._released_pages = False
+        """Whether pages were released since the last checkpoint."""
 
     @property
     def idle(self) -> bool:
-        """Whether no look at the file is scheduled."""
+        """Whether no check for free pages is scheduled."""
         return self._timer is None
 
     def look_later(self, loop: asyncio.AbstractEventLoop, after_s: float = _PAUSE_S) -> None:
-        """Look soon whether there is something to give back."""
+        """Schedule a check for free pages, unless one is already scheduled."""
         if self._timer is None:
-            self._timer = loop.call_later(after_s, self._look, loop)
+            self._timer = loop.call_later(after_s, self._vacuum_step, loop)
 
-    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _vacuum_step(self, loop: asyncio.AbstractEventLoop) -> None:
         self._timer = None
-        # The next commit reports an error such as a full disk.
+        # Errors such as a full disk can be ignored here, because the next commit reports them.
         with self._lock, suppress(sqlite3.Error):
             [free] = self._execute("PRAGMA freelist_count").fetchone()
             [pages] = self._execute("PRAGMA page_count").fetchone()
             if free > max(_KEPT_PAGES, pages // 4):
-                # A file whose owner has switched `auto_vacuum` off stays as it is.
+                # This does nothing if the file's owner has turned `auto_vacuum` off.
                 self._execute(f"PRAGMA incremental_vacuum({_STEP_PAGES})").fetchall()
                 if self._execute("PRAGMA freelist_count").fetchone() != (free,):
-                    self._gave = True
+                    self._released_pages = True
                     self.look_later(loop, 0.01)
-            elif self._gave:
-                self._gave = False
+            elif self._released_pages:
+                self._released_pages = False
                 self._checkpoint()
 
     def _checkpoint(self) -> None:
-        """Copy the log into the file, which shortens both, unless somebody reads at this moment."""
+        """Checkpoint and truncate the WAL, which shrinks both files. Does not wait for active readers."""
         self._execute("PRAGMA busy_timeout = 0")
         try:
             self._execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()

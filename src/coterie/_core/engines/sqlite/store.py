@@ -1,4 +1,4 @@
-"""`Store` on SQLite."""
+"""The `Store` port on SQLite."""
 
 from __future__ import annotations
 
@@ -22,11 +22,15 @@ Execute = Callable[..., sqlite3.Cursor]
 _GET = "SELECT value, version, lease FROM kv WHERE key = ?"
 _SCAN = "SELECT key, value, version, lease FROM kv WHERE key {} ? {}ORDER BY key LIMIT ?"
 _SNAPSHOT_PAGE = 1000
-"""How many entries of a snapshot are read before others have their turn."""
+"""The number of entries that a snapshot reads before it lets other tasks run."""
 
 
 class SqliteStore(BaseStore):
-    """Linearizable: a commit is acknowledged after the file has it, so every later read sees it."""
+    """A `Store` on a SQLite file.
+
+    It is linearizable because a commit is acknowledged only once it is in the database, where every later
+    read sees it.
+    """
 
     def __init__(
         self, member: WriterCandidate, reader: sqlite3.Connection, file: OpenFile, guarantees: StoreGuarantees
@@ -54,7 +58,7 @@ class SqliteStore(BaseStore):
             raise foreign(error, self._path) from error
         page = Page(tuple(Entry(*row) for row in rows[:limit]), revision, len(rows) > limit)
         if page.more:
-            await asyncio.sleep(0)  # Others have their turn before the next page.
+            await asyncio.sleep(0)  # Let other tasks run before the next page.
         return page
 
     async def _commit(self, commit: Commit) -> int:
@@ -76,13 +80,14 @@ class SqliteStore(BaseStore):
         self._closed = True
         self.feed.lose_track()
 
-    # For the watches.
+    # Methods for `Feed`
 
     async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
-        """Return all entries under `prefix`, and the revision that they are of."""
+        """Return the current revision and a snapshot of all entries under `prefix` at that revision."""
         self.check()
         try:
-            # On a connection of its own: while this transaction lasts, others must see what is committed.
+            # Use a separate connection, because other reads must see new commits while this transaction is
+            # open.
             with closing(connect(self._member.config, writer=False)) as connection:
                 execute = connection.execute
                 execute("BEGIN")
@@ -111,7 +116,7 @@ def _revision(execute: Execute) -> int:
 
 
 def _rows(execute: Execute, prefix: str, after: str, limit: int) -> list[tuple[str, bytes, int, int]]:
-    # With one lower bound: SQLite would look for one of two, and step over all entries up to the other.
+    # Pass a single lower bound. Given two, SQLite would seek to one and scan all entries up to the other.
     operator, first = (">", after) if after >= prefix and after else (">=", prefix)
     end = end_of(prefix)
     if end is None:

@@ -29,7 +29,7 @@ _DELAY_S = 0.001
 
 
 class Writer:
-    """Writes the file. It belongs to the leader's thread, whose event loop waits during a transaction.
+    """Runs the write transactions on the writer thread, whose event loop blocks during each one.
 
     Another thread may call `transact` while it holds `lock`.
     """
@@ -43,7 +43,7 @@ class Writer:
         self.last_s: float = math.inf
         """How long the last transaction took."""
         self._on_written = on_written
-        """Called after each transaction with what it did, or None if it failed."""
+        """Called after each transaction with its effects, or with None if it failed."""
         self._loop = asyncio.get_running_loop()
         self._queue: deque[Request] = deque()
         self._scheduled = False
@@ -74,14 +74,14 @@ class Writer:
         return len(self._queue)
 
     def add(self, request: Request) -> None:
-        """Do `request` in the next transaction."""
+        """Queue `request` for the next transaction."""
         self._queue.append(request)
         origin = request[3]
         self.delay.submitted("" if origin is None else origin[0])
         self._schedule()
 
     def _schedule(self) -> None:
-        """Start a transaction at the end of this iteration of the loop, when more may have been submitted."""
+        """Start a transaction after this event loop iteration, so that more operations can join it."""
         if not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self._write)
@@ -97,13 +97,14 @@ class Writer:
             self.delay.answered({"" if origin is None else origin[0] for _, _, _, origin in batch})
             self._on_written(applied)
         self.space.look_later(self._loop)
-        # Not at once: first the loop takes what has arrived meanwhile.
+        # Wait one more iteration, so that the event loop first reads what arrived during the transaction.
         self._loop.call_soon(self._schedule)
 
     def transact(self, batch: Sequence[Request], *, wait: bool = True) -> Applied | None:
-        """Do a batch in one transaction and pass on the results. Returns None if the transaction failed.
+        """Apply a batch in one transaction, and pass each result to its callback.
 
-        Without `wait` it raises `BlockingIOError`, and nothing is done, if another program is writing.
+        Returns the batch's effects, or None if the transaction failed. If `wait` is false and another program
+        is writing, raises `BlockingIOError` without applying anything.
         """
         began = self._clock.monotonic()
         self._connection.execute(f"PRAGMA busy_timeout = {5000 if wait else 0}")
@@ -119,7 +120,7 @@ class Writer:
     def _sessions_of(
         self, batch: Sequence[Request], results: Sequence[Result]
     ) -> Sequence[tuple[str, bytes]]:
-        self.applier.forget_sessions(self._config.session_s)  # One writer may outlive countless followers.
+        self.applier.forget_sessions(self._config.session_s)  # Or a long-lived leader accumulates them.
         return self._sessions.prepare(batch, results)
 
     def _apply(self, batch: Sequence[Request], *, wait: bool) -> Applied | CoterieError:
@@ -143,7 +144,7 @@ class Writer:
         return applied
 
     def _delayed(self) -> bool:
-        """Whether the transaction waits for processes that probably submit more in a moment."""
+        """Return whether to delay the transaction for processes that will probably submit more soon."""
         if self.delay.expected and not self._closing:
             if self._delay_timer is None:
                 self._delay_timer = self._loop.call_later(_DELAY_S, self._end_delay)

@@ -1,6 +1,7 @@
-"""Runs the leader on a thread of its own, with an event loop of its own.
+"""Runs the leader on its own thread, with its own event loop.
 
-So a process whose event loop is blocked, by a synchronous call for instance, still writes for the others.
+That way the leader keeps writing for its followers even while the application's event loop is blocked, for
+instance by a synchronous call.
 """
 
 from __future__ import annotations
@@ -27,17 +28,20 @@ __all__ = ["WriterThread"]
 _log = logging.getLogger("coterie.sqlite")
 T = TypeVar("T")
 
-_MAX_NEWS = 1024
-"""How many transactions may wait for this process to hear of them. After that it restarts its watches."""
+_MAX_COMPLETED = 1024
+"""The most transactions queued for the main event loop. Beyond that, the watches resync instead."""
 
 _QUICK_S = 0.002
-"""To wake another thread and to be woken by it takes about a tenth of this time."""
+"""A transaction faster than this may run on the main thread.
+
+A round trip to the writer thread takes about a tenth of this time.
+"""
 
 Answer = tuple[asyncio.Future[int], Result]
 
 
 class WriterThread:
-    """The leader as the process that it lives in sees it, from the thread of its event loop."""
+    """The interface through which this process's main event loop uses the leader's thread."""
 
     leader: WriteLeader
 
@@ -62,20 +66,23 @@ class WriterThread:
         self.waiting: int = 0
         """How many operations of this process have no result yet."""
         self._answers: list[Answer] = []
-        """Results of the present transaction. Belongs to the thread that has the writer's lock."""
-        self._news: deque[tuple[list[Answer], Applied | None]] = deque()
-        """What transactions did, for this process; None instead of changes that were left out."""
-        self._told = False
-        """Whether this process was woken to look at the news."""
+        """The results of the current transaction. Only the thread that holds the writer's lock uses it."""
+        self._completed: deque[tuple[list[Answer], Applied | None]] = deque()
+        """The results and effects of transactions, queued for the main event loop.
+
+        The effects are None if they were dropped because the queue was full.
+        """
+        self._wakeup_pending = False
+        """Whether the main event loop is already due to call `_receive`."""
 
     async def start(self, lock: WriterLock, session: str) -> dict[int, Result]:
-        """Open the file and take followers; return the results that are stored for `session`."""
+        """Open the database, start accepting followers, and return the stored results of `session`."""
         self._thread.start()
         opening = self._call(self._open(lock, session))
         try:
             return await asyncio.shield(opening)
         except BaseException:
-            with suppress(Exception):  # Whoever is cancelled leaves nothing half open.
+            with suppress(Exception):  # Leave nothing half open, even after a cancellation.
                 await opening
                 await self._call(self.leader.close())
             await self._stop()
@@ -88,7 +95,7 @@ class WriterThread:
             _log.warning("the database %s is gone; a new and empty one takes its place", self._config.path)
         elif created:
             _log.info("created the database %s", self._config.path)
-        leader = WriteLeader(self._config, self._clock, self._boot, publish=self._tell)
+        leader = WriteLeader(self._config, self._clock, self._boot, publish=self._notify_main_loop)
         try:
             await leader.serve(lock.listening_socket())
         except BaseException:
@@ -98,7 +105,7 @@ class WriterThread:
         return leader.results_of(session)
 
     def submit(self, operation: Operation) -> asyncio.Future[int]:
-        """Do `operation` in the next transaction; return the future of its result or error."""
+        """Queue `operation` for the next transaction, and return a future for its result or error."""
         if self.waiting >= self._config.max_queue:
             raise overloaded(self.waiting)
         future: asyncio.Future[int] = self._loop.create_future()
@@ -106,24 +113,24 @@ class WriterThread:
         return future
 
     def add(self, operation: Operation, future: asyncio.Future[int]) -> None:
-        """Do `operation`, and end `future` with its result or error."""
+        """Queue `operation` regardless of the limit, and complete `future` with its result or error."""
         self.waiting += 1
         if not self._submitted:
             self._loop.call_soon(self._send)
         self._submitted.append((operation, future))
 
     def _send(self) -> None:
-        """Hand over what was submitted in this iteration of the loop."""
+        """Write the operations submitted in this event loop iteration, or pass them to the writer thread."""
         if self._submitted:
             submitted, self._submitted = self._submitted, []
-            if not self._write_here(submitted):
+            if not self._try_write_inline(submitted):
                 self._thread_loop.call_soon_threadsafe(self._add_all, submitted)
 
-    def _write_here(self, submitted: list[tuple[Operation, asyncio.Future[int]]]) -> bool:
-        """Write on this thread, and return whether that was done.
+    def _try_write_inline(self, submitted: list[tuple[Operation, asyncio.Future[int]]]) -> bool:
+        """Try to run the transaction on the calling thread, and return whether it ran.
 
-        It writes if no other process takes part, nothing else is being written, and the disk is so quick that
-        going to the other thread would take longer.
+        This fast path applies if there are no followers, no other write is in progress, and the disk is so
+        fast that switching threads would take longer.
         """
         leader, writer = self.leader, self.leader.writer
         alone = self.waiting == len(submitted) <= self._config.max_batch and not leader.connections
@@ -132,9 +139,9 @@ class WriterThread:
         batch = [(operation, self._answered, future, None) for operation, future in submitted]
         try:
             applied = writer.transact(batch, wait=False)
-            self._told = True  # Nobody need wake this thread.
+            self._wakeup_pending = True  # No wake-up is needed: this thread calls `_receive` below.
             leader.written_elsewhere(applied)
-            self._tell(applied or Applied())
+            self._notify_main_loop(applied or Applied())
         except BlockingIOError:
             return False
         finally:
@@ -143,10 +150,10 @@ class WriterThread:
         return True
 
     def _receive(self) -> None:
-        """End the futures of operations that are done, and publish what others may watch."""
-        self._told = False
-        while self._news:
-            answers, applied = self._news.popleft()
+        """Complete the futures of finished operations, and publish their changes to watches and readers."""
+        self._wakeup_pending = False
+        while self._completed:
+            answers, applied = self._completed.popleft()
             self.waiting -= len(answers)
             for future, result in answers:
                 resolve(future, result)
@@ -156,7 +163,7 @@ class WriterThread:
                 self._publish(applied)
 
     async def close(self) -> None:
-        """Finish what was submitted, disconnect the followers, and end the thread."""
+        """Finish the submitted operations, disconnect the followers, and stop the thread."""
         self._send()
         try:
             await self._call(self.leader.close())
@@ -186,16 +193,17 @@ class WriterThread:
     def _answered(self, future: asyncio.Future[int], result: Result) -> None:
         self._answers.append((future, result))
 
-    def _tell(self, applied: Applied) -> None:
-        """Tell this process what a transaction did."""
+    def _notify_main_loop(self, applied: Applied) -> None:
+        """Queue a transaction's results and effects for the main event loop, and wake that loop."""
         answers, self._answers = self._answers, []
-        news = self._news
-        # If its event loop is blocked, what it waits for is bounded, but not what others do.
-        full = len(news) >= _MAX_NEWS
-        if not answers and (not (applied.commits or applied.appended) or len(news) > _MAX_NEWS):
+        news = self._completed
+        # While the main event loop is blocked, the number of its own operations is bounded, but followers
+        # keep writing. So the queued effects need a limit.
+        full = len(news) >= _MAX_COMPLETED
+        if not answers and (not (applied.commits or applied.appended) or len(news) > _MAX_COMPLETED):
             return
         news.append((answers, None if full else applied))
-        if not self._told:
-            self._told = True
-            with suppress(RuntimeError):  # That loop was closed, so nobody waits for this.
+        if not self._wakeup_pending:
+            self._wakeup_pending = True
+            with suppress(RuntimeError):  # The main event loop is closed, so no caller is waiting.
                 self._loop.call_soon_threadsafe(self._receive)

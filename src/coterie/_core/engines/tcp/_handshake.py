@@ -1,15 +1,16 @@
-"""The handshake: the version, and the proof of the cluster key. Pure: messages in, messages out.
+"""The handshake, which checks the protocol version and the cluster key. It only maps messages to replies.
 
     caller                          listener
     Hello(magic, version, a)  --->
                               <---  Welcome(version, b, HMAC(key, "listener" a b ends))
-    Proof(HMAC(key, "caller" a b ends)) --->                 only where there is a key
+    KeyProof(HMAC(key, "caller" a b ends)) --->              only if there is a key
 
-Each side proves that it knows the key with an HMAC over both fresh nonces and its own role, so that no
-proof can be replayed or reflected (the pattern of SCRAM, RFC 5802, without its passwords). `ends` names both
-sockets of the connection, so a proof that a stranger relays over another connection is worthless.
+Each side proves that it knows the key with an HMAC over both fresh nonces and its own role, so that no proof
+can be replayed or reflected (the pattern of SCRAM, RFC 5802, without its passwords). `ends` holds the
+addresses of both sockets, so a proof that an attacker relays over another connection is worthless.
 
-During a rotation, the listener sends a proof for each key, and the caller answers with one they share.
+During a key rotation, the listener sends a proof for each of its keys, and the caller replies with a proof
+for a key that both have.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def _prove(key: str, role: str, a: bytes, b: bytes, ends: str) -> bytes:
     return hmac.digest(key.encode(), role.encode() + a + b + ends.encode(), hashlib.sha256)
 
 
-def _all_of(key: str | tuple[str, ...]) -> tuple[str, ...]:
+def _as_keys(key: str | tuple[str, ...]) -> tuple[str, ...]:
     return tuple(filter(None, (key,) if isinstance(key, str) else key))
 
 
@@ -46,10 +47,10 @@ def _check_nonce(nonce: bytes) -> None:
 
 
 class CallerHandshake:
-    """The caller's side. `nonce` is 16 fresh random bytes."""
+    """The caller's side of the handshake. `nonce` must be 16 fresh random bytes."""
 
     def __init__(self, key: str | tuple[str, ...], nonce: bytes, ends: str = "") -> None:
-        self._keys = _all_of(key)
+        self._keys = _as_keys(key)
         self._ends = ends
         self._nonce = nonce
 
@@ -57,13 +58,13 @@ class CallerHandshake:
         return Hello(MAGIC, VERSION, self._nonce)
 
     def receive(self, message: Message) -> KeyProof | None:
-        """Take the listener's answer, and return the proof to send, if any: then the handshake is complete.
+        """Complete the handshake with the listener's reply, and return the proof to send, if any.
 
-        Raises `PermissionDenied` or `ProtocolError`, and `Unavailable` if the listener drains.
+        Raises `PermissionDenied` or `ProtocolError`, or `Unavailable` if the listener is draining.
         """
         if isinstance(message, Reject):
             said = f"the peer refused the connection: {printable(message.message)}"
-            if message.code == Unavailable.code:  # It drains, and takes nothing new.
+            if message.code == Unavailable.code:  # The listener is draining.
                 raise Unavailable(said, outcome=Outcome.NOT_APPLIED)
             raise (PermissionDenied if message.code == PermissionDenied.code else ProtocolError)(said)
         if not isinstance(message, Welcome):
@@ -88,19 +89,19 @@ class CallerHandshake:
 
 
 class ListenerHandshake:
-    """The listener's side. Calls may be taken once it is `complete`."""
+    """The listener's side of the handshake. Calls may be accepted once `complete` is true."""
 
     def __init__(self, key: str | tuple[str, ...], nonce: bytes, ends: str = "") -> None:
-        self._keys = _all_of(key)
+        self._keys = _as_keys(key)
         self._ends = ends
         self._nonce = nonce
         self._expected: bytes | None = None
         self.complete = False
 
     def receive(self, message: Message) -> Welcome | None:
-        """Take the caller's next message, and return the answer to send, if any.
+        """Handle the caller's next message, and return the reply to send, if any.
 
-        Raises `PermissionDenied` or `ProtocolError`. The caller gets to see the message of the error.
+        Raises `PermissionDenied` or `ProtocolError`. The error's message is sent to the caller.
         """
         if self._expected is not None:
             if not isinstance(message, KeyProof) or not _is_among(message.proof, self._expected):

@@ -1,4 +1,4 @@
-"""The calling end: a channel towards one address, and the connection that it keeps."""
+"""The client side of the wire: a channel to one address, and its connection."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ __all__ = ["TcpChannel"]
 
 
 class _Expired(Exception):
-    """The time of a call is over."""
+    """A call's deadline has passed."""
 
 
 class IncomingStream:
-    """A stream as its reader sees it: the items that it has not taken yet, and how it ended."""
+    """The reader's state of a stream: the buffered items, and how the stream ended."""
 
     __slots__ = ("deadline", "end", "items", "taken", "waiter")
 
@@ -62,16 +62,16 @@ class IncomingStream:
 
 
 class CallingConnection(TcpConnection):
-    """A connection to a listener: pairs answers with calls."""
+    """A connection to a listener, which matches replies to calls."""
 
     def __init__(self, channel: TcpChannel, config: WireConfig, nonce: bytes) -> None:
         super().__init__(config)
         self.ready: asyncio.Future[None] = self.loop.create_future()
         """Done once the handshake is complete, or has failed."""
         self.draining: bool = False
-        """Whether the listener takes no new calls."""
+        """Whether the listener is draining and accepts no new calls."""
         self.pending: dict[int, tuple[asyncio.Future[bytes], float]] = {}
-        """The requests under way: where the reply goes, and the deadline."""
+        """The requests in flight, by id: the future for the reply, and the deadline."""
         self.streams: dict[int, IncomingStream] = {}
         self.deadlines: Deadlines = Deadlines(self.loop, self._sweep)
         self.last_id: int = 0
@@ -116,11 +116,11 @@ class CallingConnection(TcpConnection):
             try:  # noqa: SIM105 - this runs for each call, and `suppress` would cost more than all of it
                 self.pending[message.id][0].set_result(message.body)
             except (KeyError, asyncio.InvalidStateError):
-                pass  # Its caller has left, or its time is over.
+                pass  # The caller was cancelled, or the call timed out.
         elif isinstance(message, ErrorReply):
-            self._end(message.id, failure_of(message))
+            self._end_call(message.id, failure_of(message))
         elif isinstance(message, Refusal):
-            self._end(message.id, refused(message))
+            self._end_call(message.id, refused(message))
         elif isinstance(message, StreamItem):
             if (stream := self.streams.get(message.id)) is not None:
                 if len(stream.items) >= self.limits.credit_items:
@@ -128,7 +128,7 @@ class CallingConnection(TcpConnection):
                 stream.items.append(message.body)
                 stream.wake()
         elif isinstance(message, End):
-            self._end(message.id, StopAsyncIteration())
+            self._end_call(message.id, StopAsyncIteration())
         elif isinstance(message, Goodbye):
             self.draining = True
             self.send(Goodbye())
@@ -145,9 +145,9 @@ class CallingConnection(TcpConnection):
 
     def unsent(self, message: Any, error: Exception) -> None:
         if isinstance(message, CallRequest):
-            self._end(message.id, error)
+            self._end_call(message.id, error)
 
-    def _end(self, id_: int, error: Exception) -> None:
+    def _end_call(self, id_: int, error: Exception) -> None:
         call = self.pending.get(id_)
         if call is not None and not call[0].done():
             call[0].set_exception(error)
@@ -157,15 +157,15 @@ class CallingConnection(TcpConnection):
             stream.wake()
 
     def _sweep(self, now: float) -> float:
-        """End the calls whose time is over at `now`; return the earliest deadline of the others."""
+        """Fail the calls whose deadline has passed at `now`, and return the earliest remaining deadline."""
         deadlines = {id_: deadline for id_, (_, deadline) in self.pending.items()}
         deadlines.update((id_, stream.deadline) for id_, stream in self.streams.items())
         for id_, deadline in deadlines.items():
             if deadline <= now:
-                self._end(id_, _Expired())
+                self._end_call(id_, _Expired())
                 self.send(Cancel(id_))
                 if id_ in self.streams:
-                    self.streams[id_].deadline = inf  # Its reader may take its time to notice.
+                    self.streams[id_].deadline = inf  # Expire it only once, however slow its reader is.
         return min((deadline for deadline in deadlines.values() if deadline > now), default=inf)
 
     def rotate(self, *, outdated: bool) -> None:
@@ -178,10 +178,10 @@ class CallingConnection(TcpConnection):
         self.deadlines.close()
         if not self.ready.done():
             self.ready.set_exception(reason)
-            self.ready.exception()  # It may be that nobody waits for it any more.
+            self.ready.exception()  # Mark it as retrieved, in case no task awaits it any more.
         why = f"the connection was lost while the call was under way: {reason}"
         for id_ in (*self.pending, *self.streams):
-            self._end(id_, Unavailable(why, outcome=Outcome.UNKNOWN))
+            self._end_call(id_, Unavailable(why, outcome=Outcome.UNKNOWN))
         self._channel.replaced.pop(self, None)
 
     def discard(self) -> None:
@@ -189,18 +189,18 @@ class CallingConnection(TcpConnection):
         self.ready.cancel()
         if (transport := self._transport) is not None:
             transport.abort()
-            if not transport.is_closing():  # uvloop has closed it on cancellation, and will not say so.
+            if not transport.is_closing():  # uvloop closed it on cancellation, without a callback.
                 self.connection_lost(None)
 
     def worth_a_warning(self) -> bool:
-        # Nothing is wrong with a peer that drains, and one line is enough for a series of failures.
+        # A draining peer is normal, and one log line is enough for a series of failures.
         return not isinstance(self.reason, Unavailable) and self._channel.may_warn()
 
 
 class TcpChannel:
-    """Calls one address. Connects at the first use, and again after a loss.
+    """Makes calls to one address. It connects on first use, and reconnects after losing the connection.
 
-    After a failure to connect it waits before the next attempt, longer each time.
+    Failed connection attempts are followed by exponential backoff.
     """
 
     def __init__(self, address: str, config: WireConfig, entropy: Entropy, *, closed: bool = False) -> None:
@@ -214,7 +214,7 @@ class TcpChannel:
         self._connection: CallingConnection | None = None
         self._connecting: asyncio.Task[CallingConnection] | None = None
         self.replaced: dict[CallingConnection, None] = {}
-        """Connections from before a rotation of certificates, which only finish their calls."""
+        """Connections from before a certificate rotation, which stay open only to finish their calls."""
         self._config = config
         self._entropy = entropy
         self._failures = 0
@@ -223,9 +223,9 @@ class TcpChannel:
         self._not_before = 0.0
         self._credentials = config.credentials if config.needs_tls(local=self._where.loopback) else None
         self._sessions: dict[Contexts, ssl.SSLSession | None] = {}
-        """The last TLS session, under the only contexts that can resume it."""
-        self._quick = True
-        """Whether to try `Contexts.resuming`: until the peer refuses it."""
+        """The last TLS session, keyed by the only SSL contexts that can resume it."""
+        self._try_quick = True
+        """Whether to try resuming with `Contexts.resuming`. False once the peer has refused it."""
 
     @property
     def pending(self) -> int:
@@ -238,8 +238,8 @@ class TcpChannel:
     async def request(
         self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None = None
     ) -> bytes:
-        # This runs for each call. Attributes that are no methods are called by way of a local variable, for
-        # which CPython 3.11 has a quick path.
+        # This is the hot path. Callable attributes that are not methods are called through local variables,
+        # for which CPython 3.11 has a fast path.
         size, time, create_future = len(body), self._time, self._create_future
         if size > self._max_body_bytes or timeout_s <= 0:
             self._reject(target, size)
@@ -320,7 +320,8 @@ class TcpChannel:
 
     async def wait_lost(self) -> None:
         while self._connection is not None and not self._connection.closed.done():
-            await asyncio.shield(self._connection.closed)  # New certificates may have replaced it by then.
+            # A certificate rotation may replace the connection.
+            await asyncio.shield(self._connection.closed)
 
     def reconnect(self) -> None:
         """Open a new connection in the background. Calls use the old one, if any, until it is ready."""
@@ -339,9 +340,9 @@ class TcpChannel:
                 await self._disconnect(connection)
 
     async def _connected(self, deadline: float) -> CallingConnection:
-        """Return a connection that takes calls.
+        """Return a connection that accepts calls, connecting or waiting out congestion if necessary.
 
-        Raises `Unavailable`, `DeadlineExceeded` or `PermissionDenied`, all not applied.
+        Raises `Unavailable`, `DeadlineExceeded` or `PermissionDenied`, all with the outcome `not_applied`.
         """
         while True:
             if self.closed:
@@ -369,14 +370,14 @@ class TcpChannel:
                 # `close` has cancelled the attempt to connect. The caller itself was not cancelled.
 
     def start_tls(self, connection: CallingConnection) -> TlsStream | None:
-        """Return TLS for a new connection, if this address needs it."""
+        """Return a `TlsStream` for a new connection, or None if this address needs no TLS."""
         if self._credentials is None:
             return None
         session = self._sessions.pop(self._credentials.contexts(), None)
-        return TlsStream(self._credentials, connection.write, self.address, session, quick=self._quick)
+        return TlsStream(self._credentials, connection.write, self.address, session, quick=self._try_quick)
 
     def may_warn(self) -> bool:
-        """Return True once after each successful connection."""
+        """Return whether to log a warning, which is allowed once after each successful connection."""
         warned, self._warned = self._warned, True
         return not warned
 
@@ -392,10 +393,10 @@ class TcpChannel:
 
     def _on_connected(self, connecting: asyncio.Task[CallingConnection]) -> None:
         self._connecting = None
-        ignore_error(connecting)  # A datagram does not wait for it.
+        ignore_error(connecting)  # `reconnect` does not await the task.
 
     async def _connect(self) -> CallingConnection:
-        """Set `_connection` to a new connection, and return it. Raises as `_connected` does."""
+        """Open a connection, store it in `_connection` and return it. Raises as `_connected` does."""
         try:
             connection = await self._resume_quickly() or await self._open_connection()
         except (OSError, ProtocolError, PermissionDenied, Unavailable, TimeoutError) as error:
@@ -403,8 +404,8 @@ class TcpChannel:
             wait_s = min(self._config.longest_backoff_s, 0.01 * 2.0 ** min(self._failures, 20))
             self._not_before = self._time() + wait_s * self._entropy.random()
             self._last_failure = _reason(error)
-            # A peer with a wrong key or certificate may be a stranger on a dead node's port. It counts as
-            # unavailable, so that the call goes to another node.
+            # A peer with the wrong key or certificate may be an unrelated process on a dead node's port.
+            # Report it as unavailable, so that the call goes to another node.
             if isinstance(error, PermissionDenied) and not (self._credentials or self._config.cluster_key):
                 raise
             raise Unavailable(
@@ -417,30 +418,35 @@ class TcpChannel:
         if old is not None and old.open:
             self.replaced[old] = None
             old.review()
-        for old in self.replaced:  # A stream may run for longer than any certificate lasts.
+        for old in self.replaced:  # A stream may outlive the certificate of its connection.
             if old.open and old.tls is not None:
                 connection.send(Extend(old.tls.name))
         return connection
 
     async def _resume_quickly(self) -> CallingConnection | None:
-        """Resume the last session with a cheaper key exchange, if there is one. See decision 38."""
+        """Try to resume the last TLS session with a cheaper key exchange. Return None if that fails.
+
+        On machines configured to prefer P-384, a resumed handshake is three times slower than with X25519.
+        Offering only X25519 is acceptable for a resumed session, whose keys also depend on the secret of the
+        first handshake.
+        """
         contexts = self._credentials.contexts() if self._credentials else None
-        if not (self._quick and contexts and contexts.resuming and self._sessions.get(contexts)):
+        if not (self._try_quick and contexts and contexts.resuming and self._sessions.get(contexts)):
             return None
         try:
             connection = await self._open_connection()
         except PermissionDenied:
-            self._quick = False
+            self._try_quick = False
             return None
         if connection.tls is not None and connection.tls.ssl.session_reused:
             return connection
-        await self._disconnect(connection)  # A new session must use the group that the machine prefers.
+        await self._disconnect(connection)  # A new session must use the machine's preferred key exchange.
         return None
 
     async def _open_connection(self) -> CallingConnection:
         config, where = self._config, self._where
         if self._credentials is not None:
-            self._credentials.check(self._credentials.contexts().certificate)  # A TLS alert would say less.
+            self._credentials.check(self._credentials.contexts().certificate)  # Clearer than a TLS alert.
 
         made: list[CallingConnection] = []
 

@@ -17,37 +17,37 @@ __all__ = ["Address", "WireConfig"]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class WireConfig:
-    """Every bound that the wire keeps. Validated on construction."""
+    """The wire's limits, timeouts and credentials. Validated on construction."""
 
     connect_timeout_s: Timeout = 3.0
-    """How long it may take to connect, and until the other end has answered."""
+    """The timeout for connecting, including the handshake."""
     max_body_bytes: Annotated[int, Range(1024, 1 << 30)] = 16 * 1024 * 1024
-    """The limit of the arguments of a call, of a result, and of an item."""
+    """The maximum size of a call's arguments, of a result, and of a stream item."""
     max_in_flight: Annotated[int, Range(1, 1 << 20)] = 4096
-    """How many calls one connection may have under way; more are refused."""
+    """The maximum number of calls in flight on one connection. Further calls are rejected."""
     credit_items: Annotated[int, Range(1, 1 << 16)] = 64
-    """How many items of a stream may be under way before the reader must have taken some."""
+    """The flow control window of a stream: how many items may be sent before the reader consumes any."""
     max_unread_bytes: Count = 256 * 1024 * 1024
-    """How much may wait for a caller to read it. A reply beyond that is dropped, and the caller told so."""
+    """The most bytes buffered for a caller. Further replies are dropped, and the caller gets an error."""
     cluster_key: str = field(default="", repr=False)
-    """A secret that all nodes share. Without TLS, peers prove that they know one of its lines."""
+    """A secret that all nodes share, with one key per line. Without TLS, peers prove that they know one."""
     credentials: Credentials | None = None
-    """For mutual TLS. It is used on all connections, except on local ones if there is a `cluster_key`."""
+    """The credentials for mutual TLS. All connections use it, except local ones if `cluster_key` is set."""
     mesh: bool = False
-    """Whether proxies encrypt and authenticate the traffic, so that the key alone suffices between hosts."""
+    """Whether a service mesh encrypts and authenticates traffic, so that the key suffices between hosts."""
     max_connections: Annotated[int, Range(1, 1 << 20)] = 16_384
-    """How many connections a listener has at most; more are refused. Each other node may have a few."""
+    """The maximum number of connections to a listener. More are rejected. Each peer may open a few."""
     max_handshakes: Annotated[int, Range(1, 1 << 20)] = 128
-    """How many connections from one host may be in their handshake at once."""
+    """The maximum number of concurrent handshakes from one host."""
     hello_timeout_s: Timeout = 3.0
     keepalive_s: Timeout = 5.0
-    """A peer that was silent for so long is pinged, and dropped if it stays silent as long again."""
+    """A peer that is silent for this long is pinged, and dropped if it stays silent for as long again."""
     stall_s: Timeout = 20.0
-    """A peer that does not read what it is sent is dropped after so long."""
+    """A peer that does not read its data is dropped after this long."""
     longest_backoff_s: Timeout = 1.0
-    """The longest wait before a connection that failed is tried again."""
+    """The longest backoff before a failed connection attempt is retried."""
     write_buffer_bytes: Annotated[int, Range(1, "max_unread_bytes")] = 1024 * 1024
-    """How much may wait to be written before the writer waits, and nothing more is read from the peer."""
+    """The write buffer's high-water mark. Above it, senders wait and a listener stops reading the peer."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -56,7 +56,7 @@ class WireConfig:
 
     @property
     def max_frame_bytes(self) -> int:
-        """The limit of a frame: a body, and room for what goes before it."""
+        """The maximum size of a frame: the largest body, plus room for the fields that precede it."""
         return self.max_body_bytes + 65_536
 
     def keys(self) -> tuple[str, ...]:
@@ -69,7 +69,7 @@ class WireConfig:
 
 
 class Address(msgspec.Struct, frozen=True):
-    """`host:port` or `unix:/path`."""
+    """An address of the form `host:port` or `unix:/path`."""
 
     host: str
     port: int
@@ -77,7 +77,7 @@ class Address(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Return the address that `text` names; raise `InvalidConfiguration` when it names none."""
+        """Parse `text` as an address. Raises `InvalidConfiguration` if it is malformed."""
         if text.startswith("unix:"):
             path = text.removeprefix("unix:")
             if not path or len(path.encode()) > 100:
@@ -98,7 +98,7 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def loopback(self) -> bool:
-        """Whether only this machine can reach it."""
+        """Whether the address is reachable only from this machine."""
         if self.path or self.host == "localhost":
             return True
         try:

@@ -1,4 +1,4 @@
-"""What both ends of a connection do: frames in, frames out, signs of life, bounds."""
+"""The code that both ends of a connection share: framing, keepalives, flow control and closing."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ __all__ = ["TcpConnection"]
 _log = logging.getLogger("coterie.wire")
 _HELLO_BYTES = 4096
 _LARGE_BYTES = 16_384
-"""A message with a larger body is written at once, so that little waits in memory twice."""
+"""A message with a larger body is written immediately, so that large bodies are not in memory twice."""
 _CLOSING_S = 1.0
-"""How long what waits to be written may delay the end of a connection."""
+"""How long unwritten data may delay closing a connection."""
 
 
 class TcpConnection(asyncio.Protocol):
-    """One end of a connection.
+    """The base class for both ends of a connection.
 
-    The messages of one turn of the loop leave in one frame. A peer that is silent is pinged, and dropped if
-    it stays silent; one that does not read is dropped after a while.
+    The messages of one event loop iteration are sent in one frame. A silent peer is pinged, and dropped if it
+    stays silent. A peer that does not read is dropped after `stall_s`.
     """
 
     portion: int = sys.maxsize
-    """How many messages are taken in one turn of the loop, before anything else has its turn."""
+    """The most messages to handle in one event loop iteration before other callbacks get to run."""
 
     def __init__(self, config: WireConfig) -> None:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
@@ -47,9 +47,9 @@ class TcpConnection(asyncio.Protocol):
         self.host: str = ""
         """The peer's host, or empty for a Unix socket."""
         self.arrived: float = 0.0
-        """When the message that is being taken began to arrive, in the loop's time."""
+        """When the message being handled began to arrive, on the event loop's clock."""
         self.congested: bool = False
-        """Whether much waits to be sent because the peer does not read."""
+        """Whether the write buffer is full because the peer is not reading."""
         self.reason: Exception | None = None
         """Why the connection is closed, or about to be."""
         self.greeted: bool = False
@@ -62,14 +62,14 @@ class TcpConnection(asyncio.Protocol):
         self._descriptor = -1
         self._splitter = FrameSplitter(_HELLO_BYTES)
         self._messages: Iterator[Message] | None = None
-        """What has arrived and is not taken yet."""
+        """The messages that have arrived but have not been handled yet."""
         self._paused = False
-        """Whether no message is taken for now."""
+        """Whether message handling is paused."""
         self._out: list[Message] = []
         self._flushing = False
-        """Whether `flush` is called by the end of this turn of the loop."""
-        self._heard = True
-        """Whether anything has arrived since the last look for signs of life."""
+        """Whether a call to `flush` is already scheduled for this event loop iteration."""
+        self._received_data = True
+        """Whether any data has arrived since the last keepalive check."""
         self._pinged = False
         self._watchdog: asyncio.TimerHandle | None = None
         self._stalled: asyncio.TimerHandle | None = None
@@ -78,19 +78,19 @@ class TcpConnection(asyncio.Protocol):
         self._writable.set()
 
     def greet(self, message: Message) -> None:
-        """Take a message of the handshake. May raise what `received` may."""
+        """Handle a handshake message. May raise the same errors as `received`."""
         raise NotImplementedError
 
     def received(self, message: Any) -> None:
-        """Take a message. Raises `ProtocolError` to end the connection."""
+        """Handle a message after the handshake. Raises `ProtocolError` to close the connection."""
         raise NotImplementedError
 
     def unsent(self, message: Any, error: Exception) -> None:
-        """End the call that `message` is about, since it cannot be sent because of `error`."""
+        """Fail the call that `message` belongs to, because `error` prevents sending the message."""
         raise NotImplementedError
 
     def lost(self, reason: Exception) -> None:
-        """End the calls that were under way: the connection is gone."""
+        """Fail the calls that were in flight when the connection was lost."""
         raise NotImplementedError
 
     def worth_a_warning(self) -> bool:
@@ -98,15 +98,21 @@ class TcpConnection(asyncio.Protocol):
         return True
 
     def before_greeting(self, data: bytes) -> bytes:
-        """Return the plaintext of bytes that arrive during the handshake. Raises a `CoterieError`."""
+        """Return the plaintext of bytes received during the handshake. May raise a `CoterieError`."""
         raise NotImplementedError
 
     def rotate(self, *, outdated: bool) -> None:
-        """Do this end's part in replacing a TLS connection. `outdated`: this end has new credentials."""
+        """Do this end's part in replacing a TLS connection after a certificate rotation.
+
+        `outdated` says whether this end has newer credentials than the connection uses.
+        """
         raise NotImplementedError
 
     def ends(self, caller: str, listener: str) -> str:
-        """Return the addresses that a proof of the key is bound to, given their names in `get_extra_info`."""
+        """Return the socket addresses that a proof of the cluster key is bound to.
+
+        `caller` and `listener` are the `get_extra_info` names under which this end finds the two addresses.
+        """
         if self.limits.mesh or not self.limits.cluster_key or self._transport is None:
             return ""
         source, target = map(self._transport.get_extra_info, (caller, listener))
@@ -115,11 +121,11 @@ class TcpConnection(asyncio.Protocol):
         return str(target)
 
     def write(self, data: bytes) -> None:
-        """Write bytes to the socket as they are, unless it is closing."""
+        """Write raw bytes to the socket, unless it is closing."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
-    # What asyncio calls.
+    # `asyncio.Protocol` callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -133,7 +139,7 @@ class TcpConnection(asyncio.Protocol):
         self._watchdog = self.loop.call_later(self.limits.hello_timeout_s, self._on_no_hello)
 
     def data_received(self, data: bytes) -> None:
-        self._heard = True
+        self._received_data = True
         try:
             if not self.greeted:
                 data = self.before_greeting(data)
@@ -143,14 +149,14 @@ class TcpConnection(asyncio.Protocol):
             self.abort(error)
             return
         while self._messages is not None and self.reason is None and not self._paused:
-            self._process()  # They have arrived earlier.
+            self._process()  # Handle the messages that arrived earlier first.
         self.arrived = self._time()
         messages = chain.from_iterable(map(decode, self._splitter.feed(data)))
         self._messages = messages if self._messages is None else chain(self._messages, messages)
         self._process()
 
     def _process(self) -> None:
-        """Take a portion of the messages that have arrived, and send the answers that are ready."""
+        """Handle up to `portion` received messages, and send the replies that are ready."""
         messages = self._messages
         if messages is None or self.reason is not None or self._paused:
             return
@@ -203,13 +209,13 @@ class TcpConnection(asyncio.Protocol):
             self._stalled = None
 
     def pause(self) -> None:
-        """Take no more messages until `resume`."""
+        """Stop reading and handling messages until `resume` is called."""
         self._paused = True
         if self._transport is not None:
             self._transport.pause_reading()
 
     def resume(self) -> None:
-        """Go on with the messages that have arrived."""
+        """Resume reading, and handle the messages that have already arrived."""
         self._paused = False
         if self._transport is not None:
             self._transport.resume_reading()
@@ -224,7 +230,7 @@ class TcpConnection(asyncio.Protocol):
 
     @property
     def unread_bytes(self) -> int:
-        """How much waits for the peer to read it."""
+        """The number of bytes in the write buffer, waiting for the peer to read them."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     async def writable(self) -> None:
@@ -232,10 +238,10 @@ class TcpConnection(asyncio.Protocol):
         await self._writable.wait()
 
     def send(self, message: Any, body_bytes: int = 0) -> None:
-        """Send `message`, whose body has `body_bytes`, with the others of this turn of the loop.
+        """Queue `message` to be sent with the others of this event loop iteration.
 
-        It is lost if the connection is. If it cannot be encoded or is too large, `unsent` gets it in a later
-        turn.
+        `body_bytes` is the size of its body. The message is lost if the connection is lost. If it cannot be
+        encoded or is too large, it is passed to `unsent` in a later iteration.
         """
         self._out.append(message)
         if not self._flushing:
@@ -245,7 +251,7 @@ class TcpConnection(asyncio.Protocol):
             self.flush()
 
     def flush(self) -> None:
-        """Write the messages that wait to be sent."""
+        """Write the queued messages."""
         self._flushing = False
         if self._out:
             out, self._out = self._out, []
@@ -253,7 +259,7 @@ class TcpConnection(asyncio.Protocol):
                 self._write(self._transport, out)
 
     def _write(self, transport: asyncio.Transport, messages: list[Message]) -> None:
-        """Write a frame of `messages`, or several if that is not possible."""
+        """Write `messages` as one frame, or split them over several if they do not fit or encode."""
         try:
             frame = encode(messages)
             size = len(frame)
@@ -272,10 +278,10 @@ class TcpConnection(asyncio.Protocol):
             else:
                 self.tls.send(PREFIX.pack(size) + frame)
 
-    # The life of a connection
+    # Connection lifecycle
 
     def established(self) -> None:
-        """Take frames of full size and look for signs of life from now on: the handshake is complete."""
+        """Mark the handshake as complete: accept full-size frames, and start keepalive checks."""
         if self.tls is not None:
             self.tls.check(self._time())  # A certificate may have expired since the TLS handshake.
             self.tls.credentials.watchers[self.review] = None
@@ -283,19 +289,19 @@ class TcpConnection(asyncio.Protocol):
         self._splitter.max_bytes = self.limits.max_frame_bytes
         if self._watchdog is not None:
             self._watchdog.cancel()
-        self._watchdog = self.loop.call_later(self.limits.keepalive_s, self._look)
+        self._watchdog = self.loop.call_later(self.limits.keepalive_s, self._check_keepalive)
 
-    def _look(self) -> None:
-        """Look for signs of life: anything that has arrived counts."""
-        if self._heard or self.congested:
-            self._heard = self._pinged = False
+    def _check_keepalive(self) -> None:
+        """Ping a silent peer, or drop it if it ignored the last ping. Any received data counts as a reply."""
+        if self._received_data or self.congested:
+            self._received_data = self._pinged = False
         elif self._pinged:
             self.abort(ConnectionResetError(f"the peer was silent for {2 * self.limits.keepalive_s:g} s"))
             return
         else:
             self._pinged = True
             self.send(Ping())
-        self._watchdog = self.loop.call_later(self.limits.keepalive_s, self._look)
+        self._watchdog = self.loop.call_later(self.limits.keepalive_s, self._check_keepalive)
         self.review()
 
     def review(self) -> None:
@@ -309,12 +315,15 @@ class TcpConnection(asyncio.Protocol):
                 self.rotate(outdated=self.tls.outdated)
 
     def vouch_for(self, name: bytes, others: Iterable[TcpConnection]) -> bool:
-        """Let the connection `name` last as long as this one may. Return whether it is among `others`."""
+        """Let the older connection called `name` adopt this connection's certificates, so it stays open.
+
+        Returns whether such a connection, with the same peer, was found among `others`.
+        """
         tls = self.tls
         return tls is not None and any(old.tls is not None and old.tls.extend(name, tls) for old in others)
 
     def received_other(self, message: Any) -> None:
-        """Take a message that is not about a call. Raises as `received` does."""
+        """Handle a message that does not belong to a call. Raises as `received` does."""
         if isinstance(message, Ping):
             self.send(Pong())
         elif isinstance(message, Reject):
@@ -323,7 +332,7 @@ class TcpConnection(asyncio.Protocol):
             raise ProtocolError(f"a {type(message).__name__} was not expected here")
 
     def abort(self, reason: Exception) -> None:
-        """Close because of an error, and tell the peer why if it reads."""
+        """Close the connection because of an error, and send the peer the reason if it is reading."""
         if self.reason is not None:
             return
         self.reason = reason
@@ -337,22 +346,22 @@ class TcpConnection(asyncio.Protocol):
                 self._transport.abort()
 
     def close(self, reason: Exception) -> None:
-        """Close after what waits to be written. The peer is not told why."""
+        """Close the connection after writing the queued messages, without sending the peer a reason."""
         if self.reason is None:
             self.reason = reason
         if self._transport is not None:
             self._finish()
 
     def _finish(self) -> None:
-        """Close the transport once it has written what waits, or after a second."""
+        """Close the transport once its buffer is written, or abort it after a second."""
         self.flush()
         if self._transport is not None:
             self._transport.close()
-            # With a peer that reads little, that could take as long as the peer likes.
+            # Without a timeout, a peer that reads slowly could keep the connection open indefinitely.
             if self._closing is None:
-                self._closing = self.loop.call_later(_CLOSING_S, self._force)
+                self._closing = self.loop.call_later(_CLOSING_S, self._force_close)
 
-    def _force(self) -> None:
+    def _force_close(self) -> None:
         if self._transport is not None:
             self._transport.abort()
 

@@ -1,6 +1,6 @@
-"""`TcpLinks`: this wire over a link that somebody else has opened and authenticated, such as a WebSocket.
+"""Runs the wire protocol over an already open and authenticated link, such as a WebSocket.
 
-Each message of the link is one frame, without its length. There is no handshake.
+Each message on the link is one frame, without the length prefix. There is no handshake.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .listener import AcceptedConnection, TcpListener
 __all__ = ["TcpLinks"]
 
 _CONFIG = WireConfig(
-    # Such a link may be slow, and its peer a stranger.
+    # A link may be slow, and its peer may be untrusted.
     keepalive_s=60,
     stall_s=120,
     max_in_flight=32,
@@ -34,13 +34,14 @@ _CONFIG = WireConfig(
 
 
 class TcpLinks:
-    """Makes calls over a link, and answers them."""
+    """Makes and serves calls over a `Link`."""
 
     def __init__(self, entropy: Entropy) -> None:
         self._entropy = entropy
 
     @asynccontextmanager
     async def call(self, link: Link) -> AsyncGenerator[TcpChannel, None]:
+        """Yield a channel that makes calls over `link`, and close the channel on exit."""
         channel = _LinkChannel(link, self._entropy)
         try:
             yield channel
@@ -49,6 +50,7 @@ class TcpLinks:
 
     @asynccontextmanager
     async def answer(self, link: Link, handlers: Handlers) -> AsyncGenerator[asyncio.Future[None], None]:
+        """Serve calls from `link` with `handlers`. Yields a future that completes on disconnection."""
         listener = TcpListener(_CONFIG, handlers, Steps(asyncio.get_running_loop()))
         connection = AcceptedConnection(listener, b"")
         _LinkTransport(link, connection)
@@ -60,7 +62,7 @@ class TcpLinks:
 
 
 class _LinkChannel(TcpChannel):
-    """A channel over a link. It has one connection, and cannot make another."""
+    """A channel over a link. It has a single connection and cannot reconnect."""
 
     def __init__(self, link: Link, entropy: Entropy) -> None:
         super().__init__("link:0", _CONFIG, entropy)
@@ -78,7 +80,7 @@ class _LinkConnection(CallingConnection):
 
 
 class _LinkTransport(asyncio.Transport):
-    """Moves frames between a link and a connection, until either ends."""
+    """An asyncio transport that moves frames between a link and a connection until either closes."""
 
     def __init__(self, link: Link, connection: TcpConnection) -> None:
         super().__init__({"peername": "a link"})

@@ -1,4 +1,4 @@
-"""The answering end: the connections that were accepted, and the listener that they belong to."""
+"""The server side of the wire: a listener and the connections that it has accepted."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ from .tls import HANDSHAKE_RECORD, TlsStream
 __all__ = ["TcpListener"]
 
 _REASONS_A_MINUTE = 20
-"""How many different reasons for failed handshakes are logged as warnings in a minute."""
+"""The most distinct reasons for failed handshakes that are logged as warnings per minute."""
 _UNWIND_S = 1.0
 """How long `close` waits for cancelled handlers to clean up."""
 
 
 class ServedCall:
-    """A call whose handler waits for something, and the credit of its stream."""
+    """The state of a call whose handler has suspended, including its credit if it is a stream."""
 
     __slots__ = ("credit", "deadline", "refilled", "stream", "task", "unwanted")
 
@@ -67,7 +67,7 @@ class ServedCall:
         self.task: asyncio.Task[Any] | None = None
         self.deadline: float = inf if deadline is None else deadline
         self.unwanted: bool = False
-        """Whether the caller has left, or knows by its own clock that the time is over."""
+        """Whether no reply is needed, because the caller has left or will time out on its own clock."""
         self.stream: bool = credit is not None
         self.credit: int = credit or 0
         self.refilled: asyncio.Future[None] | None = None
@@ -79,9 +79,9 @@ class ServedCall:
 
 
 class AcceptedConnection(TcpConnection):
-    """A connection from a caller: runs a handler for each call and sends what it returns."""
+    """A connection from a caller. It runs a handler for each call and sends back the result."""
 
-    # So that the caller can continue with the first answers while it gets the next ones.
+    # Reply in small batches, so that the caller can process the first replies while the next are produced.
     portion = 64
 
     def __init__(self, listener: TcpListener, nonce: bytes) -> None:
@@ -90,9 +90,9 @@ class AcceptedConnection(TcpConnection):
         self.identity: str = ""
         """The name in the caller's verified certificate, or empty."""
         self.settled: bool = True
-        """Whether no call of this caller can be on its way to a listener that drains."""
+        """False while this caller may have calls in transit that a draining listener must wait for."""
         self.served: dict[int, ServedCall] = {}
-        """The calls under way, except those that are answered without waiting."""
+        """The calls in progress, except those whose handlers finished without suspending."""
         self._handler = listener.handlers.request
         self._start = listener.steps.start
         self._deadlines = Deadlines(self.loop, self._sweep)
@@ -150,7 +150,7 @@ class AcceptedConnection(TcpConnection):
         answer = self._handshake.receive(message)
         if answer is not None:
             self.send(answer)
-            self.settled = False  # The caller may send calls behind its proof.
+            self.settled = False  # The caller may send calls right after its proof.
         if self._handshake.complete:
             self.established()
 
@@ -165,21 +165,21 @@ class AcceptedConnection(TcpConnection):
             self.say_goodbye()
 
     def say_goodbye(self) -> None:
-        """Tell the caller that the listener drains.
+        """Notify the caller that the listener is draining.
 
-        Messages keep their order. So once the caller has answered, every call has arrived that it sent before
-        it read the goodbye, and it sends no more.
+        Messages are delivered in order. So once the caller's own `Goodbye` arrives, all its earlier calls
+        have arrived too, and it will send no more.
         """
         if self.greeted:
             self.settled = False
             self.send(Goodbye())
 
     def worth_a_warning(self) -> bool:
-        # A caller that comes after a drain is told so, which is nothing to worry about.
+        # Rejecting a caller after a drain is normal, and needs no warning.
         return self.greeted or (not self.listener.drained and self.listener.may_warn(str(self.reason)))
 
-    # A caller that does not read its answers may not ask for more. The calling end does not do the same: two
-    # ends that both wait for the other to read would wait forever.
+    # Backpressure: stop reading calls from a caller that does not read its replies. The calling end must not
+    # do the same, because two ends that each wait for the other to read would deadlock.
 
     def pause_writing(self) -> None:
         super().pause_writing()
@@ -193,17 +193,17 @@ class AcceptedConnection(TcpConnection):
 
     def received(self, message: Any) -> None:
         if not isinstance(message, ReceivedRequest):
-            self._take(message)
+            self._handle_other(message)
             return
-        # This runs for each call. Attributes that are no methods are called by way of a local variable, for
-        # which CPython 3.11 has a quick path.
+        # This is the hot path. Callable attributes that are not methods are called through local variables,
+        # for which CPython 3.11 has a fast path.
         id_, served, time, start, handler = message.id, self.served, self._time, self._start, self._handler
         timeout_s = message.timeout_s
         deadline = None if timeout_s is None else self.arrived + timeout_s
         if (
             (served and (id_ in served or len(served) >= self.limits.max_in_flight))
             or self.listener.draining
-            or (deadline is not None and deadline <= time())  # It waited behind others that came with it.
+            or (deadline is not None and deadline <= time())  # It expired behind earlier calls.
         ):
             self._refuse(message)
             return
@@ -218,7 +218,7 @@ class AcceptedConnection(TcpConnection):
                     return
             else:
                 stream = ServedCall(deadline, min(message.credit, self.limits.credit_items))
-                answer = start(self._pour(id_, self.listener.handlers.stream(message), stream))
+                answer = start(self._send_stream(id_, self.listener.handlers.stream(message), stream))
                 if not isinstance(answer, asyncio.Task):
                     return
         except Exception as error:  # noqa: BLE001 - whatever a handler raises belongs to its caller
@@ -226,10 +226,10 @@ class AcceptedConnection(TcpConnection):
         except asyncio.CancelledError:
             self.fail(id_, CANCELLED)
         else:
-            self._expect(id_, stream or ServedCall(deadline), answer)
+            self._reply_when_done(id_, stream or ServedCall(deadline), answer)
 
-    def _take(self, message: Any) -> None:
-        """Take anything but a new call."""
+    def _handle_other(self, message: Any) -> None:
+        """Handle any message other than a new call."""
         if isinstance(message, Cancel):
             if (served := self.served.get(message.id)) is not None:
                 served.cancel()
@@ -239,14 +239,14 @@ class AcceptedConnection(TcpConnection):
                 if served.refilled is not None and not served.refilled.done():
                     served.refilled.set_result(None)
         elif isinstance(message, Datagram):
-            self._take_datagram(message)
+            self._handle_datagram(message)
         elif isinstance(message, Goodbye) and not self.settled:
             self.settled = True
             self.listener.check_idle()
         else:
             self.received_other(message)
 
-    def _take_datagram(self, message: Datagram) -> None:
+    def _handle_datagram(self, message: Datagram) -> None:
         handler = self.listener.handlers.datagram
         if handler is not None and self.listener.handlers.takes_datagrams_of(self.identity):
             try:
@@ -267,21 +267,21 @@ class AcceptedConnection(TcpConnection):
             error = DeadlineExceeded("its time was over before it started")
         self.send(Refusal(message.id, error.code, error.message))
 
-    def _expect(self, id_: int, served: ServedCall, task: asyncio.Task[Any]) -> None:
-        """Answer a call once `task` has ended."""
+    def _reply_when_done(self, id_: int, served: ServedCall, task: asyncio.Task[Any]) -> None:
+        """Track a call whose handler has suspended, and reply when `task` finishes."""
         self.served[id_] = served
         served.task = task
         if served.deadline < self._deadlines.next:
             self._deadlines.watch(served.deadline)
-        task.add_done_callback(partial(self._ended, id_, served))
+        task.add_done_callback(partial(self._on_handler_done, id_, served))
         if not self.open:  # The handler's first step has closed the connection.
             served.cancel()
 
-    def _ended(self, id_: int, served: ServedCall, task: asyncio.Task[Any]) -> None:
+    def _on_handler_done(self, id_: int, served: ServedCall, task: asyncio.Task[Any]) -> None:
         del self.served[id_]
         error = CANCELLED if task.cancelled() else task.exception()
         if served.unwanted:
-            pass  # Nobody waits for the answer.
+            pass  # The caller is no longer waiting for the reply.
         elif error is not None:
             self.fail(id_, error)
         elif not served.stream:
@@ -293,7 +293,7 @@ class AcceptedConnection(TcpConnection):
             self.listener.check_idle()
 
     def _reply(self, id_: int, body: bytes) -> None:
-        """Send what a handler has returned. Raises an error if it may not be sent."""
+        """Send a handler's result. Raises an error if it is too large or the write buffer is overfull."""
         size = len(body)
         if size > self._max_body_bytes:
             raise too_large(size, self._max_body_bytes, outcome=Outcome.UNKNOWN)
@@ -304,14 +304,15 @@ class AcceptedConnection(TcpConnection):
 
     @property
     def _overfull(self) -> bool:
-        """Whether so much waits for the caller to read that only short notices may be added.
+        """Whether the write buffer is so full that only short error messages may be added.
 
-        No new call of a caller that does not read is taken, but those that it made before can be many.
+        No new calls are accepted from a caller that is not reading, but many of its earlier calls may still
+        produce replies.
         """
         return self.unread_bytes >= self.limits.max_unread_bytes
 
     def fail(self, id_: int, error: BaseException) -> None:
-        """Tell the caller that a handler has raised `error`."""
+        """Send the caller the `error` that a handler raised."""
         failure = failed(id_, self.listener.handlers.failure(error))
         self.send(brief(failure) if self._overfull else failure)
 
@@ -321,14 +322,14 @@ class AcceptedConnection(TcpConnection):
         elif isinstance(message, CallReply | StreamItem):
             self.fail(message.id, error)
 
-    async def _pour(self, id_: int, stream: AsyncGenerator[bytes, None], served: ServedCall) -> None:
+    async def _send_stream(self, id_: int, stream: AsyncGenerator[bytes, None], served: ServedCall) -> None:
         """Send the items of `stream` as the caller has credit for them."""
         async with aclosing(stream) as items:
             async for body in items:
                 while served.credit <= 0 or self.congested:
-                    if self.congested:  # Asked again after it, because other streams wait for the same.
+                    if self.congested:  # Recheck after waking: other streams may have refilled the buffer.
                         await self.writable()
-                    else:  # A peer may have sent a number below zero.
+                    else:  # Out of credit. A peer may even have sent a negative amount.
                         served.refilled = self.loop.create_future()
                         await served.refilled
                 size = len(body)
@@ -339,10 +340,10 @@ class AcceptedConnection(TcpConnection):
         self.send(End(id_))
 
     def _sweep(self, now: float) -> float:
-        """Cancel the calls whose time is over at `now`; return the earliest deadline of the others."""
+        """Cancel the calls whose deadline has passed at `now`, and return the earliest remaining one."""
         for served in tuple(self.served.values()):
             if served.deadline <= now:
-                served.deadline = inf  # Its handler may take its time to clean up.
+                served.deadline = inf  # Cancel only once, however long the handler's cleanup takes.
                 served.cancel()
         return min((served.deadline for served in self.served.values()), default=inf)
 
@@ -355,13 +356,13 @@ class AcceptedConnection(TcpConnection):
 
 
 class TcpListener:
-    """Answers at one address."""
+    """Accepts connections and serves calls at one address."""
 
     def __init__(self, config: WireConfig, handlers: Handlers, steps: Steps) -> None:
         self.handlers = handlers
         self.steps = steps
         self.connections: dict[AcceptedConnection, None] = {}
-        """Oldest first. They are closed in this order."""
+        """The open connections, oldest first. They are closed in this order."""
         self.draining: bool = False
         self.closed: bool = False
         self._idle = asyncio.Event()
@@ -369,7 +370,7 @@ class TcpListener:
         self.handshakes: defaultdict[str, dict[AcceptedConnection, None]] = defaultdict(dict)
         """The connections that are in their handshake, by host, oldest first."""
         self.drained: bool = False
-        """Whether a drain has ended: from then on new connections are refused."""
+        """Whether a drain has finished. New connections are rejected from then on."""
         self._address: Address | None = None
         self._server: asyncio.Server | None = None
         self._descriptors: list[int] = []
@@ -391,13 +392,13 @@ class TcpListener:
         return sum(len(connection.served) for connection in self.connections)
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Yield the number of calls on each connection and the number of connections, with their limits."""
         for connection in self.connections:
             yield Usage("wire", "calls", len(connection.served), connection.limits.max_in_flight)
         yield Usage("wire", "connections", len(self.connections), self.config.max_connections)
 
     def admit(self, connection: AcceptedConnection) -> Overloaded | None:
-        """Take a new connection; return why it must be refused, if it must."""
+        """Register a new connection. Return the error to reject it with, or None to accept it."""
         known, handshakes = len(self.connections), self.handshakes[connection.host]
         self.connections[connection] = None
         if len(handshakes) >= self.config.max_handshakes:
@@ -406,7 +407,8 @@ class TcpListener:
             )
         if known >= self.config.max_connections:
             full = Overloaded(f"the listener has {known} connections, the most it may")
-            # Silent strangers must not keep members out: the host with the most handshakes loses its oldest.
+            # Idle unauthenticated connections must not lock cluster members out. So drop the oldest handshake
+            # of the host that has the most.
             most = max(self.handshakes.values(), key=len)
             if len(most) <= len(handshakes):
                 return full
@@ -417,21 +419,21 @@ class TcpListener:
         return None
 
     def end_handshake(self, connection: AcceptedConnection) -> None:
-        """Stop counting a connection against its host. Idempotent."""
+        """Stop counting a connection towards its host's handshake limit. Idempotent."""
         handshakes = self.handshakes[connection.host]
         handshakes.pop(connection, None)
         if not handshakes:
             del self.handshakes[connection.host]
 
     def forget(self, connection: AcceptedConnection) -> None:
-        """Let go of a connection that is lost."""
+        """Remove a connection that has been lost."""
         self.connections.pop(connection, None)
         if self.draining:
             self.check_idle()
         self.end_handshake(connection)
 
     def check_idle(self) -> None:
-        """Let a drain end if no call is under way, or on its way."""
+        """Let a drain finish if no call is in progress or in transit."""
         if not any(connection.served or not connection.settled for connection in self.connections):
             self._idle.set()
 
@@ -467,7 +469,7 @@ class TcpListener:
             Path(self._address.path).unlink(missing_ok=True)
 
     async def _close_connections(self) -> None:
-        """Close all connections and cancel their handlers; give those a moment to clean up."""
+        """Close all connections, cancel their handlers, and briefly wait for the handlers to clean up."""
         served = [each for connection in self.connections for each in connection.served.values()]
         for connection in tuple(self.connections):
             connection.close(Unavailable("the listener was closed", outcome=Outcome.UNKNOWN))

@@ -1,4 +1,4 @@
-"""The messages of this wire: those of calls, and those by which a connection begins, lives and ends."""
+"""The messages that open, maintain and close a connection, and the codec for frames of all messages."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ __all__ = [
 MAGIC = "coterie"
 VERSION = 1
 MAX_MESSAGES = 1024
-"""How many messages a frame may have: small ones take more room in memory than in a frame."""
+"""The most messages in one frame. Small messages take more memory decoded than the frame size suggests."""
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """A caller's first message: a fixed word, the version that it speaks, and a challenge."""
+    """A caller's first message: a magic string, its protocol version, and a challenge."""
 
     magic: str
     version: int
@@ -54,7 +54,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
 
 
 class Welcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """The answer: the listener's version, a challenge, and its proof of the cluster key, or nothing."""
+    """The reply to `Hello`: the listener's version, a challenge, and its proof of the cluster key, if any."""
 
     version: int
     nonce: bytes
@@ -62,24 +62,24 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
 
 
 class KeyProof(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """The caller's proof of the cluster key. Sent only if there is one."""
+    """The caller's proof that it knows the cluster key. Sent only if a key is in use."""
 
     proof: bytes
 
 
 class Reject(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Why the sender closes the connection: the code of an error, and a sentence."""
+    """Says why the sender is closing the connection, with an error code and a message."""
 
     code: str
     message: str
 
 
 class Ping(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
-    """Are you there?"""
+    """A keepalive probe, which the peer answers with `Pong`."""
 
 
 class Pong(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """Yes."""
+    """The reply to `Ping`."""
 
 
 class Reconnect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
@@ -87,7 +87,10 @@ class Reconnect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
 
 
 class Extend(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
-    """The sender is an end of that older connection too, so the certificate of this one counts for it."""
+    """Asks the peer to apply this connection's certificates to the older connection `connection`.
+
+    The sender is an end of both connections. This keeps long streams alive across a certificate rotation.
+    """
 
     connection: bytes
 
@@ -114,7 +117,7 @@ Message: TypeAlias = (
 )
 
 encode: Callable[[Sequence[Message]], bytes] = msgspec.msgpack.Encoder().encode
-"""Return the frame of some messages, without its length."""
+"""Encode messages as a frame, without the length prefix."""
 
 _received: Any = as_received(Message)
 decode: Callable[[Buffer], list[Message]] = msgspec.msgpack.Decoder(

@@ -1,4 +1,8 @@
-"""TLS inside a connection: bytes in, bytes out. Decision 30 says why it is not asyncio's TLS."""
+"""TLS on memory buffers, which a connection drives itself.
+
+asyncio's TLS is not used because it keeps about 290 KiB per idle connection, cannot resume sessions, and
+hides a connection from the listener's limits until its handshake is complete.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,12 @@ from ...ports.tls import Certificate, Contexts, Credentials
 __all__ = ["HANDSHAKE_RECORD", "TlsStream"]
 
 HANDSHAKE_RECORD = 0x16
-"""The first byte of TLS. The first byte of a plain connection is 0."""
+"""The first byte of a TLS connection. The first byte of a plain connection is 0."""
 _RECORD_BYTES = 16_384
 _CHUNK_BYTES = 131_072
-"""How much is encrypted at once. OpenSSL's buffers never shrink."""
+"""The most bytes to encrypt in one step, because OpenSSL's buffers never shrink."""
 _REVERIFY_S = 30.0
-"""How long a connection may finish its calls after a root has left the trust bundle."""
+"""How long a connection may keep running its calls after a root is removed from the trust bundle."""
 
 _UNTRUSTED = "is not from a trusted authority; do both ends have the same cluster key or CA?"
 _REASONS = {
@@ -37,9 +41,10 @@ _VERIFY_REASONS = {  # By the X509_V_ERR codes of OpenSSL.
 
 
 class TlsStream:
-    """One end of mutual TLS. It passes encrypted bytes to `write`. A caller gives the `address` it dialed.
+    """One end of a mutual TLS connection. It passes encrypted bytes to `write`.
 
-    With `quick`, it resumes its `session` with `Contexts.resuming`.
+    The calling end passes the `address` that it dialed, and the listening end leaves it empty. With `quick`,
+    `session` is resumed using the cheaper key exchange of `Contexts.resuming`.
     """
 
     def __init__(
@@ -56,7 +61,7 @@ class TlsStream:
         self.peer: Certificate | None = None
         """The peer's certificate, once the handshake is complete."""
         self.name: bytes = b""
-        """What both ends call the connection in `Extend`."""
+        """The name by which both ends identify this connection in an `Extend` message."""
         self._write = write
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._address = address
@@ -65,11 +70,12 @@ class TlsStream:
         resuming = self.contexts.resuming if session is not None and quick else None
         self.ssl: ssl.SSLObject = (resuming or context).wrap_bio(self._incoming, self._outgoing, not address)
         if session is not None:
-            self.ssl.context = context  # The session belongs to it. The groups stay as they are.
+            # The session belongs to this context. Switching leaves the key exchange groups unchanged.
+            self.ssl.context = context
             self.ssl.session = session
 
     def receive(self, data: bytes) -> bytes:
-        """Return the plaintext that `data` completes. Raises `PermissionDenied`."""
+        """Feed in encrypted `data`, and return any complete plaintext. Raises `PermissionDenied`."""
         incoming, read, records = self._incoming, self.ssl.read, []
         incoming.write(data)
         try:
@@ -85,7 +91,7 @@ class TlsStream:
         except ssl.SSLError as error:
             raise PermissionDenied(f"TLS: {_explain(error)}") from error
         finally:
-            if self._outgoing.pending:  # A part of the handshake, or an alert that tells the peer why.
+            if self._outgoing.pending:  # Handshake data, or an alert that explains a failure to the peer.
                 self._write(self._outgoing.read())
         return b"".join(records)
 
@@ -125,12 +131,18 @@ class TlsStream:
                 raise PermissionDenied("a root is no longer trusted, and the connection is older than that")
 
     def set_name(self, nonce: bytes) -> None:
-        """Name the connection by the listener's nonce and both certificates, so that no relay shares it."""
+        """Derive the connection's name from the listener's nonce and both certificates.
+
+        Including the certificates means that a connection through a relay cannot have the same name.
+        """
         if self.peer is not None:
             self.name = nonce + b"".join(sorted((self.peer.sha256, self.contexts.certificate.sha256)))
 
     def extend(self, name: bytes, newer: TlsStream) -> bool:
-        """Adopt the certificates of `newer`, if this is the connection `name` and has the same peer."""
+        """Adopt the certificates of `newer` if this connection is called `name` and has the same peer.
+
+        Returns whether they were adopted.
+        """
         if (
             name != self.name
             or not name
@@ -144,7 +156,7 @@ class TlsStream:
         return True
 
     def close(self) -> None:
-        """Keep the session resumable: OpenSSL discards one that was not shut down."""
+        """Shut down TLS, so that the session stays resumable. OpenSSL discards it otherwise."""
         with suppress(ssl.SSLError):
             self.ssl.unwrap()
 

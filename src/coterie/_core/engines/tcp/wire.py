@@ -1,4 +1,4 @@
-"""`TcpWire`: the Wire port over TCP, Unix sockets and TLS."""
+"""The `Wire` port over TCP, Unix sockets and TLS."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["TcpWire"]
 
 
 class TcpWire:
-    """Carries calls between machines. Made and used on one event loop."""
+    """A `Wire` that carries calls between machines. Create and use it on a single event loop."""
 
     def __init__(self, *, entropy: Entropy, config: WireConfig | None = None) -> None:
         self._config = config or WireConfig()
@@ -28,7 +28,7 @@ class TcpWire:
         self._steps = Steps(self._loop)
         self._closed = False
         self._listeners: list[TcpListener] = []
-        self._channels: dict[TcpChannel, None] = {}  # in the order in which they were opened
+        self._channels: dict[TcpChannel, None] = {}  # In the order in which they were opened.
         self.guarantees: WireGuarantees = WireGuarantees(
             engine="tcp",
             scope=SharingScope.NETWORK,
@@ -52,7 +52,7 @@ class TcpWire:
             if where.path:
                 await self._remove_stale(where)
                 server = await self._loop.create_unix_server(protocol, where.path, start_serving=False)
-                Path(where.path).chmod(0o600)  # Before anybody can connect.
+                Path(where.path).chmod(0o600)  # Before any client can connect.
                 await server.start_serving()
             else:
                 server = await self._loop.create_server(protocol, where.host, where.port, backlog=1024)
@@ -77,7 +77,7 @@ class TcpWire:
             )
 
     async def _remove_stale(self, where: Address) -> None:
-        """Remove the socket that a dead process left behind; one that answers is in use."""
+        """Remove a socket file left behind by a dead process. Raises `OSError` if it is still in use."""
         path = Path(where.path)
         if not path.is_socket():
             return

@@ -1,5 +1,10 @@
-"""What an operator can ask of a cluster and do to it. The command line and the console both call this.
+"""The queries and actions with which an operator inspects and changes a cluster.
 
-Each module covers one area. Its queries and actions are plain `async` functions that take a `Runtime`, of a
-node or of a connection. `registry` says how to declare one, and `kernel.node_requests` how to ask all nodes.
+Each query or action is a plain `async` function that takes the `Runtime` of a node or of a connection. The
+command line and the console both call these functions, so an operation is written only once. Each module
+covers one area, such as `locks` or `workflows`.
+
+Read `registry.py` first: it explains how to declare a query or an action. `kernel.node_requests` explains how
+to send a request to all nodes. For `coterie doctor`, `doctor.py` gathers facts, `diagnosis.py` turns them
+into findings, and `checks.py` has the advice for each kind of finding.
 """

@@ -1,4 +1,4 @@
-"""What the console has to know before it can draw anything."""
+"""The basic facts about an app that the console needs before it can render a page."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ __all__ = ["About", "about"]
 
 
 class About(msgspec.Struct, frozen=True):
-    """The app, and the node that answers. The gateway fills in who is asking."""
+    """Describes the app and the responding node. The gateway fills in the caller's details."""
 
     app: str
     target: str
-    """How commands name the app."""
+    """The `TARGET` argument that names this app on the command line."""
     version: str
     node: str
     time: float
     declares: list[str]
-    """The kinds of things that the program has, such as `task`. The console has no menu for others."""
+    """The kinds of declarations that the app has, such as `task`. The console shows menus only for these."""
     pages: list[str] = []
-    """The scripts with the pages that extensions add."""
+    """The scripts of the console pages that extensions add."""
     principal: str = ""
     may_act: bool = True
 
 
 @query("status")
 async def about(runtime: Runtime) -> About:
-    """Describe the app without asking any other node, or the engine."""
+    """Describe the app without contacting the engine or any other node."""
     app, now = runtime.app, runtime.ports.clock.time()
     kinds = {kind for kind, _ in app.state(Inventory)} | ({"lock"} if app.state(NamedLocks) else set())
     return About(app.name, app.presence.target, __version__, runtime.name, now, sorted(kinds))

@@ -1,4 +1,4 @@
-"""The runs that have waited longest, for `coterie doctor`. It reads one page of each index."""
+"""Finds the longest-waiting runs for `coterie doctor`, by reading one page of each index."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from ...work.workflows.workload import ASYNC, PACE, THREADS, WORKERS
 
 __all__ = ["Backlog", "backlogs"]
 
-_LATELY_S = 30.0
+_RECENT_S = 30.0
 _MAX_ARRIVALS = 5000
 
 
 class Backlog(NamedTuple):
-    """The runs of one workflow that wait in one queue or pool; or, without one, only for a node."""
+    """The runs of one workflow that wait in one queue or pool, or just for a node if `queue` is empty."""
 
     queue: str
     first: RunHead
     runs: int
     waited_s: float
     still_s: float
-    """For how long no node has begun or ended a run of the queue, beyond what its rate demands."""
+    """Seconds since any node started or finished a run of the queue, less its rate limit's interval."""
     begun_per_s: float = 0.0
-    """How many runs of the queue the nodes have lately begun."""
+    """How many runs of the queue the nodes have recently started per second."""
     arrived_per_s: float = 0.0
-    """At least so many have lately joined it, and still wait. Only known for a named queue."""
+    """A lower bound on recent arrivals per second that are still waiting. Known only for named queues."""
 
 
 async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
-    """Return the backlogs among the first `limit` runs of each queue and pool, and of those that are due."""
+    """Return the backlogs among the first `limit` runs of each queue, each pool and the other due runs."""
 
     async def read(queue: str, still_s: float, begun_per_s: float, prefix: str = "") -> list[Backlog]:
         page = await runs.store.scan(prefix or runs.keys.ready_queue(queue), limit=limit)
@@ -52,20 +52,20 @@ async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
                 head = await runs.read(path_in_index(oldest := min(indexes, key=waits_since)))
                 if head.status is Status.DUE:
                     waited_s = now - max(waits_since(oldest), head.created)
-                    arrived = await arrivals(oldest) if declared and waited_s > _LATELY_S else 0
+                    arrived = await arrivals(oldest) if declared and waited_s > _RECENT_S else 0
                     found.append(
                         Backlog(
-                            queue, head, len(indexes), waited_s, still_s, begun_per_s, arrived / _LATELY_S
+                            queue, head, len(indexes), waited_s, still_s, begun_per_s, arrived / _RECENT_S
                         )
                     )
         return found
 
     async def arrivals(index: str) -> int:
-        """Count the latest runs that have the same queue, priority and key as the one of an index entry."""
+        """Count the recent runs with the same queue, priority and key as the index entry `index`."""
         prefix = index.rsplit("/", 3)[0] + "/"
         return len(
             (
-                await runs.store.scan(prefix, after=f"{prefix}{now - _LATELY_S:017.6f}", limit=_MAX_ARRIVALS)
+                await runs.store.scan(prefix, after=f"{prefix}{now - _RECENT_S:017.6f}", limit=_MAX_ARRIVALS)
             ).entries
         )
 

@@ -1,4 +1,4 @@
-"""The checks of `coterie doctor`: how urgent each finding is, what follows from it, and what helps."""
+"""The checks of `coterie doctor`, with the urgency, consequence and remedy of each kind of finding."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from ...kernel.telemetry.logs import redact
 __all__ = ["CAUSES", "CHECKS", "ENGINE_DOWN", "DoctorCheck", "DoctorChecks", "Finding", "Urgency"]
 
 Urgency = Literal["critical", "warning", "healing"]
-"""Act now; act soon; nothing to do."""
+"""`critical`: act now. `warning`: act soon. `healing`: no action is needed."""
 
 
 class DoctorCheck(NamedTuple):
-    """What all findings of one kind share."""
+    """The properties that all findings of one kind share."""
 
     urgency: Urgency
     area: str
-    """The page of the console that shows more."""
+    """The console page that shows more detail."""
     command: str
-    """What helps. `{0}` is the finding's first subject."""
+    """The suggested command. `{0}` is replaced by the finding's first subject."""
     consequence: str
     causes: tuple[str, ...] = ()
-    """The checks whose findings may explain one of these, which is then shown as their symptom."""
+    """The checks that may be this check's root cause. An explained finding is shown as a symptom."""
     failures: tuple[str, str] | None = None
-    """If it reports on `runtime.failures`: their kind, and the words before their name, such as `runs of`."""
+    """For a check on `runtime.failures`: the kind of failure, and a phrase for it such as `runs of`."""
     is_noisy: bool = False
-    """Whether a few of those failures are normal."""
+    """Whether a few `failures` are normal and should not be reported."""
     logger: str = ""
-    """The logger whose exceptions it covers, so that they are not reported a second time."""
+    """The logger whose exceptions this check covers, so that they are not reported twice."""
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that is wrong."""
+    """One problem that the doctor has found."""
 
     check: str
     urgency: Urgency
@@ -43,15 +43,15 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     consequence: str
     command: str
-    """The first `TARGET` in it stands for the program."""
+    """The suggested command. Its first `TARGET` is a placeholder for the application."""
     subjects: tuple[str, ...]
-    """The nodes, runs, lock, schedule or error groups that it is about."""
+    """The nodes, runs, lock, schedule or error groups that the finding is about."""
     symptoms: tuple[Finding, ...] = ()
-    """The findings that this one explains."""
+    """The other findings that this finding explains."""
 
 
 class DoctorChecks(dict[str, DoctorCheck]):
-    """Checks by their names, the most urgent first."""
+    """A mapping from names to checks, the most urgent check first."""
 
     def finding(self, check: str, summary: str, *subjects: str, **words: object) -> Finding:
         """Return a finding of `check`. `subjects` and `words` fill in its command, quoted for a shell."""
@@ -70,13 +70,13 @@ class DoctorChecks(dict[str, DoctorCheck]):
 
 
 def _arguments(names: tuple[str, ...]) -> list[str]:
-    """Quote the last arguments of a command. A name that a stranger chose must not turn into an option."""
+    """Shell-quote a command's final arguments, so that an untrusted name cannot become an option."""
     first = next((place for place, name in enumerate(names) if name.startswith("-")), None)
     return [f"-- {quote(name)}" if place == first else quote(name) for place, name in enumerate(names)]
 
 
 ENGINE_DOWN = ("engine_full", "engine_locked", "engine_unreachable")
-"""The causes of all that needs the engine."""
+"""The checks that can explain the failure of anything that needs the engine."""
 _WAITING = (*ENGINE_DOWN, "no_nodes")
 
 CHECKS = DoctorChecks({
@@ -126,7 +126,7 @@ CHECKS = DoctorChecks({
     ),
     "inputs_failing": DoctorCheck(
         "warning", "workflows", "coterie workflows batches TARGET",
-        "Inputs in those chunks have failed with an error that the app does not declare. The batch goes on "
+        "Inputs in those chunks have failed with an error that the app does not declare. The batch continues "
         "without them: correct the cause, and map them again.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
         failures=("batch", "chunks of a batch of"), logger="coterie.workflows",
@@ -202,7 +202,7 @@ CHECKS = DoctorChecks({
     ),
     "queue_stalled": DoctorCheck(
         "warning", "workflows", "coterie workflows queues TARGET",
-        "The runs that hold its places hang, sleep or are very long. Cancel them, or give it more places.",
+        "The runs that hold its slots hang, sleep or are very long. Cancel them, or give it more slots.",
         causes=_WAITING,
     ),
     "backlog": DoctorCheck(
@@ -225,8 +225,8 @@ CHECKS = DoctorChecks({
     ),
     "outbox_stuck": DoctorCheck(
         "warning", "workflows", "DELETE FROM coterie_outbox WHERE id = {0};",
-        "It holds up the later rows for the same run or key, and is tried again and again. Remove the cause, "
-        "or give the row up with this SQL in your database.",
+        "It holds up the later rows for the same run or key, and is retried repeatedly. Remove the cause, "
+        "or discard the row with this SQL in your database.",
     ),
     "parked_ticks": DoctorCheck(
         "warning", "schedules", "coterie schedules unpark TARGET {0} {tick}",
@@ -258,7 +258,7 @@ CHECKS = DoctorChecks({
     ),
     "store_outgrown": DoctorCheck(
         "warning", "engine", "coterie data copy TARGET postgresql://HOST/DATABASE",
-        "Scans, watches and the ends of leases get slower with each key. Move to PostgreSQL: stop the nodes, "
+        "Scans, watches and lease expiry get slower with each key. Move to PostgreSQL: stop the nodes, "
         "and copy the data.",
     ),
     "mixed_versions": DoctorCheck(
@@ -285,4 +285,4 @@ CAUSES = (
     *ENGINE_DOWN, "engine_was_away", "no_nodes", "node_silent", "partition", "crash_loop", "node_flapping",
     "link_flapping", "node_dead", "node_restarted", "engine_slow", "node_slow",
 )  # fmt: skip
-"""The checks that may explain others. A deeper cause comes first."""
+"""The checks whose findings may explain other findings. More fundamental causes come first."""

@@ -1,4 +1,4 @@
-"""The settings of a node."""
+"""The admin query that lists a node's settings."""
 
 from __future__ import annotations
 

@@ -33,28 +33,28 @@ __all__ = ["LAG_S", "MAX_COUNTED", "Facts", "at_least", "diagnose"]
 
 LAG_S = 60.0
 MAX_COUNTED = 100
-"""Parked runs and the like have to be read to be counted."""
-_CLOCKS_S = 1.0
-_MIXED_S = 86400.0
-_HELD_S = 3600.0
-_OFTEN = 3
-"""A node that dies so many times is in a crash loop. One that is away so many times flaps."""
+"""The limit on counts, such as that of parked runs. Each item has to be read to be counted."""
+_MAX_CLOCK_SKEW_S = 1.0
+_MIXED_VERSIONS_S = 86400.0
+_LOCK_HELD_S = 3600.0
+_REPEAT_THRESHOLD = 3
+"""This many deaths of a node are a crash loop, and this many absences are flapping."""
 _MAX_ALIKE = 5
 _STALLED_S = 600.0
 _GROWING = 1.25
-"""A backlog grows if this many times more runs arrive than begin. Both rates are rough."""
+"""A backlog is growing if arrivals exceed starts by this factor. Both rates are rough estimates."""
 _FEWEST_CALLS = 3
-"""Fewer failed calls are not a pattern. An undeclared error among them is a finding by itself."""
+"""Fewer failed calls than this are not a pattern. An undeclared error gets its own finding anyway."""
 _AFTERMATH_S = 10.0
-"""For how long after the end of a fault work may still fail because of it."""
-_FULL = {
+"""How long work may keep failing because of a fault that is already over."""
+_ENGINE_FULL_PATTERNS = {
     "has no disk space left": "disk of .* is full|no space left|space exceeded|insufficient.* resources|"
     "maximum bytes exceeded|resource limits exceeded",
     "has no connection to spare": "too many (clients|connections)|connection slots|max number of clients|"
     "no more connections|maximum.* connections exceeded",
     "is out of memory": "out of memory",
 }
-"""How the servers of the engines say that they are full."""
+"""Patterns for the error messages with which engine servers report an exhausted resource."""
 
 
 finding = CHECKS.finding
@@ -62,7 +62,7 @@ finding = CHECKS.finding
 
 @dataclass
 class Facts:
-    """What the nodes and the engine said at about `now`, in seconds since 1970."""
+    """The state that the nodes and the engine reported at about `now`, in seconds since 1970."""
 
     now: float
     members: list[Member]
@@ -70,16 +70,16 @@ class Facts:
     unreachable: str = ""
     """Why the doctor itself cannot connect to the engine."""
     unwritable: str = ""
-    """Why it cannot write there."""
+    """Why the doctor cannot write to the engine."""
     outgrown: StoreGuarantees | None = None
-    """The guarantees of the Store, if it has more keys than it carries well."""
+    """The Store's guarantees, if the Store has more keys than its `max_keys`."""
     nodes: dict[Member, NodeFacts] = field(default_factory=dict)
     silent: dict[Member, str] = field(default_factory=dict)
     health: dict[Member, Health] = field(default_factory=dict)
     alive: set[str] = field(default_factory=set)
-    """The ids or names of nodes that have lost their lease, and still answer."""
+    """The ids or names of nodes that have lost their lease but still respond."""
     clocks: dict[str, tuple[float, float]] = field(default_factory=dict)
-    """By how many seconds each node's clock is ahead, at least and at most; the bounds of NTP (RFC 5905)."""
+    """Lower and upper bounds, in seconds, on how far each node's clock is ahead, as in NTP (RFC 5905)."""
     errors: list[ErrorGroup] = field(default_factory=list)
     locks: list[LockQueueState] = field(default_factory=list)
     schedules: list[ScheduleState] = field(default_factory=list)
@@ -88,24 +88,24 @@ class Facts:
     """Runs that are due, in a queue that no node serves."""
     backlogs: list[Backlog] = field(default_factory=list)
     outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
-    """By database, the rows that cannot be applied, and the subject of one that nobody takes."""
+    """For each database: the outbox rows that cannot be applied, and the subject of a stalled row."""
     checks: DoctorChecks = field(default_factory=lambda: DoctorChecks(CHECKS))
-    """Those of the core, and then those of the app's extensions."""
+    """The core's checks, followed by the checks of the app's extensions."""
     found: list[Finding] = field(default_factory=list)
-    """What the extensions have found."""
+    """The findings that the extensions reported."""
     unread: dict[str, str] = field(default_factory=dict)
-    """What could not be read, and why."""
+    """The error message for each source of facts that could not be read."""
 
     @property
     def failing(self) -> list[tuple[str, Failing]]:
-        """What fails on the nodes that serve, with their names. The latest failure comes first."""
+        """The failing work on serving nodes, as pairs with the node's name, the latest failure first."""
         serving = ((m.name, health) for m, health in self.health.items() if m.state is MemberState.SERVING)
         found = [(name, each) for name, health in serving for each in health.failing]
         return sorted(found, key=lambda row: row[1].ago_s)
 
 
 def diagnose(facts: Facts) -> list[Finding]:
-    """Return what is wrong, most urgent first, with symptoms under their causes.
+    """Return the findings, most urgent first, with symptoms nested under their causes.
 
     Each check gives at most five findings.
     """
@@ -116,16 +116,16 @@ def diagnose(facts: Facts) -> list[Finding]:
         (*CAUSES, *(cause for each in facts.checks.values() for cause in each.causes))
     ):
         found[check] = [_with_symptoms(cause, found, facts) for cause in found[check]]
-    for check in ("engine_slow", "node_slow"):  # What is slow is no problem unless something fails.
+    for check in ("engine_slow", "node_slow"):  # Slowness is reported only if it makes something fail.
         found[check] = [each for each in found[check] if each.symptoms]
-    return sorted((each for check in facts.checks for each in _few(found[check])), key=_rank)
+    return sorted((each for check in facts.checks for each in _capped(found[check])), key=_rank)
 
 
 def _rank(each: Finding) -> int:
     return get_args(Urgency).index(each.urgency)
 
 
-def _few(alike: list[Finding]) -> list[Finding]:
+def _capped(alike: list[Finding]) -> list[Finding]:
     if not (more := len(alike[_MAX_ALIKE:])):
         return alike
     *first, last = alike[:_MAX_ALIKE]
@@ -136,37 +136,40 @@ def _few(alike: list[Finding]) -> list[Finding]:
 
 
 def _with_symptoms(cause: Finding, found: defaultdict[str, list[Finding]], facts: Facts) -> Finding:
-    """Move what `cause` explains from `found` under it. While it lasts, it is as urgent as any of that."""
+    """Return `cause` with the findings that it explains as symptoms, and remove those from `found`.
+
+    While the cause lasts, it is as urgent as its most urgent symptom.
+    """
     symptoms: list[Finding] = []
     for check in (name for name, each in facts.checks.items() if cause.check in each.causes):
         explained = [each for each in found[check] if _explains(cause, each, facts)]
         found[check] = [each for each in found[check] if each not in explained]
-        symptoms += _few(explained)
-    worst = cause if _over_for_s(cause, facts) else min((cause, *symptoms), key=_rank)
+        symptoms += _capped(explained)
+    worst = cause if _ended_ago_s(cause, facts) else min((cause, *symptoms), key=_rank)
     return msgspec.structs.replace(cause, urgency=worst.urgency, symptoms=tuple(symptoms))
 
 
 def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
     if (
         cause.check not in CAUSES
-    ):  # An extension's finding explains only those about its subject or its owner.
+    ):  # An extension's finding explains only findings about its subject or that subject's owner.
         return f"{cause.subjects[0]}.".startswith(f"{symptom.subjects[0]}.")
     if cause.check == "engine_unreachable" and facts.unreachable and not cause.subjects:
-        return False  # The nodes reach it.
-    if symptom.check == "node_flapping":  # It must be the same node, at the same time.
+        return False  # Only the doctor is cut off; the nodes can reach the engine.
+    if symptom.check == "node_flapping":  # The cause must affect the same node at the same time.
         is_same = not cause.subjects or symptom.subjects[0] in cause.subjects
-        return is_same and _over_for_s(symptom, facts) >= _over_for_s(cause, facts) - _AFTERMATH_S
+        return is_same and _ended_ago_s(symptom, facts) >= _ended_ago_s(cause, facts) - _AFTERMATH_S
     failures = facts.checks[symptom.check].failures
-    # No outage explains a `KeyError`, or a failure long after its end.
+    # An outage does not explain an error such as `KeyError`, or a failure long after the outage is over.
     return all(
-        each.outage and each.ago_s >= _over_for_s(cause, facts) - _AFTERMATH_S
+        each.outage and each.ago_s >= _ended_ago_s(cause, facts) - _AFTERMATH_S
         for _, each in facts.failing
         if failures is not None and (each.kind, each.name) == (failures[0], *symptom.subjects)
     )
 
 
-def _over_for_s(cause: Finding, facts: Facts) -> float:
-    """Return how long ago a cause has stopped making work fail; 0 if it has not."""
+def _ended_ago_s(cause: Finding, facts: Facts) -> float:
+    """Return the seconds since a cause stopped making work fail, or 0 if the cause is ongoing."""
     health = facts.health.values()
     if cause.check == "engine_was_away":
         return min(each.absence.ago_s for each in health if each.absence)
@@ -176,7 +179,8 @@ def _over_for_s(cause: Finding, facts: Facts) -> float:
         ids = {member.id for member in facts.members if member.name in cause.subjects}
         noticed = ([*each.silences, *((death.id, death.ago_s) for death in each.deaths)] for each in health)
         ages = ([ago_s for id_, ago_s in each if id_ in ids] for each in noticed)
-        return median_high(min(each) for each in ages if each)  # One that is cut off now suspects it anew.
+        # Use the median, because an observer that is cut off right now suspects the node again.
+        return median_high(min(each) for each in ages if each)
     return 0.0
 
 
@@ -190,7 +194,7 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
     for (kind, name), by_node in sorted(each for each in by_work.items() if each[0][0] in reported):
         (check, what), parts = reported[kind], list(by_node.values())
         failed, count = sum(each.failed for each in parts), sum(each.count for each in parts)
-        # Among many nodes, there are always some on which a rare failure has just occurred.
+        # In a large cluster a rare failure has always just occurred on some nodes, so scale the threshold.
         if not facts.checks[check].is_noisy or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
             summary = f"{failed:,} of the last {count:,} {what} {name} failed on {listed(by_node)}"
             last = f"The latest, {span(parts[0].ago_s)} ago: {parts[0].error}"
@@ -199,12 +203,12 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
             yield msgspec.structs.replace(found, urgency="critical") if is_down else found
 
 
-def _obstacles(facts: Facts) -> Iterator[Finding]:
+def _engine_blockers(facts: Facts) -> Iterator[Finding]:
     said = [facts.unreachable, facts.unwritable, *(health.probe.engine for health in facts.health.values())]
     said += [each.absence.error for each in facts.health.values() if each.absence and each.probe.engine]
     said += [each.error for _, each in facts.failing if each.outage]
     said += [each.refused for each in facts.health.values()]
-    for lack, words in _FULL.items():
+    for lack, words in _ENGINE_FULL_PATTERNS.items():
         if error := next((each for each in said if re.search(words, each, re.IGNORECASE)), ""):
             yield finding("engine_full", f"The engine {lack}: {error}")
     if locked := re.search(r"the table \S+ is locked by the process \d+", "\n".join(said)):
@@ -217,7 +221,8 @@ def _slowness(facts: Facts) -> Iterator[Finding]:
         for id_, seconds in health.probe.slow.items():
             took[id_][asker.name] = seconds
     names = {"": "The engine"} | {member.id: member.name for member in facts.members}
-    # A node with slow links finds all others slow. The one that most complain of gets the symptoms.
+    # A node with slow links sees all other nodes as slow. So the node with the most complaints comes first,
+    # and gets the symptoms.
     for id_ in sorted(filter(took.__contains__, names), key=lambda each: -len(took[each])):
         summary = f"{names[id_]} takes {span(max(took[id_].values()))} to answer {listed(took[id_])}"
         yield finding("node_slow", summary, names[id_]) if id_ else finding("engine_slow", summary)
@@ -283,7 +288,7 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
     yield from flapping.values() or _flapping_links(facts)
     for name, count in sorted(Counter(death.name for death in deaths).items()):
         ago = span(min(death.ago_s for death in deaths if death.name == name))
-        if count >= _OFTEN:
+        if count >= _REPEAT_THRESHOLD:
             yield finding("crash_loop", f"{name} has died {count} times within {span(DEATHS_S)}", name)
         elif name in flapping:
             continue
@@ -300,34 +305,36 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
 
 
 def _flapping(facts: Facts) -> Iterator[Finding]:
-    """Find the nodes that come back without a restart, and so under the same id, again and again."""
-    lost, doubters = Counter[str](), _doubters(facts)
+    """Find the nodes that repeatedly drop out and return without a restart, and so with the same id."""
+    lost, doubters = Counter[str](), _suspected_by(facts)
     for health in facts.health.values():
-        # For no longer than an absence of the engine is remembered, which would explain it.
+        # Count only deaths within the period for which engine outages are remembered, since an outage would
+        # explain them.
         lost |= Counter(death.id for death in health.deaths if death.ago_s < RECENT_S)
     for member in facts.members:
-        if lost[member.id] >= _OFTEN:
+        if lost[member.id] >= _REPEAT_THRESHOLD:
             summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(RECENT_S)}"
             yield finding("node_flapping", summary, member.name)
-        elif 2 * len(doubters[member.id]) > len(facts.health):  # Those who are cut off suspect all others.
-            summary = f"Again and again, {member.name} has not answered {listed(doubters[member.id])}"
+        # Require a majority, because a node that is cut off suspects all other nodes.
+        elif 2 * len(doubters[member.id]) > len(facts.health):
+            summary = f"Repeatedly, {member.name} has not answered {listed(doubters[member.id])}"
             yield finding("node_flapping", summary, member.name)
 
 
 def _flapping_links(facts: Facts) -> Iterator[Finding]:
-    """Find the nodes that keep losing each other, as the two halves of a cluster may."""
-    doubters = _doubters(facts)
+    """Find the nodes that repeatedly lose contact with each other, as two halves of a cluster may."""
+    doubters = _suspected_by(facts)
     doubts = {(member.name, other) for member in facts.members for other in doubters[member.id]}
     if names := sorted({name for name, other in doubts if (other, name) in doubts}):
-        yield finding("link_flapping", f"Again and again, {listed(names)} have lost each other", *names)
+        yield finding("link_flapping", f"{listed(names)} have repeatedly lost each other", *names)
 
 
-def _doubters(facts: Facts) -> defaultdict[str, list[str]]:
-    """Return, by the id of a node, the names of those that it has often not answered."""
+def _suspected_by(facts: Facts) -> defaultdict[str, list[str]]:
+    """Map each node's id to the names of the nodes to which it has repeatedly failed to respond."""
     doubters = defaultdict[str, list[str]](list)
     for observer, health in facts.health.items():
         for id_, count in Counter(id_ for id_, _ in health.silences).items():
-            if count >= _OFTEN:
+            if count >= _REPEAT_THRESHOLD:
                 doubters[id_].append(observer.name)
     return doubters
 
@@ -336,7 +343,7 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
     if facts.clocks:
         lowest, ahead = max((low, name) for name, (low, _) in facts.clocks.items())
         highest, behind = min((high, name) for name, (_, high) in facts.clocks.items())
-        if lowest - highest > _CLOCKS_S:  # A slow answer widens the bounds, so it cannot cause a finding.
+        if lowest - highest > _MAX_CLOCK_SKEW_S:  # A slow response only widens the bounds: no false alarm.
             summary = f"The clock of {ahead} is {span(lowest - highest)} ahead of that of {behind}"
             yield finding("clocks_apart", summary, ahead, behind)
 
@@ -351,7 +358,7 @@ def _versions(facts: Facts) -> Iterator[Finding]:
             parts[part].setdefault(version, []).append(member)
     for part, by_version in parts.items():
         oldest, *newer = by_version.values()
-        if newer and (mixed_s := facts.now - newer[0][0].started) >= _MIXED_S:
+        if newer and (mixed_s := facts.now - newer[0][0].started) >= _MIXED_VERSIONS_S:
             names = [member.name for member in oldest]
             summary = f"Nodes have run different versions of {part} for {span(mixed_s)}"
             yield finding("mixed_versions", f"{summary}; the earlier one is on {listed(names)}", *names)
@@ -376,10 +383,11 @@ def _locks(facts: Facts) -> Iterator[Finding]:
             token=queue.holders[0].version,
         )
     for queue in facts.locks:
-        if queue.kind == "election" or not (holders := queue.holders):  # Leaders are meant to stay.
+        # Leaders are meant to hold on for a long time.
+        if queue.kind == "election" or not (holders := queue.holders):
             continue
-        # A request only says when it was made, so the time includes its wait.
-        if (held_s := facts.now - holders[0].request.since) >= _HELD_S:
+        # A lock request records only when it was made, so this duration includes the time spent waiting.
+        if (held_s := facts.now - holders[0].request.since) >= _LOCK_HELD_S:
             waiting = counted(len(queue.requests) - len(holders), "task")
             summary = f"{holders[0]} still holds the {queue} after {span(held_s)}, with {waiting} waiting"
             yield finding("lock_held", summary, queue.name, kind=queue.kind, token=holders[0].version)
@@ -400,7 +408,8 @@ def _schedules(facts: Facts) -> Iterator[Finding]:
 
 
 def _workflows(facts: Facts) -> Iterator[Finding]:
-    ticks = {tick.run for state in facts.schedules for tick in state.parked}  # They have their own finding.
+    # Parked ticks have their own finding.
+    ticks = {tick.run for state in facts.schedules for tick in state.parked}
     if parked := [head for head in facts.parked if head.path not in ticks]:
         first, count = parked[0], len(parked)
         many = f"{at_least(count, 'run')} are parked, among them {first.path}"
@@ -420,7 +429,7 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
         serving = [m for m in facts.members if not m.queues or served_as(head.queue) in m.queues]
         waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
         if facts.members and not serving:
-            continue  # That is `queue_unserved`.
+            continue  # The check `queue_unserved` reports this case.
         if serving and all(head.workflow not in each.workflows for each in serving):
             yield finding("runs_not_taken", f"No node has the code of {head.title}: {waiting}", head.path)
         elif waited_s >= LAG_S and not (queue and serving):
@@ -452,7 +461,7 @@ def _outboxes(facts: Facts) -> Iterator[Finding]:
 
 
 def _logs(facts: Facts) -> Iterator[Finding]:
-    # Work that is retried has findings of its own if that does not help.
+    # Skip errors of work that is retried: such work gets its own finding if the retries do not help.
     covered = {check.logger for check in facts.checks.values() if check.logger}
     named = {each.subjects[0] for each in _outcomes(facts)}
     told = tuple(f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named)
@@ -469,12 +478,12 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
-    *(_outcomes, _backlogs, _obstacles, _slowness),
+    *(_outcomes, _backlogs, _engine_blockers, _slowness),
     *(_engine, _nodes, _deaths, _clocks, _versions, _security),
     *(_locks, _schedules, _workflows, _outboxes, _logs),
 )
 
 
 def at_least(count: int, noun: str) -> str:
-    """Do as `counted`, for something that is counted only up to `MAX_COUNTED`."""
+    """Format a count like `counted`, but say "or more" if the count has reached `MAX_COUNTED`."""
     return f"{count} or more {noun}s" if count == MAX_COUNTED else counted(count, noun)

@@ -1,4 +1,4 @@
-"""`doctor` gathers facts from the nodes and the engine. The rules in `diagnosis` judge them."""
+"""Gathers facts for `coterie doctor` from the nodes and the engine. `diagnosis` evaluates the facts."""
 
 from __future__ import annotations
 
@@ -39,28 +39,28 @@ _ENGINE_TIMEOUT_S = 5.0
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
-    """What is wrong at `time`, in seconds since 1970."""
+    """The doctor's findings at `time`, in seconds since 1970."""
 
     time: float
     nodes: int
     """How many nodes answered."""
     findings: list[Finding]
-    """The most urgent first."""
+    """The findings, most urgent first."""
 
     @classmethod
     def of(cls, facts: Facts) -> Diagnosis:
-        """Return what follows from `facts`."""
+        """Return the diagnosis for `facts`."""
         return cls(facts.now, len(facts.nodes), diagnose(facts))
 
 
 @query("doctor")
 async def doctor(runtime: Runtime) -> Diagnosis:
-    """Return what is wrong now. What cannot be checked is a finding, too."""
+    """Return the cluster's current problems. Anything that cannot be checked is also a finding."""
     return Diagnosis.of(await gather(runtime))
 
 
 async def gather(runtime: Runtime) -> Facts:
-    """Ask all nodes and read the engine, all at once and for a bounded time."""
+    """Collect facts from all nodes and from the engine, concurrently and with timeouts."""
     ports = runtime.ports
     guarantees = [port.guarantees for port in (ports.store, ports.log) if port is not None]
     facts = Facts(
@@ -97,7 +97,7 @@ async def gather(runtime: Runtime) -> Facts:
 
 
 async def gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
-    """Add to `facts` what the nodes say. This needs no engine."""
+    """Add the nodes' own reports to `facts`. This works without the engine."""
     await asyncio.gather(_nodes(runtime, facts), *(_health(runtime, facts, each) for each in facts.members))
     gone = {death.id: death.address for health in facts.health.values() for death in health.deaths}
 
@@ -110,19 +110,22 @@ async def gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
 
 
 async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
-    """A full engine still answers reads. A lease is a write that nobody watches, and that ends by itself."""
+    """Check that the engine accepts writes, because a full engine still serves reads.
+
+    The test write is a lease, since nothing watches it and it expires by itself.
+    """
     store = runtime.ports.store
     try:
         async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
             await store.revoke(await store.grant(store.guarantees.lease_s))
     except (*OUTAGES, TimeoutError) as error:
         facts.unwritable = getattr(error, "message", "it did not answer in time")
-    except CoterieError:  # An operator's login may be allowed to read only.
+    except CoterieError:  # An operator's database login may be read-only.
         pass
 
 
 async def _size(runtime: Runtime, facts: Facts) -> None:
-    """Count the keys of all apps, as far as the engine's limit."""
+    """Set `facts.outgrown` if all apps together have more keys than the engine's `max_keys`."""
     store = runtime.ports.store
     left, after = store.guarantees.max_keys, ""
     while left > 0:

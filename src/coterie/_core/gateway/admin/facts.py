@@ -1,4 +1,4 @@
-"""What a node tells about itself, to `coterie status` and to other nodes."""
+"""The status that a node reports to `coterie status` and to other nodes."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ __all__ = [
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's own account of itself."""
+    """The status that a node reports about itself."""
 
     id: str
     name: str
     app: str
     version: str
     calls: int = 0
-    """How many calls it has answered."""
+    """How many calls the node has answered."""
     pending: int = 0
-    """How many calls it is answering now."""
+    """How many calls the node is answering now."""
     uptime_s: float
     ready: bool
     reasons: tuple[str, ...]
-    """Why it is not ready."""
+    """Why the node is not ready."""
     engines: dict[str, dict[str, int | float | str]]
     blocks: dict[str, dict[str, Any]]
-    """What each block says about itself; see their `status`."""
+    """The result of each block's `status` method, by block name."""
 
     @property
     def members(self) -> int:
-        """How many members it sees, itself included."""
+        """How many members the node sees, including itself."""
         return int(self.blocks["membership"]["members"])
 
     @property
     def detection(self) -> DetectionStatus | None:
-        """What it thinks of the others; None where gossip is turned off."""
+        """The node's failure-detection view of the other nodes, or None if gossip is turned off."""
         status = self.blocks.get("detection")
         return None if status is None else msgspec.convert(status, DetectionStatus)
 
@@ -58,7 +58,7 @@ SUMMARIES = NodeRequest[Periods, list[Summary | None]]("metrics.summaries")
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A member as the Store knows it, and what it said when asked: `facts`, or why there are none."""
+    """A member's record in the Store, with the `facts` it reported or the `error` that prevented that."""
 
     member: Member
     facts: NodeFacts | None
@@ -66,7 +66,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def status_of(member: Member, facts: NodeFacts) -> NodeStatus:
-    """Return the status of a node that has answered. It has no facts if this version cannot read them."""
+    """Return the status of a node that responded, without facts if this version cannot read them."""
     try:
         _ = facts.members, facts.detection
     except (LookupError, TypeError, ValueError, msgspec.DecodeError):

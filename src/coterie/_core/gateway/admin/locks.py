@@ -1,4 +1,4 @@
-"""Locks and elections: who holds them, who waits, and how to take one away."""
+"""Admin operations on locks and elections: list holders and waiters, and force a release."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class LockRequestInfo(Holder, frozen=True):
     mode: str
     age_s: float
     waits_for: list[int]
-    """The tokens of the claims that are in its way: the first 20."""
+    """The fencing tokens of the first 20 requests that block this request."""
 
 
 class LockSummary(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class LockSummary(msgspec.Struct, frozen=True):
 
 
 class Locks(msgspec.Struct, frozen=True):
-    """All that is held, and a sentence for each cycle of tasks that wait for each other."""
+    """All held locks, and a description of each cycle of tasks that wait for each other."""
 
     locks: list[LockSummary]
     deadlocks: list[str]
@@ -91,11 +91,11 @@ async def release_lock(
     kind: Annotated[str, Cli(choices=KINDS)] = "lock",
     token: Annotated[int, msgspec.Meta(ge=1)] | None = None,
 ) -> list[Holder]:
-    """Take the lock NAME away from whoever holds it.
+    """Take the lock NAME away from its holder.
 
     Options:
-        --kind: What it is.
-        --token: Only the place with this token, held or waiting.
+        --kind: The kind of lock.
+        --token: Release only the request with this token, whether it holds or waits.
 
     Examples:
         coterie locks release examples/shop.py restock --force

@@ -25,7 +25,7 @@ class Errors(msgspec.Struct, frozen=True):
 
     groups: list[ErrorGroup]
     dropped: int
-    """How many groups had to make room for newer ones."""
+    """How many error groups were dropped to make room for newer groups."""
     silent: list[str]
 
 
@@ -38,7 +38,10 @@ class Levels(msgspec.Struct, frozen=True):
 
 @query("logs errors")
 async def errors(runtime: Runtime, *, since_s: Annotated[float, msgspec.Meta(gt=0)] = 3600.0) -> Errors:
-    """Return the groups that occurred in the last `since_s` seconds. Each counts from its `first` on."""
+    """Return the error groups seen in the last `since_s` seconds.
+
+    A group's count covers all occurrences since its `first`, which may be earlier than that.
+    """
     answers = await ERRORS.ask_all(runtime, since_s)
     found = (group for answer in answers.answered.values() for group in answer.groups)
     by_id = defaultdict[str, list[ErrorGroup]](list)
@@ -63,7 +66,7 @@ def _merged(parts: list[ErrorGroup]) -> ErrorGroup:
 
 @query("logs level")
 async def log_levels(runtime: Runtime) -> Levels:
-    """Return what each node logs now."""
+    """Return the current log levels of each node."""
     answers = await LEVELS.ask_all(runtime, None)
     return Levels(list(answers.answered.values()), answers.silent)
 
@@ -81,9 +84,10 @@ async def set_log_level(
     for_s: For = 900.0,
     node: str = "",
 ) -> Levels:
-    """Change the levels of all nodes, or of one, for `for_s` seconds. The levels `reset` end a change.
+    """Change the log levels of all nodes, or of `node`, for `for_s` seconds.
 
-    Raises `Unavailable` if a node does not confirm it; the others have changed then.
+    Pass `reset` as `levels` to restore the configured levels. Raises `Unavailable` if a node does not confirm
+    the change; the other nodes have still changed their levels.
     """
     change = LevelChange("" if levels == "reset" else levels, for_s)
     if "coterie.audit" in parse_levels(change.levels):

@@ -1,4 +1,4 @@
-"""Maps: list them, page through their entries, and change one."""
+"""Admin operations on maps: list them, page through their entries, and change an entry."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class MapSummary(msgspec.Struct, frozen=True):
 
 
 class MapEntry(msgspec.Struct, frozen=True):
-    """An entry. Its `value` is JSON, or None if it is withheld: see `values.shown`."""
+    """A map entry. `value` is JSON, or None if it is too large to show: see `values.shown`."""
 
     key: str
     value: str | None
@@ -133,7 +133,7 @@ async def put_entry(
         await found.put(key, new)
         return 0
     version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
-    await _edited(runtime, name, key)
+    await _run_after_edit_hook(runtime, name, key)
     return version
 
 
@@ -164,9 +164,9 @@ async def delete_entry(
         await found.delete(key)
         return
     await find_map(runtime, name).delete(key, expect=expect)
-    await _edited(runtime, name, key)
+    await _run_after_edit_hook(runtime, name, key)
 
 
-async def _edited(runtime: Runtime, name: str, key: str) -> None:
+async def _run_after_edit_hook(runtime: Runtime, name: str, key: str) -> None:
     if (found := find_map(runtime, name)).after_edit is not None:
         await found.after_edit(runtime, binding_of(found).locate(key))

@@ -1,4 +1,4 @@
-"""The load of the whole cluster, now and during the last hour, from the memory of its nodes."""
+"""The cluster's load, now and over the last hour, from metrics that the nodes hold in memory."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Red(msgspec.Struct, frozen=True):
     p50_s: float | None
     p99_s: float | None
     pending: int
-    """The work that was under way or waiting at the end."""
+    """How much work was in progress or waiting at the end of the window."""
 
 
 class NodeLoad(msgspec.Struct, frozen=True):
@@ -52,21 +52,21 @@ class NodeLoad(msgspec.Struct, frozen=True):
 
     name: str
     totals: dict[str, Red]
-    """By the name of the kind of work."""
+    """The node's totals, keyed by the name of the kind of work."""
     cpu: float
     memory_bytes: int
     loop_lag_s: float
 
 
 class Activity(msgspec.Struct, frozen=True):
-    """The work that has the same labels, such as the runs of `{"workflow": "checkout"}`."""
+    """The metrics of all work with the same labels, such as the runs of `{"workflow": "checkout"}`."""
 
     labels: dict[str, str]
     red: Red
 
 
 class Saturation(msgspec.Struct, frozen=True):
-    """A queue or pool that is not empty."""
+    """The usage and the limit of a queue or pool that is not empty."""
 
     node: str
     name: str
@@ -75,23 +75,26 @@ class Saturation(msgspec.Struct, frozen=True):
 
 
 class Top(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster in a window that ends at `time`."""
+    """The load of the cluster during a window that ends at `time`."""
 
     time: float
     window_s: float
     kinds: list[ReportedWorkKind]
     totals: dict[str, Red]
-    """One for each of `kinds`, by its name."""
+    """The cluster's total for each of `kinds`, keyed by the kind's name."""
     activities: dict[str, list[Activity]]
-    """What the totals consist of. The busiest come first, and idle ones are left out."""
+    """The breakdown of each total. The busiest activities come first, and idle ones are omitted."""
     nodes: list[NodeLoad]
-    """All that answered, by name."""
+    """The load of each node that responded, sorted by name."""
     queues: list[Saturation]
     silent: list[str]
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
-    """The step that ends at `time`. `loop_lag_s` is that of the worst node; all else is summed over nodes."""
+    """The load during the interval that ends at `time`.
+
+    `loop_lag_s` is that of the worst node. All other values are summed over the nodes.
+    """
 
     time: float
     totals: dict[str, Red]
@@ -101,7 +104,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MetricSeries(msgspec.Struct, frozen=True):
-    """Points in time, oldest first. Steps that no node remembers are left out."""
+    """A time series of load, oldest point first. Intervals for which no node has data are omitted."""
 
     step_s: float
     kinds: list[ReportedWorkKind]
@@ -143,7 +146,10 @@ async def history(
     step_s: Annotated[float, Meta(ge=FRAME_S, le=MAX_WINDOW_S)] = 30,
     node: str = "",
 ) -> MetricSeries:
-    """Return the load of all nodes, or of `node`, in steps. What a node remembers is lost when it stops."""
+    """Return the load of all nodes, or of `node`, as a time series.
+
+    A node's history is lost when the node stops.
+    """
     now = runtime.ports.clock.time()
     # All but the last step end at round times, so that a chart keeps its shape when it is refreshed.
     last = math.ceil(now / step_s)
@@ -167,7 +173,7 @@ async def history(
 async def activities_by_node(
     runtime: Runtime, kind: WorkKind, *, window_s: float = 10, at: float | None = None
 ) -> dict[str, list[Activity]]:
-    """Return one kind of work for each node that answers, by the node's name. The window is as for `top`."""
+    """Return the activities of one kind of work by node name, for the same window as `top`."""
     _, details, _ = await _details(runtime, window_s, at)
     return {node: _activities(kind, [detail]) for node, detail in details.items()}
 
@@ -175,7 +181,7 @@ async def activities_by_node(
 async def _details(
     runtime: Runtime, window_s: float, at: float | None
 ) -> tuple[float, dict[str, MetricsDetail], list[str]]:
-    """Return the end of the window, what each node did in it, and the nodes that did not answer."""
+    """Return the window's end, each node's metrics for the window, and the nodes that did not respond."""
     now = runtime.ports.clock.time()
     end = now if at is None else min(at, now)
     answers = await DETAIL.ask_all(runtime, Period(now - end, window_s))

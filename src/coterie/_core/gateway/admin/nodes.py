@@ -1,4 +1,4 @@
-"""The nodes of a cluster: where they are, whether they answer, and what they hold."""
+"""Admin queries on a cluster's nodes: their addresses, whether they respond, and their locks."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
     http: str
     answers: bool
     error: str
-    """Why it does not answer."""
+    """Why the node does not respond."""
     reasons: tuple[str, ...]
-    """Why it is not ready."""
+    """Why the node is not ready."""
     calls: int
     pending: int
     suspected_by: list[str]
     leases: list[Held]
-    """The first 100. Empty if the Store does not answer."""
+    """The first 100 locks that the node holds. Empty if the Store does not respond."""
 
 
 @query("status")
 async def nodes(runtime: Runtime) -> list[NodeSummary]:
-    """Return all members. Neither a node nor a Store that hangs holds this up for long."""
+    """Return all members. Timeouts keep a hanging node or Store from delaying the result for long."""
     statuses, held = await asyncio.gather(node_statuses(runtime), _held(runtime))
     suspecting = defaultdict(list)
     for status in statuses:
@@ -76,7 +76,7 @@ async def nodes(runtime: Runtime) -> list[NodeSummary]:
 
 
 async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
-    """Return the locks by the name of their holder."""
+    """Return the held locks, keyed by the name of the holding node."""
     held, store = defaultdict(list), runtime.ports.store
     with suppress(CoterieError, TimeoutError):
         async with asyncio.timeout(TIMEOUT_S.get()):
@@ -87,7 +87,7 @@ async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
 
 
 async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> list[NodeStatus]:
-    """Return each node's account of itself, or why it gave none."""
+    """Return the status that each node reports, or the reason why it reported none."""
     members = members_of(runtime)
     answers = await FACTS.ask_all(runtime, None, timeout_s=timeout_s, members=members)
     return [

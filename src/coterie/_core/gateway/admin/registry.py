@@ -1,8 +1,8 @@
-"""`@query` and `@action`: each declares a function of the console's API, and its command.
+"""The decorators `@query` and `@action`, which declare a console API function and its command.
 
-The first parameter of such a function is the `Runtime`. The others must have JSON types, as must the result.
-Positional parameters are the arguments of its command, and keyword-only ones are the options. The docstring
-is the command's help, and ends like this:
+The first parameter of such a function is the `Runtime`. The other parameters and the result must have JSON
+types. Positional parameters become the command's arguments, and keyword-only parameters become its options.
+The docstring is the command's help, and ends like this:
 
     Options:
         --kind KIND: Only locks of this kind.
@@ -10,7 +10,7 @@ is the command's help, and ends like this:
     Examples:
         coterie locks list shop:app --kind lock
 
-`cli/generator.py` makes the commands. Nothing here knows what a terminal is.
+`cli/generator.py` builds the commands. This module knows nothing about terminals.
 """
 
 from __future__ import annotations
@@ -53,31 +53,34 @@ F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
 PROGRESS: ContextVar[Callable[[str], None]] = ContextVar("coterie.admin.progress", default=lambda _: None)
-"""How a long action tells whoever waits for it how far it is."""
+"""The callback through which a long action reports progress to its caller."""
 
 
 @dataclass(frozen=True)
 class Cli:
-    """In `Annotated`: what the name and the type of a parameter do not say about it on the command line."""
+    """`Annotated` metadata for command-line details that a parameter's name and type do not imply."""
 
     flag: str = ""
     metavar: str = ""
     help: str = ""
-    """For an option that several commands share."""
+    """The help text, for an option that several commands share."""
     variable: str | None = None
-    """The environment variable that may give it."""
+    """The environment variable that may supply the value."""
     choices: tuple[str, ...] = ()
     default: int | None = None
     most: float | None = None
-    """Replaces the upper bound of the type, which protects a node from the console."""
+    """The maximum on the command line.
+
+    It replaces the type's bound, which protects nodes from the console.
+    """
     time: tuple[str, str] | None = None
-    """Seconds are written as 30s or 5m. These are the least and the most."""
+    """The minimum and maximum of a duration. If set, seconds are written like 30s or 5m."""
     parse: Callable[[str], object] | None = None
-    """Makes the value of its text."""
+    """Converts the command-line string to the value."""
     json: bool = False
-    """The text must be JSON, and `-` stands for standard input."""
+    """Whether the string must be JSON. If so, `-` reads it from standard input."""
     audited: bool = False
-    """Whether the audit log shows its value. It does so anyway for usual names, such as `key` and `id`."""
+    """Whether the audit log shows the value. Common names, such as `key` and `id`, are always shown."""
 
 
 @dataclass(frozen=True)
@@ -87,9 +90,9 @@ class Parameter:
     name: str
     type: Any
     default: Any
-    """`msgspec.NODEFAULT` if it must be given."""
+    """The default value, or `msgspec.NODEFAULT` if the parameter is required."""
     flag: str
-    """Empty for an argument."""
+    """The option's flag, or an empty string for a positional argument."""
     cli: Cli
 
 
@@ -110,17 +113,17 @@ def parameters_of(function: Callable[..., object]) -> list[Parameter]:
 
 @dataclass(frozen=True)
 class Columns:
-    """How a command prints a result that is a list, or has one as its attribute `of`."""
+    """The table in which a command prints a list: the result itself, or its attribute named by `of`."""
 
     columns: str
-    """The attributes of a row, with spaces between them."""
+    """The names of the row attributes to print, separated by spaces."""
     empty: str
-    """What is said instead when there are no rows."""
+    """The message that is printed instead of the table when there are no rows."""
     of: str = ""
 
 
 class Preview(msgspec.Struct, frozen=True):
-    """What a person reads before confirming an action."""
+    """The description that an operator reads before confirming an action."""
 
     title: str
     consequence: str
@@ -129,36 +132,36 @@ class Preview(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Endpoint:
-    """A query or an action. The texts are format strings over its arguments."""
+    """A query or an action. Its messages are format strings over the function's arguments."""
 
     function: Callable[..., Awaitable[Any]]
     command: str
-    """Its words, such as `locks list`, and any option that it needs to do the same as the console."""
+    """The command, such as `locks list`, with any options needed to match the console's behavior."""
     data: bool = False
-    """Whether the result holds stored values or arguments of the app. Only operators see those."""
+    """Whether the result contains the app's stored values or arguments, which only operators may see."""
     data_if: str = ""
-    """The parameter that asks for such data, if the result has none without it."""
+    """The parameter that requests such app data, if the result includes the data only on request."""
     title: str = ""
-    """What the console asks before an action."""
+    """The confirmation question that the console asks before an action."""
     consequence: str = ""
     done: str = "{result}"
-    """The sentence after an action."""
+    """The message that is shown after an action."""
     table: Columns | None = None
     json: str | Callable[[SimpleNamespace], object] = ""
-    """What `--json` prints instead of the result: a key to put it under, or a function of the arguments.
+    """How `--json` wraps the result: a key to put it under, or a function that builds the output.
 
-    The function also finds `result` among them.
+    The function receives the arguments as attributes, along with `result`.
     """
     failed: Callable[[Any], object] = lambda _: False
-    """Whether a result makes the command exit with 1."""
+    """Returns whether a result makes the command exit with 1."""
     question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None
-    """Returns what a person must agree to, if anything, given the arguments. `--yes` agrees beforehand."""
+    """Returns the confirmation prompt for the given arguments, if any. `--yes` skips the prompt."""
     danger: str = ""
-    """Why the command refuses without `--force`."""
+    """Why the command refuses to run without `--force`."""
 
     @property
     def acts(self) -> bool:
-        """Whether it is an action."""
+        """Whether this endpoint is an action rather than a query."""
         return bool(self.title)
 
     @property
@@ -168,7 +171,7 @@ class Endpoint:
 
     @functools.cached_property
     def arguments(self) -> type[msgspec.Struct]:
-        """The type that has a field for each parameter."""
+        """A Struct type with a field for each of the function's parameters."""
         fields = [(each.name, each.type, each.default) for each in parameters_of(self.function)]
         name = self.function.__name__.title().replace("_", "") + "Arguments"
         return msgspec.defstruct(
@@ -181,7 +184,7 @@ class Endpoint:
         return get_type_hints(self.function)["return"]
 
     def preview(self, target: str, arguments: Mapping[str, Any]) -> Preview:
-        """Describe the action, and give the command that does the same to the program `target`."""
+        """Describe the action, and give the equivalent command line for the application `target`."""
         options, positional = self.command.removeprefix(self.words).split(), list[str]()
         for each in parameters_of(self.function):
             if (value := arguments[each.name]) == each.default:
@@ -192,7 +195,7 @@ class Endpoint:
                 options.append(each.flag)
             else:
                 options += [part for word in _words(value) for part in (each.flag, word)]
-        # A key or an id that a stranger chose must not turn into an option.
+        # An untrusted key or id must not be parsed as an option.
         like_option = any(word.startswith("-") for word in positional)
         words = [*options, "--", *positional] if like_option else [*positional, *options]
         line = shlex.join(["coterie", *self.words.split(), target, *words])
@@ -267,7 +270,7 @@ class _Printing(TypedDict, total=False):
 def query(
     command: str, *, data: bool = False, data_if: str = "", **printing: Unpack[_Printing]
 ) -> Callable[[F], F]:
-    """Declare a function that changes nothing. `Endpoint` explains the parameters."""
+    """Declare a read-only admin function. `Endpoint` explains the parameters."""
     return _register(command=command, data=data, data_if=data_if, **printing)
 
 
@@ -281,13 +284,13 @@ def action(
     danger: str = "",
     **printing: Unpack[_Printing],
 ) -> Callable[[F], F]:
-    """Declare a function that changes something. `Endpoint` explains the parameters."""
+    """Declare an admin function that makes changes. `Endpoint` explains the parameters."""
     texts = {"title": title, "consequence": consequence, "done": done, "danger": danger}
     return _register(command=command, question=question, **texts, **printing)
 
 
 def find_declared(kind: str, name: str, known: Mapping[str, T]) -> T:
-    """Return what the app declares as `name`, or raise `InvalidArgument` that suggests a similar name."""
+    """Return the declaration called `name`, or raise `InvalidArgument` suggesting a similar name."""
     if name not in known:
         near = most_similar(name[:200], known)
         hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(known)) or 'none'}"

@@ -1,4 +1,4 @@
-"""Schedules: when they are due, how their ticks ended, and how to pause or start them."""
+"""Admin operations on schedules: list due times and tick outcomes, and pause or trigger a schedule."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from .registry import action, query
 __all__ = ["ScheduleSummary", "TickSummary", "find_schedule", "schedules"]
 
 _MAX_STORED = 100
-"""How many of a workflow's stored schedules are listed. Any of them can be asked for by its name."""
+"""The most stored schedules to list per workflow. Any other can still be requested by name."""
 
 
 class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """A tick and how it ended. Times are in seconds since 1970."""
+    """A tick and its outcome. Times are in seconds since 1970."""
 
     tick: float
     outcome: TickStatus
@@ -33,7 +33,7 @@ class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     tries: int
     ticks: int
-    """More than one if several in a row were missed."""
+    """How many ticks this row covers: more than one if several consecutive ticks were missed."""
     error: str | None
 
 
@@ -55,7 +55,7 @@ class ScheduleSummary(msgspec.Struct, frozen=True, kw_only=True):
     next: float | None
     paused: bool
     scheduled: bool
-    """False until a node of the app has run."""
+    """Whether the schedule has a stored record. False until a node of the app has run."""
     running: list[TickSummary]
     ticks: dict[str, int]
     history: list[TickSummary]
@@ -143,12 +143,12 @@ def _tick(state: ScheduleState, run: TickRecord) -> TickSummary:
 @action(
     "schedules pause",
     title="Pause {name}?",
-    consequence="No node begins another tick until you resume it. Runs under way continue.",
+    consequence="No node begins another tick until you resume it. Runs in progress continue.",
     done="{name} is paused.",
     json=lambda given: {"schedule": given.name, "paused": True},
 )
 async def pause_schedule(runtime: Runtime, name: str) -> None:
-    """Begin no further tick of the schedule until it is resumed. Runs under way continue.
+    """Start no further ticks of the schedule until it is resumed. Runs in progress continue.
 
     Examples:
         coterie schedules pause shop:app close_the_day
@@ -164,7 +164,7 @@ async def pause_schedule(runtime: Runtime, name: str) -> None:
     json=lambda given: {"schedule": given.name, "paused": False},
 )
 async def resume_schedule(runtime: Runtime, name: str) -> None:
-    """Continue with the next tick. For ticks that were due meanwhile, see `coterie schedules backfill`.
+    """Resume a paused schedule at its next tick. For missed ticks, see `coterie schedules backfill`.
 
     Examples:
         coterie schedules resume shop:app close_the_day

@@ -1,4 +1,4 @@
-"""Times and counts as people read them."""
+"""Formats times, counts and lists for display."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ __all__ = ["counted", "listed", "moment", "span"]
 
 
 def moment(seconds: float) -> str:
-    """Return a time, in seconds since 1970, for people: in UTC."""
+    """Format a time, given in seconds since 1970, as a UTC date and time."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
 def span(seconds: float) -> str:
-    """Return a length of time for people."""
+    """Format a duration, such as `250 ms` or `3 min`."""
     seconds = max(0.0, seconds)
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"

@@ -1,4 +1,4 @@
-"""The steps of a run: when each began, how long it took, and how it ended."""
+"""The timeline of a run: when each step started, how long it took, and its outcome."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ __all__ = ["TimelineStep", "steps_of"]
 
 
 class TimelineStep(msgspec.Struct, kw_only=True):
-    """A line of the timeline. Times are in seconds since 1970."""
+    """One row of a run's timeline. Times are in seconds since 1970."""
 
     number: str
-    """Steps are numbered in the order in which they have ended. An undo has the number of its step."""
+    """Steps are numbered in the order in which they finished. An undo has the number of its step."""
     step: str
     state: str
     """`done`, `undone`, `failed`, `cancelled`, `waited`, `in progress`, `waits` or `next`."""
@@ -32,11 +32,12 @@ class TimelineStep(msgspec.Struct, kw_only=True):
 def steps_of(
     head: RunHead, records: Mapping[str, StepRecord], replayed: Replayed, now: float
 ) -> list[TimelineStep]:
-    """Return the steps and undos of a run in the order in which they have ended, and then what is next."""
+    """Return a run's steps and undos in the order in which they finished, followed by the pending ones."""
     details = {at: read_detail(record.detail) for at, record in records.items()}
     ended = [at for at in records if not details[at].until]
     waiting = {} if head.has_ended else dict(replayed.open)
-    if replayed.problem and not head.has_ended:  # Then only the journal can tell what the run waits for.
+    # The replay failed, so only the journal shows what the run is waiting for.
+    if replayed.problem and not head.has_ended:
         waiting |= {at: records[at].name for at, each in details.items() if each.until and not each.is_start}
     numbers = step_numbers([*ended, *(at for at in waiting if at not in ended)])
     steps, last = [], head.began
@@ -66,7 +67,7 @@ def steps_of(
 
 
 def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
-    """Return the line for a call that has ended. `before` is the time of the record before it."""
+    """Return the timeline row for a finished call. `before` is the time of the previous record."""
     detail = read_detail(record.detail)
     step = TimelineStep(number="", step=record.name, state="done", attempts=detail.attempts)
     step.began, step.took_s = detail.at - detail.took_s, detail.took_s

@@ -1,4 +1,4 @@
-"""The app's own values in queries and actions. They travel as JSON text, so no browser rounds a number."""
+"""The app's values in queries and actions. They are sent as JSON strings, so browsers round no numbers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Json", "Limit", "Listed", "json_of", "shown"]
 Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]
 """How many rows the console may ask for."""
 Listed = Annotated[Limit, Cli(most=math.inf, help="Show at most this many.")]
-"""The same as an option of a command, which may ask for any number."""
+"""`Limit` as a command-line option, where it has no upper bound."""
 Json = Annotated[str, Cli(json=True)]
 _MAX_SHOWN = 16 * 1024
 
@@ -32,5 +32,5 @@ def json_of(codec: Codec[Any], value: object) -> str:
 
 
 def shown(runtime: Runtime, text: str) -> str | None:
-    """Return `text`, or None if a node is asked and it exceeds 16 KiB. A command shows everything."""
+    """Return `text`, or None if this runs on a node and `text` exceeds 16 KiB. Commands show everything."""
     return None if runtime.node and len(text) > _MAX_SHOWN else text

@@ -1,4 +1,4 @@
-"""Actions on the runs of workflows: on those that are named, or on all that a filter selects."""
+"""Admin actions on workflow runs, which are either named or selected by a filter."""
 
 from __future__ import annotations
 
@@ -35,30 +35,30 @@ __all__ = [
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 _All = Annotated[bool, Cli(help="All runs that the command applies to.")]
 
-_AT_ONCE = 50
+_CONCURRENCY = 50
 _MAX_COUNTED = 1000
-"""How many runs are counted before somebody is asked."""
+"""The most runs to count for a confirmation prompt."""
 _OPEN = Filter().statuses
 _REFUSALS = (Conflict, InvalidArgument, NotFound, Overloaded)
-"""The errors that are about one run, and not about all."""
+"""The errors that concern a single run, and so do not abort the whole action."""
 
 
 @dataclass(frozen=True)
 class RunChange:
-    """What a command does to each run."""
+    """The change that a command applies to each run."""
 
     verb: str
-    """What it does, for the question before it."""
+    """A description of the change, for the confirmation prompt."""
     statuses: tuple[Status, ...]
-    """Where a filter looks by default."""
+    """The statuses that a filter selects by default."""
     may: Callable[[RunHead], bool]
-    """Whether a run that a filter finds is one to change."""
+    """Returns whether the change applies to a run that the filter has found."""
     act: Callable[[Runs, str], Awaitable[str]]
     """Changes a run; returns the name of the run to report, or an empty string if nothing has changed."""
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """The error that kept a run from being changed."""
+    """The error that prevented a run from being changed."""
 
     code: str
     message: str
@@ -80,7 +80,7 @@ class Changed(msgspec.Struct, frozen=True):
         return text
 
 
-def _if_done(act: Callable[[Runs, str], Awaitable[bool]]) -> Callable[[Runs, str], Awaitable[str]]:
+def _path_if_changed(act: Callable[[Runs, str], Awaitable[bool]]) -> Callable[[Runs, str], Awaitable[str]]:
     async def acted(runs: Runs, path: str) -> str:
         return path if await act(runs, path) else ""
 
@@ -91,31 +91,31 @@ _CANCEL = RunChange(
     "cancel them: what they have done is undone",
     _OPEN,
     lambda head: not head.has_ended and head.cause is None,
-    _if_done(Runs.cancel),
+    _path_if_changed(Runs.cancel),
 )
 _TERMINATE = RunChange(
     "terminate them, and undo nothing",
     (Status.PARKED,),
     lambda head: not head.has_ended,
-    _if_done(terminate),
+    _path_if_changed(terminate),
 )
 _RESUME = RunChange(
     "resume them at the step where they stopped",
     (Status.PARKED,),
     lambda head: head.status is Status.PARKED,
-    _if_done(Runs.resume),
+    _path_if_changed(Runs.resume),
 )
 _RESTART = RunChange(
-    "let the steps where they stopped begin anew, which repeats what those have done",
+    "restart the steps where they stopped, which repeats the effects of those steps",
     (Status.PARKED,),
     lambda head: head.status is Status.PARKED,
-    _if_done(restart),
+    _path_if_changed(restart),
 )
 _RETRY = RunChange(
     "start them again, from the beginning",
     (Status.FAILED,),
     lambda head: head.status in {Status.FAILED, Status.CANCELLED},
-    _if_done(Runs.retry),
+    _path_if_changed(Runs.retry),
 )
 
 
@@ -137,7 +137,7 @@ def _forking(step: str, id_: str, paths: Paths) -> RunChange:
 
 
 def _signalling(app: Declarations, name: str, value: str) -> RunChange:
-    """Return the change that gives runs a signal, whose `value` is JSON."""
+    """Return the change that sends a signal to runs. `value` is the signal's value in JSON."""
     signals = app.declared(Signal)
     declared = signals.get(name)
     if declared is None:
@@ -153,7 +153,7 @@ def _signalling(app: Declarations, name: str, value: str) -> RunChange:
         return path
 
     return RunChange(
-        f"give them the signal {name!r}",
+        f"send them the signal {name!r}",
         (Status.DUE,),
         lambda head: not head.has_ended and (head.status is not Status.DUE or name in head.signals),
         act,
@@ -169,7 +169,10 @@ def _selection(
     *,
     all_: bool,
 ) -> Filter:
-    """Return the filter for a change. Raises `InvalidArgument` unless there is either that or `paths`."""
+    """Return the filter for a change.
+
+    Raises `InvalidArgument` unless the caller gave either filter options or `paths`, but not both.
+    """
     if bool(paths) == bool(statuses or workflow or attributes or all_):
         raise InvalidArgument(
             "name runs, or choose them by a filter, and not both" if paths else "which runs?",
@@ -180,13 +183,13 @@ def _selection(
 
 
 async def _change_runs(runs: Runs, change: RunChange, paths: Paths, wanted: Filter) -> Changed:
-    """Change the runs in `paths`, or else all that are `wanted`. Each run is changed on its own."""
+    """Change the runs in `paths`, or else all runs that match `wanted`, each independently."""
     outcome = Changed([], [], {})
     try:
         async with aclosing(_in_pages(runs, change, wanted, paths)) as pages:
             async for page in pages:
-                for first in range(0, len(page), _AT_ONCE):
-                    await _change(runs, change, page[first : first + _AT_ONCE], outcome)
+                for first in range(0, len(page), _CONCURRENCY):
+                    await _change(runs, change, page[first : first + _CONCURRENCY], outcome)
                     PROGRESS.get()(f"{len(outcome.changed):,} runs so far")
     except CoterieError as error:
         if outcome.changed:
@@ -227,7 +230,7 @@ def _action(
     consequence: str,
     done: str,
 ) -> Callable[[F], F]:
-    """Declare `coterie workflows VERB`. It asks before it changes runs that were not named."""
+    """Declare `coterie workflows VERB`, which asks for confirmation if a filter selects the runs."""
 
     async def question(runtime: Runtime, given: SimpleNamespace) -> str:
         if given.paths:
@@ -254,7 +257,7 @@ def _action(
 def _declare(
     verb: str, change: RunChange, done: str, consequence: str, doc: str
 ) -> Callable[..., Awaitable[Changed]]:
-    """Declare and return the action `VERB_runs`, which takes nothing but a choice of runs."""
+    """Declare and return the action `VERB_runs`, whose only parameters select the runs."""
 
     async def act(
         runtime: Runtime,
@@ -278,7 +281,7 @@ cancel_runs: Callable[..., Awaitable[Changed]] = _declare(
     _CANCEL,
     "Cancelled",
     "Each run stops. Its steps that have an undo are undone, the newest one first.",
-    """Cancel runs: a node undoes what they have done. Those that have ended are left as they are.
+    """Cancel runs: a node undoes their completed steps. Finished runs are left unchanged.
 
     Examples:
         coterie workflows cancel shop:app checkout/order-7
@@ -301,8 +304,8 @@ restart_runs: Callable[..., Awaitable[Changed]] = _declare(
     "restart",
     _RESTART,
     "Restarted the step of",
-    "Each unfinished step of these runs begins anew, and may repeat what it has done so far.",
-    """Resume parked runs, and let each unfinished step begin anew. Its effects so far happen again.
+    "Each unfinished step of these runs restarts, and may repeat its effects so far.",
+    """Resume parked runs, and restart each unfinished step. The step's effects so far happen again.
 
     This is for a step that has diverged from its journal. Look at the data first. If a run is parked because
     a step had only begun and is different now, that step runs as it is now, and keeps its key and effects.
@@ -358,13 +361,13 @@ async def fork_runs(
     attributes: Attributes = None,
     all_: _All = False,
 ) -> Changed:
-    """Start new runs that reuse what other runs did before a step. The originals stay as they are.
+    """Start new runs that reuse the results of other runs up to a step. The originals are unchanged.
 
-    The new run never undoes what it has not done itself. A filter selects parked and failed runs by default.
+    A new run never undoes the steps that it reused. A filter selects parked and failed runs by default.
 
     Options:
-        --from-step STEP: Where the new run begins: a name, or a number.
-        --id: The id of the new run; by default the old one and the step.
+        --from-step STEP: The name or number of the step at which the new run begins.
+        --id: The id of the new run; by default the old id followed by the step.
 
     Examples:
         coterie workflows fork shop:app checkout/order-7 --from-step charge
@@ -394,9 +397,9 @@ async def signal_runs(
     attributes: Attributes = None,
     all_: _All = False,
 ) -> Changed:
-    """Give runs the signal NAME. VALUE is JSON; `-` reads it from standard input.
+    """Send the signal NAME to runs. VALUE is JSON; `-` reads it from standard input.
 
-    A filter selects the runs that wait for it now.
+    A filter selects the runs that are currently waiting for the signal.
 
     Examples:
         coterie workflows signal shop:app approved true expense/trip-to-rome

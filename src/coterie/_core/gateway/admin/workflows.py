@@ -1,4 +1,4 @@
-"""The runs of workflows: how many there are, what each waits for, and what a person can do about it."""
+"""Admin queries on workflow runs: counts, what each run is waiting for, and an operator's options."""
 
 from __future__ import annotations
 
@@ -53,17 +53,17 @@ __all__ = [
 ]
 
 _SLOW_S = 60.0
-"""A step that takes longer is worth a note."""
-_AT_ONCE = 50
-_BAR = 20
+"""A running run gets a note if none of its steps has finished for this long."""
+_CONCURRENCY = 50
+_BAR_WIDTH = 20
 _MAX_COUNTED = 1000
 _MAX_WAITING = 10_000
 _MAX_OUTPUT = 8000
 """How many characters of an output are shown."""
 _MAX_ENTRIES = 50
-"""How much of a journal is read for a row of a list."""
+"""The most journal entries to read for one row of a run list."""
 _MAX_ARGUMENTS = 200
-"""How many characters of its arguments a row has."""
+"""How many characters of a run's arguments a row shows."""
 
 
 Paths = Annotated[tuple[str, ...], Cli(metavar="RUN")]
@@ -84,7 +84,7 @@ class RunCounts(msgspec.Struct, frozen=True):
     counts: dict[Status, int]
     limit: int
     workflows: dict[str, dict[Status, int]]
-    """The share of each in `counts`."""
+    """The breakdown of `counts` by workflow."""
     signals: list[str]
 
 
@@ -100,17 +100,17 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     due: float | None
     ended: float | None
     took_s: float | None
-    """From when a node took it, to its end or until now."""
+    """The time from when a node picked up the run until the run finished, or until now."""
     attempts: int | None
-    """The most that one of its steps has had. None if it has not begun, is parked, or has a long journal."""
+    """The most attempts of any step. None if the run has not started, is parked, or has a long journal."""
     turn: int
     attributes: dict[str, str]
     queue: str | None
     signals: tuple[str, ...]
     note: str | None
-    """What it waits for, or why it has ended."""
+    """What the run is waiting for, or why it stopped."""
     arguments: str | None = None
-    """Their beginning, if they were asked for and are not withheld."""
+    """The start of the run's arguments, if they were requested and are not withheld."""
 
 
 class RunList(msgspec.Struct, frozen=True):
@@ -121,7 +121,7 @@ class RunList(msgspec.Struct, frozen=True):
 
 
 class QueueSummary(msgspec.Struct):
-    """The runs that wait for a slot in a queue, those that have one, and its limits."""
+    """A queue's limits, and the numbers of runs that wait for a slot or hold one."""
 
     queue: str
     waiting: int
@@ -146,11 +146,11 @@ class BatchSummary(msgspec.Struct, frozen=True):
     failed: int
     inputs: int
     progress: str
-    """A bar for a terminal."""
+    """A progress bar to print in a terminal."""
 
 
 class RunAction(msgspec.Struct, frozen=True):
-    """What a person can do to a run: `resume`, `cancel`, `terminate`, `retry` or `signal`."""
+    """An action that an operator can take on a run: `resume`, `cancel`, `terminate`, `retry` or `signal`."""
 
     action: str
     effect: str
@@ -161,18 +161,18 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
     """A run with its steps."""
 
     story: str
-    """Where it stands: a sentence that continues the name of the run."""
+    """The run's state, as a sentence whose subject is the run's name, such as "waits for a node." """
     choices: list[RunAction]
     problem: str | None
-    """Why this version of the program cannot continue it."""
+    """Why this version of the application cannot continue the run."""
     traceback: str | None
-    """The end of the traceback of the error that it has failed with, or else of its last failed step."""
+    """The end of the traceback of the error that failed the run, or else of the last failed step."""
     would_undo: list[str]
     steps: list[TimelineStep]
 
 
 class RunValues(msgspec.Struct, frozen=True):
-    """The values of a run as JSON, or None if they are withheld: see `values.shown`."""
+    """The values of a run as JSON. A value that is too large to show is None: see `values.shown`."""
 
     arguments: str | None
     result: str | None
@@ -211,7 +211,7 @@ async def list_runs(
     with_arguments: WithArguments = False,
     limit: Limit = 100,
 ) -> RunList:
-    """Return the runs that match. Without `statuses`, those that have not ended, parked ones first."""
+    """Return the matching runs. Without `statuses`, return unfinished runs, parked runs first."""
     if not definitions_of(runtime.app):
         return RunList([], more=False)
     runs, statuses = runs_of(runtime), statuses or Filter().statuses
@@ -220,8 +220,8 @@ async def list_runs(
     )
     heads = await find_runs(runs, wanted, limit=limit + 1)
     notes, rows = await notes_of(runs, heads[:limit]), list[RunSummary]()
-    for first in range(0, len(notes), _AT_ONCE):
-        part = heads[first : min(first + _AT_ONCE, limit)]
+    for first in range(0, len(notes), _CONCURRENCY):
+        part = heads[first : min(first + _CONCURRENCY, limit)]
         rows += await asyncio.gather(
             *(_summary(runs, each, notes[each.path], with_arguments) for each in part)
         )
@@ -239,7 +239,7 @@ async def list_runs(
 async def queues(runtime: Runtime) -> list[QueueSummary]:
     """Show the queues: how many runs wait in each, how long the oldest has waited, and how many are running.
 
-    `(none)` stands for the runs that wait only for a node. At most 10,000 runs of a queue are looked at.
+    `(none)` stands for the runs that wait only for a node. At most 10,000 runs of each queue are read.
 
     Examples:
         coterie workflows queues shop:app
@@ -265,7 +265,7 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
     json="batches",
 )
 async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]:
-    """Show how far the batches of `task.map` are, the latest first. At most 10,000 are looked at.
+    """Show the progress of `task.map` batches, the latest first. At most 10,000 batches are read.
 
     Examples:
         coterie workflows batches shop:app
@@ -279,7 +279,7 @@ async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]
         done, failed, total = msgspec.structs.astuple(await progress_of(runs, path, record))
         state = "done" if done + failed == total else "running" if record.is_whole else "being stored"
         state = "cancelled" if record.is_cancelled else state
-        bar = ("█" * (_BAR * (done + failed) // max(1, record.inputs))).ljust(_BAR, "░")
+        bar = ("█" * (_BAR_WIDTH * (done + failed) // max(1, record.inputs))).ljust(_BAR_WIDTH, "░")
         found.append(BatchSummary(path, record.created, state, done, failed, record.inputs, bar))
     return found
 
@@ -292,7 +292,7 @@ async def _backlog(runs: Runs, name: str, *indexes: str) -> QueueSummary:
 
 @query("workflows show")
 async def show_run(runtime: Runtime, run: str) -> RunDetail:
-    """Return a run with its steps. To find the next ones, this replays its body, but executes no step."""
+    """Return a run with its steps. This replays the body to find the next steps, but executes no step."""
     runs, app = runs_of(runtime), runtime.app
     head, records = await read_run(runs, run)
     now = runs.clock.time()
@@ -324,7 +324,7 @@ async def run_values(runtime: Runtime, run: str) -> RunValues:
 
 @query("workflows show", data=True)
 async def run_output(runtime: Runtime, run: str) -> dict[str, str]:
-    """Return the end of each output of a run, without what was retracted. Other values than text are JSON."""
+    """Return the tail of each output of a run, without retracted items. Non-strings are shown as JSON."""
     outputs: dict[str, list[tuple[str, bytes]]] = {}
     for item in await stored_items(runs_of(runtime), run):
         kept = outputs.setdefault(item.output, [])
@@ -343,14 +343,15 @@ def _output_text(encoded: list[bytes]) -> str:
 
 def _arguments(runs: Runs, head: RunHead) -> str | None:
     """Return the arguments of a run as they are written in a call, unless they are large or withheld."""
-    if (given := _opened(runs, head.arguments)) is None:
+    if (given := _try_decode(runs, head.arguments)) is None:
         return None
     text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain(given).items()))
     return shown(runs.runtime, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
 
 
 async def _attempts(runs: Runs, head: RunHead) -> int | None:
-    if not head.began or head.status is Status.PARKED:  # The count of a step that gives up begins anew.
+    # A step's attempt count is reset when the step gives up.
+    if not head.began or head.status is Status.PARKED:
         return None
     most, kept = head.attempts, [head.journal] if head.journal else []
     if not head.has_ended:
@@ -364,7 +365,7 @@ async def _attempts(runs: Runs, head: RunHead) -> int | None:
             elif within == TRIES:
                 most = max(most, read_tries(entry.value).failures + 1)
     for each in kept:
-        if (records := _opened(runs, each)) is None:
+        if (records := _try_decode(runs, each)) is None:
             return None
         most = max(
             [most, *(read_detail(record.detail).attempts for record in read_journal(records).values())]
@@ -372,8 +373,11 @@ async def _attempts(runs: Runs, head: RunHead) -> int | None:
     return most
 
 
-def _opened(runs: Runs, kept: bytes) -> bytes | None:
-    """Return a value of a run, unless it is large, or its key is missing. A list has to go on without it."""
+def _try_decode(runs: Runs, kept: bytes) -> bytes | None:
+    """Decode a stored value of a run, or return None if it is large or its encryption key is missing.
+
+    A list of runs must not fail because of one such value.
+    """
     with suppress(CoterieError):
         return None if pieces_of(kept) else runs.payload_hook.decode(kept)
     return None
@@ -401,12 +405,12 @@ async def _summary(runs: Runs, head: RunHead, note: str, with_arguments: bool = 
 
 
 async def notes_of(runs: Runs, heads: list[RunHead]) -> dict[str, str]:
-    """Return for each run what holds it up, or why it has ended."""
+    """Return a note for each run that says what the run is waiting for, or why it stopped."""
     notes = {head.path: _note(runs, head) for head in heads}
     now = runs.clock.time()
     slow = [head for head in heads if head.status is Status.RUNNING and now - head.began > _SLOW_S]
-    for first in range(0, len(slow), _AT_ONCE):
-        part = slow[first : first + _AT_ONCE]
+    for first in range(0, len(slow), _CONCURRENCY):
+        part = slow[first : first + _CONCURRENCY]
         ended = await asyncio.gather(*(last_step_at(runs, head) for head in part))
         for head, at in zip(part, ended, strict=True):
             if now - at > _SLOW_S and not notes[head.path]:
@@ -439,7 +443,7 @@ def _note(runs: Runs, head: RunHead) -> str:
 def _story(
     head: RunHead, note: str, replayed: Replayed, steps: list[TimelineStep], now: float
 ) -> tuple[str, list[RunAction]]:
-    """Return where a run is, and what a person may do."""
+    """Return a sentence about a run's state, and the actions that an operator can take."""
     following = ", ".join(name for _, name in replayed.open)
     undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
     if head.status is Status.PARKED:
@@ -459,7 +463,7 @@ def _story(
     if head.cause is not None:
         return note, []
     signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
-    answers = [RunAction("signal", f"give it the signal {name!r}, in JSON", name) for name in signals]
+    answers = [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
     if head.status is Status.RUNNING:
         return note or f"is running on {head.node}: {following}", answers
     if head.signals or head.ready:

@@ -1,9 +1,12 @@
-"""Pages: HTML whose text is escaped by construction, in one style, light and dark.
+"""Builds simple HTML pages in one shared style, with a light and a dark theme.
+
+Text is escaped by construction: `element` escapes every string that is not `Markup`. Pages are self-contained
+and load no external resources.
 
     TEMPLATE = Template(style=".late { color: var(--accent); }")
     TEMPLATE.render("Nodes", element("h1", "Nodes"), element("p", "<b> is shown as it is", class_="late"))
 
-A page loads nothing from elsewhere.
+Read `markup.py` first, for `element`. `page.py` has `Template` and the style.
 """
 
 from .markup import Markup, element

@@ -1,4 +1,4 @@
-"""Elements of HTML and SVG."""
+"""Builds HTML and SVG elements, and escapes their content."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _EMPTY = frozenset({"br", "input", "line", "meta", "path", "polyline", "rect"})
 
 
 class Markup(str):
-    """Text that is HTML already, so it is not escaped again."""
+    """A string that is already HTML, and so is not escaped again."""
 
     __slots__ = ()
 
@@ -20,8 +20,9 @@ class Markup(str):
 def element(name: str, /, *children: str | Iterable[str], **attributes: str | float | None) -> Markup:
     """Return an element. Children and attributes are escaped, except for children that are `Markup`.
 
-    Underscores in the names of attributes become hyphens, and one at the end is dropped: `class_`,
-    `aria_label`. An attribute that is None is left out. Fractions are rounded to a tenth, as for pixels.
+    Underscores in attribute names become hyphens, and a trailing underscore is dropped: `class_`,
+    `aria_label`. An attribute that is None is omitted. Floats are rounded to one decimal place, which is
+    enough for pixels.
     """
     start = "".join(
         f' {key.rstrip("_").replace("_", "-")}="{_value(value)}"'

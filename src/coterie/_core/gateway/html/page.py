@@ -1,4 +1,4 @@
-"""The frame and the style that all pages share."""
+"""The HTML skeleton and the style that all pages share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .markup import Markup, element
 
 __all__ = ["Template"]
 
-# Each colour is given for light and for dark. --accent means that a person must act, and nothing else.
+# Each colour has a light and a dark variant. --accent is reserved for things that a person must act on.
 _STYLE = """
 :root { color-scheme: light dark;
   --paper: light-dark(#fafaf8, #121315);
@@ -53,13 +53,13 @@ svg .name { font-size: 12.5px; font-weight: 600; } svg .scale { fill: var(--fain
 
 @dataclass(frozen=True, slots=True)
 class Template:
-    """A kind of page: what it adds to the shared style, and its script."""
+    """A page template: the CSS that it adds to the shared style, and its script."""
 
     style: str = ""
     script: str = ""
 
     def render(self, title: str, *body: str | Iterable[str]) -> str:
-        """Return a page."""
+        """Return a complete HTML document."""
         head = (
             element("meta", charset="utf-8"),
             element("meta", name="viewport", content="width=device-width, initial-scale=1"),
@@ -72,7 +72,7 @@ class Template:
 
     @property
     def content_policy(self) -> str:
-        """The Content-Security-Policy: only this style and script, and calls of the page's own origin."""
+        """The Content-Security-Policy, which allows only this style, this script and same-origin requests."""
         return (
             f"default-src 'none'; style-src {_source(self._full_style)}; script-src {_source(self.script)}; "
             "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"

@@ -1,4 +1,4 @@
-"""Failure detection as a node runs it, and how a mere caller learns of its results."""
+"""The block that runs failure detection on a node, and fetches its results on a client connection."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ _SUSPECTS = NodeRequest[None, list[str]]("suspects")
 
 
 class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows of the others from heartbeats, probes and gossip. Keys are ids of nodes."""
+    """What a node knows about other nodes from heartbeats, probes and gossip. Keys are node ids."""
 
     suspects: dict[str, str]
-    """The state, `suspect` or `dead`, of the nodes that are suspected."""
+    """The state of each suspected node: `suspect` or `dead`."""
     phis: dict[str, float]
-    """φ of the nodes that send their heartbeats to this one: 8 is a silence that one in 10^8 has."""
+    """φ of each node that sends its heartbeats to this node. At 8, only one gap in 10^8 is this long."""
     loads: dict[str, int]
-    """How many calls other nodes are answering, by the latest report of each."""
+    """How many calls each other node is serving, according to its latest report."""
     health: int
-    """How much this node distrusts itself: 0 is healthy."""
+    """This node's local health score. 0 is healthy; higher means that it trusts its own probes less."""
     strangers: dict[str, str]
-    """Name and address of live nodes that the Store does not list. They may be cut off from it."""
+    """Name and address of live nodes that the Store does not list. They may be cut off from the Store."""
 
 
 class DetectionBlock(Block):
-    """Finds out which members have died or hang, so that clients call them last and their work moves."""
+    """Detects members that have died or are hanging, so that clients call them last and their work moves."""
 
     name = "detection"
     order = 10
@@ -51,14 +51,14 @@ class DetectionBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.detector: Detector | None = None
-        """None on a mere caller, and where gossip is turned off."""
+        """None on a client connection, or if gossip is turned off."""
         self._membership = runtime.block(MembershipBlock)
         self._background = Background(runtime.ports.entropy.random)
         _SUSPECTS.answer(runtime, lambda _: self._suspects())
 
     async def open(self) -> None:
         if self.runtime.config.gossip_s and not self.runtime.node:
-            self._background.run("asking nodes whom they suspect", self._ask_for_ever)
+            self._background.run("asking nodes whom they suspect", self._poll_suspects)
 
     async def run(self) -> None:
         runtime, membership = self.runtime, self._membership
@@ -82,7 +82,7 @@ class DetectionBlock(Block):
         detector.start()
 
     def datagram(self, body: bytes, peer: str) -> None:
-        """Take the gossip of another node."""
+        """Handle a gossip message from another node."""
         if self.detector is not None:
             self.detector.datagram(body, peer)
 
@@ -104,7 +104,7 @@ class DetectionBlock(Block):
         return () if self.detector is None else self.detector.collect()
 
     def status(self) -> Mapping[str, Any]:
-        """Return the fields of `DetectionStatus`; nothing where gossip is turned off."""
+        """Return the fields of `DetectionStatus`, or an empty mapping if gossip is turned off."""
         if self.detector is None:
             return {}
         gossip, now = self.detector.gossip, asyncio.get_running_loop().time()
@@ -127,8 +127,8 @@ class DetectionBlock(Block):
     def _suspects(self) -> list[str]:
         return [] if self.detector is None else sorted(self.detector.suspected)
 
-    async def _ask_for_ever(self) -> None:
-        """Ask one node after the other whom it suspects. A mere caller does not detect failures itself."""
+    async def _poll_suspects(self) -> None:
+        """Periodically ask a random node for its suspects. A client does not detect failures itself."""
         period_s, silent = 2 * self.runtime.config.gossip_s, ""
         while True:
             await asyncio.sleep(period_s)

@@ -1,4 +1,4 @@
-"""The connections for the messages of failure detection, which may get lost."""
+"""Dedicated connections for the messages of failure detection. Delivery is best-effort."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from .. import Channels
 __all__ = ["Connect", "ConnectionCache"]
 
 Connect = Callable[[Channel, float], Awaitable[object]]
-"""Makes a harmless request on a channel, within a number of seconds, so that it connects."""
+"""Forces a channel to connect by sending a harmless request on it, with a timeout in seconds."""
 
 _MAX_WAITING = 8
-"""How many messages wait until a channel is connected. Older ones are dropped."""
+"""How many messages are buffered while a channel is connecting. Older messages are dropped."""
 
 
 class _PeerLink:
@@ -34,11 +34,12 @@ class _PeerLink:
 
 
 class ConnectionCache:
-    """Connections to the addresses that were used last, at most `most` of them.
+    """An LRU cache of at most `most` connections, keyed by address.
 
-    They are not those of calls, where a large body would delay the heartbeats behind it. A datagram on a
-    channel that is not connected is lost, so messages wait for `connect`. `on_lost` is called with an address
-    when its connection is lost or cannot be made, but only once until the next one is made.
+    These are separate from the connections for calls, where a large body would delay the heartbeats behind
+    it. A datagram sent on an unconnected channel is lost, so messages are buffered until `connect` returns.
+    `on_lost` is called with an address when its connection is lost or cannot be established, but only once
+    until a new connection succeeds.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class ConnectionCache:
         return len(self._connections)
 
     def send(self, address: str, body: bytes) -> None:
-        """Send `body` if that is possible. Never waits or raises."""
+        """Send `body` on a best-effort basis. Never waits or raises."""
         connection = self._connections.get(address)
         if connection is None:
             connection = self._connections[address] = _PeerLink(self._channels[address])
@@ -84,7 +85,7 @@ class ConnectionCache:
         try:
             await self._connect(connection.channel, self._timeout_s)
         except (CoterieError, Failure):
-            connection.waiting.clear()  # The node does not answer, so the messages are lost.
+            connection.waiting.clear()  # The node does not respond, so drop the messages.
         else:
             connection.connected, connection.is_reported = True, False
             while connection.waiting:
@@ -96,7 +97,7 @@ class ConnectionCache:
             self._on_lost(address)
 
     def retain(self, addresses: set[str]) -> None:
-        """Close the connections to all other addresses."""
+        """Close all connections except those to `addresses`."""
         for address in [address for address in self._connections if address not in addresses]:
             self._drop(address)
 

@@ -1,4 +1,4 @@
-"""`Detector`: runs the gossip protocol of one node on its wire and its event loop."""
+"""Drives a node's gossip protocol, by connecting it to the wire and the event loop."""
 
 from __future__ import annotations
 
@@ -25,11 +25,12 @@ _MAX_CONNECTIONS = 64
 
 
 class Detector:
-    """Finds out which nodes have died, by messages to and from other nodes.
+    """Detects which nodes have died, by exchanging messages with other nodes.
 
-    `sync` tells it the members that the Store lists, `datagram` the messages of other nodes. The result is
-    `suspected`, a hint which nodes to call last; `on_change` is called when it has changed. `load` returns
-    how many calls this node is answering. `on_lost` gets the address of a node whose connection is lost.
+    Pass the members that the Store lists to `sync`, and messages from other nodes to `datagram`. The result
+    is `suspected`, the nodes that should be called last, and `on_change` is called whenever it changes.
+    `load` returns how many calls this node is serving. `on_lost` is called with the address of a node whose
+    connection is lost.
     """
 
     def __init__(
@@ -68,16 +69,16 @@ class Detector:
         )
 
     def start(self) -> None:
-        """Begin to send messages."""
+        """Start sending messages."""
         self._schedule()
 
     def sync(self, members: Mapping[str, Known | None]) -> None:
-        """Note what the Store says of these ids: None for one that has left."""
+        """Apply membership changes from the Store, by node id. None means that the node has left."""
         self.gossip.sync(members)
         self._apply_changes()
 
     def datagram(self, body: bytes, peer: str) -> None:
-        """Process a message of another node. If it cannot be read, it is counted and dropped."""
+        """Process a message from another node. A message that cannot be decoded is counted and dropped."""
         if self._closed:
             return
         try:
@@ -93,12 +94,12 @@ class Detector:
             self._schedule()
 
     def leave(self) -> None:
-        """Tell the others that this node leaves."""
+        """Notify other nodes that this node is leaving."""
         if not self._closed:
             self._send(self.gossip.leave())
 
     async def close(self) -> None:
-        """Stop without telling other nodes. Idempotent."""
+        """Stop without notifying other nodes. Idempotent."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -108,8 +109,7 @@ class Detector:
         if self._timer is not None:
             self._timer.cancel()
         if not self._closed:
-            # uvloop counts in milliseconds and may call too early. The pause keeps that from becoming a busy
-            # loop.
+            # uvloop has millisecond resolution and may fire early. The minimum delay prevents a busy loop.
             at = max(self.gossip.next_at, self._loop.time() + 0.001)
             self._timer = self._loop.call_at(at, self._tick)
 

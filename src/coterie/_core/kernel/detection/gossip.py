@@ -1,20 +1,23 @@
-"""Failure detection by gossip: the protocol of one node. No I/O: time and chance are inputs.
+"""The gossip protocol of failure detection, for one node. No I/O: time and randomness are inputs.
 
-It is SWIM (Das, Gupta and Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group
+The protocol is SWIM (Das, Gupta and Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group
 Membership Protocol", DSN 2002) with the local health of Lifeguard (Dadgar et al., DSN 2018):
 
-- In each period a node probes one other. If that one does not answer in time, the node asks some helpers to
-  probe it as well. If they cannot reach it either, it is *suspected*, and all nodes are told.
-- A live node that is suspected learns of it from the next node that sends it a message, and refutes it with a
-  higher incarnation. Otherwise it is *dead* after a time that is shorter the more nodes suspect it.
-- A node that gets no messages at all first blames itself, and waits longer before it suspects others.
+- In each period, a node probes one other node. If the target does not respond in time, the node asks some
+  helpers to probe it as well. If they cannot reach it either, the target is *suspected*, and that is gossiped
+  to all nodes.
+- A live node learns that it is suspected from the next message that it receives, and refutes the suspicion
+  with a higher incarnation number. Otherwise it is declared *dead* after a timeout, which gets shorter as
+  more nodes suspect it.
+- A node that receives no messages at all assumes first that the fault is its own, and waits longer before it
+  suspects others.
 
-Besides, each node sends heartbeats to a few others, its successors on a ring. They probe it out of turn when
-the silence becomes unlikely (φ accrual). The number and the size of messages do not depend on the size of the
-cluster.
+In addition, each node sends heartbeats to a few successors on a ring. They send it an extra probe when its
+next heartbeat is improbably late (φ accrual). The number and size of a node's messages do not depend on the
+size of the cluster.
 
     ALIVE --a probe failed--> SUSPECT --not refuted in time--> DEAD
-      ^----a higher incarnation, from the node itself-'---------'      LEFT: told by the node itself, final
+      ^----a higher incarnation, from the node itself-'---------'      LEFT: sent by the node itself, final
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ __all__ = ["Gossip", "OutgoingMessage", "StateChange", "Statistics"]
 
 _MAX_LATE = 64
 _MAX_RELAYS = 256
-"""How many probes a node makes for others at once."""
+"""How many concurrent probes a node makes on behalf of other nodes."""
 
 
 class OutgoingMessage(NamedTuple):
@@ -50,7 +53,7 @@ class OutgoingMessage(NamedTuple):
 
 
 class StateChange(NamedTuple):
-    """A change in the state of a node; None for a node that is not known."""
+    """A change in the state of a node. A state of None means that the node is not known."""
 
     id: str
     before: NodeHealth | None
@@ -58,19 +61,19 @@ class StateChange(NamedTuple):
 
 
 class Statistics(msgspec.Struct):
-    """Counters of one node."""
+    """Counters of one node's failure detection."""
 
     probes: int = 0
     failed: int = 0
     """Probes that neither the target nor a helper has answered with an `Ack`."""
     suspected: int = 0
-    """Nodes that this one was the first to suspect."""
+    """Nodes that this node was the first to suspect."""
     died: int = 0
-    """Suspected nodes that this one has declared dead."""
+    """Suspected nodes that this node has declared dead."""
     refuted: int = 0
-    """Suspicions of this node that it has refuted."""
+    """Suspicions against this node that it has refuted."""
     paused: int = 0
-    """How often this node did not run for longer than a period."""
+    """How often this node was paused for longer than one period."""
 
 
 class _Probe(msgspec.Struct):
@@ -88,7 +91,7 @@ class _Relay(NamedTuple):
 
 
 class Gossip:
-    """The protocol of one node.
+    """The state machine of the gossip protocol on one node.
 
     The driver calls `tick` at `next_at` or soon after, and `received` for each message. Both return the
     messages to send. `take_changes` returns the nodes whose state has changed.
@@ -110,18 +113,18 @@ class Gossip:
         self._phis: dict[str, PhiAccrual] = {}
         self._suspicions: dict[str, Suspicion] = {}
         self._silent: dict[str, int] = {}
-        """By target, how many probes in a row got no message, neither from it nor from a helper."""
+        """By target, how many consecutive probes got no message from either the target or a helper."""
         self._late: dict[int, str] = {}
-        """The targets of those probes: an answer still counts when it comes late."""
+        """The targets of unanswered probes, by probe number, so that a late `Ack` still counts."""
         self._gone: dict[str, float] = {}
-        """When nodes have died or left."""
+        """When each node died or left, by id."""
         self._probes: dict[int, _Probe] = {}
         self._relays: dict[int, _Relay] = {}
         self._number = 0
         self._checked_at = -math.inf
-        """When this node has last probed those whose heartbeats were overdue."""
+        """When this node last probed the nodes whose heartbeats were overdue."""
         self._replan = False
-        """Whether something has become due since `next_at` was computed."""
+        """Whether `next_at` must be recomputed, because a deadline was added or moved."""
         self._changes: list[StateChange] = []
         self._reply: dict[type[Message], Callable[..., list[OutgoingMessage]]] = {
             Heartbeat: self._on_heartbeat,
@@ -142,13 +145,13 @@ class Gossip:
         return None if known is None else known.state
 
     def phi(self, id_: str, now: float) -> float | None:
-        """Return φ of a node that sends its heartbeats to this one, else None."""
+        """Return φ of a node that sends its heartbeats to this node, or None for any other node."""
         phi = self._phis.get(id_)
         return None if phi is None else phi.phi(now)
 
     @property
     def watched(self) -> tuple[str, ...]:
-        """The nodes that send their heartbeats to this one."""
+        """The ids of the nodes that send their heartbeats to this node."""
         return tuple(self._phis)
 
     def take_changes(self) -> list[StateChange]:
@@ -157,9 +160,10 @@ class Gossip:
         return changes
 
     def sync(self, members: Mapping[str, Known | None]) -> None:
-        """Note what the Store, which decides who is a member, says of these ids: None for one that has left.
+        """Apply membership changes from the Store, by node id. None means that the node has left.
 
-        Other nodes stay known for as long as they answer: the Store may be cut off from this node.
+        The Store decides who is a member. But nodes that it does not list stay known for as long as they
+        respond, because this node may be cut off from the Store.
         """
         present = {id_: known for id_, known in members.items() if known is not None}
         self._registered.difference_update(members)
@@ -173,7 +177,7 @@ class Gossip:
     # Time.
 
     def tick(self, now: float) -> list[OutgoingMessage]:
-        """Do what is due at `now`."""
+        """Process all timeouts that are due at `now`, and return the messages to send."""
         if now < self.next_at or self.me.state is NodeHealth.LEFT:
             return []
         late_s = now - self.next_at
@@ -207,7 +211,7 @@ class Gossip:
         self.next_at = due
 
     def _forgive_pause(self, late_s: float, now: float) -> None:
-        """Do not count a time in which this node was paused, or its loop blocked, against other nodes."""
+        """Avoid blaming other nodes for a period in which this node was paused or its loop was blocked."""
         self.statistics.paused += 1
         self.health.worse()
         self._probes.clear()
@@ -232,7 +236,7 @@ class Gossip:
             self._contact_dead(now, out)
 
     def _watch_heartbeats(self, now: float) -> None:
-        """Set up φ for the nodes that now send their heartbeats to this one."""
+        """Track φ for the nodes that currently send their heartbeats to this node."""
         watched = self.table.before(self.config.watchers)
         if self._phis.keys() != set(watched):
             self._phis = {
@@ -240,7 +244,7 @@ class Gossip:
             }
 
     def _probe_overdue(self, now: float, out: list[OutgoingMessage]) -> None:
-        """Probe the nodes whose heartbeats are overdue, and again those whose last probe met only silence."""
+        """Probe the nodes whose heartbeats are overdue, and those whose last probe got no message at all."""
         self._checked_at = now
         overdue = [id_ for id_, phi in self._phis.items() if phi.reaches(self._deviations) <= now]
         for id_ in (*overdue, *(each for each in self._silent if each not in overdue)):
@@ -248,9 +252,10 @@ class Gossip:
                 self._probe(id_, now, out)
 
     def _contact_dead(self, now: float, out: list[OutgoingMessage]) -> None:
-        """Forget dead nodes that are no longer members. Now and then, send one of the others a message.
+        """Discard dead nodes that are no longer members, and occasionally contact another dead node.
 
-        So the two halves of a cluster that took each other for dead find each other again.
+        This lets the two halves of a partitioned cluster find each other again after they have declared each
+        other dead.
         """
         for id_, since in list(self._gone.items()):
             if now - since >= self.config.forget_s and id_ not in self._registered:
@@ -300,7 +305,7 @@ class Gossip:
         if len(probe.nacks) * 2 < max(probe.asked, 1):
             self.health.worse()
         if not probe.nacks and known.state is NodeHealth.ALIVE:
-            # Neither the target nor a helper has sent anything: the fault may be on this side.
+            # Neither the target nor a helper has sent anything, so the fault may be on this node.
             silent = self._silent.get(probe.target, 0) + 1
             if silent <= (self.config.silent_probes if probe.asked else 1):
                 self._silent[probe.target] = silent
@@ -323,7 +328,7 @@ class Gossip:
     # Messages.
 
     def received(self, message: Message, now: float) -> list[OutgoingMessage]:
-        """Process a message; return the answer to it, if there is one."""
+        """Process a message, and return the messages to send in response."""
         if self.me.state is NodeHealth.LEFT or message.sender == self.me.id:
             return []
         for rumor in message.rumors:
@@ -339,7 +344,7 @@ class Gossip:
 
     def _on_heartbeat(self, heartbeat: Heartbeat, known: Known, now: float) -> list[OutgoingMessage]:
         self._note_heartbeat(heartbeat.sender, now)
-        # If others take the sender for dead, it must learn that to refute it.
+        # A sender that is suspected or declared dead must learn of that in order to refute it.
         return [] if known.state is NodeHealth.ALIVE else [self._send(heartbeat.sender, Heartbeat)]
 
     def _note_heartbeat(self, sender: str, now: float) -> None:
@@ -382,7 +387,7 @@ class Gossip:
         known = self._members[to]
         first: list[Rumor] = []
         if kind is Probe:
-            first.append(self.me.rumor())  # The target needs the address of this node to answer.
+            first.append(self.me.rumor())  # The target needs this node's address in order to respond.
         if known.state is not NodeHealth.ALIVE:
             first.append(known.rumor(self.me.id))
         rumors = self._rumors.take(self.config.repeats(self.table.living + 1), first)
@@ -394,9 +399,9 @@ class Gossip:
         return Rumor(id_, state, self._members[id_].incarnation, self.me.id)
 
     def _apply(self, rumor: Rumor, now: float) -> None:
-        """Update the table by a rumor, and pass it on if it is news."""
+        """Apply a rumor to the peer table, and pass it on if it is new information."""
         if rumor.state in {NodeHealth.SUSPECT, NodeHealth.DEAD} and rumor.incarnation >= MAX_COUNT:
-            return  # A lie: its node could not refute it, for there is no higher incarnation.
+            return  # Ignore a rumor that cannot be refuted because no higher incarnation exists.
         if rumor.id == self.me.id:
             self._refute(rumor)
             return
@@ -429,7 +434,7 @@ class Gossip:
         if rumor.state is NodeHealth.SUSPECT:
             living = self.table.living + 1
             least_s, most_s = self.config.suspicion_s(living)
-            # Neither the suspected node nor the first one that suspects it can confirm.
+            # Neither the suspected node nor the node that first suspected it can confirm the suspicion.
             enough = max(0, min(self.config.confirmations, living - 2))
             self._suspicions[known.id] = Suspicion(
                 rumor.by, now, least_s=least_s, most_s=most_s, enough=enough
@@ -442,7 +447,7 @@ class Gossip:
             self._changes.append(StateChange(known.id, known.state, rumor.state))
 
     def _refute(self, rumor: Rumor) -> None:
-        """Refute a suspicion of this node, by a higher incarnation that only the node itself may set."""
+        """Refute a suspicion of this node by raising its incarnation, which only the node itself may do."""
         if (
             rumor.state not in {NodeHealth.SUSPECT, NodeHealth.DEAD}
             or rumor.incarnation < self.me.incarnation
@@ -454,7 +459,10 @@ class Gossip:
         self._rumors.add(self.me.rumor())
 
     def leave(self) -> list[OutgoingMessage]:
-        """Tell some nodes that this one leaves; they tell the others. After that this node sends nothing."""
+        """Announce to a few nodes, which pass it on, that this node is leaving.
+
+        It sends nothing afterwards.
+        """
         if self.me.state is NodeHealth.LEFT:
             return []
         self.me = msgspec.structs.replace(self.me, state=NodeHealth.LEFT)

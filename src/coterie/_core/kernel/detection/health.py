@@ -1,4 +1,4 @@
-"""`HealthBlock`: what a node can tell `coterie doctor` about itself, its peers and the engine."""
+"""The block that reports to `coterie doctor` on the health of a node, its peers and the engine."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _PROBE_TIMEOUT_S = 2.5
 _PROBE_VALID_S = 60.0
 _SLOW_S = 0.2
 _SILENCE_S = 2.0
-"""A shorter suspicion may be a mere rumor: a node that was cut off spreads them about all others."""
+"""Shorter suspicions are not reported: a node that was cut off spreads false rumors about all others."""
 _RETRIED_S = 10.0
-"""Work that waits for the Store tries again within this time, so an older failure is over."""
+"""Work that waits for the Store retries within this time, so an older failure must have been resolved."""
 _PINGS_PER_S = 5
-"""On average, however many consoles are open."""
+"""The limit on a node's average ping rate, no matter how many consoles are open."""
 _FEW_PEERS = 8
 _SPREAD_S = 5.0
-"""Pings that nobody waits for are spread over this time: among 50 nodes, they open 2,450 connections."""
+"""Pings that no caller waits for are spread over this time, since 50 nodes open 2,450 connections."""
 _MAX_REMEMBERED = 200
 
 
@@ -48,41 +48,42 @@ class Death(msgspec.Struct, frozen=True):
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """What a node could not reach when it last tried."""
+    """The result of a node's last attempt to reach the engine and its peers."""
 
     engine: str = ""
-    """The error of a read; empty if it succeeded."""
+    """The error from a test read of the engine. Empty if the read succeeded."""
     peers: tuple[str, ...] = ()
-    """The ids of the nodes that did not answer."""
+    """The ids of the nodes that did not respond."""
     slow: dict[str, float] = {}
-    """How many seconds those took that answered slowly, by id. The engine has the empty one."""
+    """The response time in seconds of each slow node, by id. The engine's id is the empty string."""
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's answer to the doctor."""
+    """A node's health report for the doctor."""
 
     received: float
     sent: float
-    """When the question arrived and the answer left, in seconds since 1970 by the node's clock."""
+    """When the request arrived and when the response was sent, in Unix time on the node's clock."""
     probe: Probe
     absence: Absence | None = None
     refused: str = ""
-    """Why a commit has just failed. A full engine may take small writes, such as the doctor's."""
+    """The error of a recently failed commit. A full engine may still accept the doctor's small writes."""
     failing: list[Failing] = []
     deaths: list[Death]
     silences: list[tuple[str, float]] = []
-    """Each time that it has recently suspected a node for long: the id, and how many seconds ago."""
+    """The node's recent long suspicions, each as the suspected node's id and how many seconds ago."""
     dropped_lines: int
-    """All log lines that it has dropped, if it did so recently."""
+    """The total number of log lines that the node has dropped, or 0 if it has dropped none recently."""
 
 
 HEALTH = NodeRequest[float, Health]("health")
 
 
 class HealthBlock(Block):
-    """Remembers recent trouble, and probes the engine and all peers when somebody asks.
+    """Records recent problems, and probes the engine and all peers on request.
 
-    Gossip cannot replace the probe: it routes around a broken link between two nodes, and so hides it.
+    Gossip cannot replace this probe, because it routes around a broken link between two nodes and so hides
+    it.
     """
 
     name = "health"
@@ -94,7 +95,7 @@ class HealthBlock(Block):
         self._membership.followers.append(self._follow)
         self._deaths: deque[tuple[Member, float]] = deque(maxlen=_MAX_REMEMBERED)
         self._silences: deque[tuple[str, float]] = deque(maxlen=_MAX_REMEMBERED)
-        self._looks: dict[str, asyncio.TimerHandle] = {}
+        self._rechecks: dict[str, asyncio.TimerHandle] = {}
         self._membership.on_suspicion.append(self._suspect)
         self._background = Background(runtime.ports.entropy.random)
         self._probing: asyncio.Task[None] | None = None
@@ -107,21 +108,22 @@ class HealthBlock(Block):
             self._deaths.append((event.member, self._clock.monotonic()))
 
     def _suspect(self, id_: str) -> None:
-        """Note a silence if the node is still suspected in a while."""
+        """Record the suspicion of a node if that node is still suspected after `_SILENCE_S`."""
 
         def look_again() -> None:
-            del self._looks[id_]
+            del self._rechecks[id_]
             if id_ in self._membership.suspected:
                 self._silences.append((id_, self._clock.monotonic()))
 
-        if id_ in self._looks:  # It has answered in between.
-            self._looks[id_].cancel()
-        self._looks[id_] = asyncio.get_running_loop().call_later(_SILENCE_S, look_again)
+        if id_ in self._rechecks:  # The node has responded since the previous suspicion.
+            self._rechecks[id_].cancel()
+        self._rechecks[id_] = asyncio.get_running_loop().call_later(_SILENCE_S, look_again)
 
     async def _health(self, wait_s: float) -> Health:
-        """Answer within `wait_s`. A probe that takes longer shows in a later answer.
+        """Return the health report within `wait_s`. A probe that takes longer appears in a later report.
 
-        With many peers, a caller who cannot wait for a whole probe gets the previous result at once.
+        If there are many peers and the caller cannot wait for a whole probe, it gets the previous result
+        immediately.
         """
         received, now = self._clock.time(), self._clock.monotonic()
         peers = [each for each in self._membership.members if each.address and each.id != self.runtime.id]
@@ -183,6 +185,6 @@ class HealthBlock(Block):
         return ""
 
     async def close(self) -> None:
-        for look in self._looks.values():
+        for look in self._rechecks.values():
             look.cancel()
         await self._background.stop()

@@ -1,4 +1,4 @@
-"""How busy other nodes are, by the latest report of each. No I/O."""
+"""Tracks how busy other nodes are, from the latest load report of each. No I/O."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from .messages import LoadReport
 __all__ = ["LoadTable"]
 
 _MAX_FRESH = 64
-"""How many reports a node keeps to pass them on."""
+"""How many reports a node buffers for passing on."""
 
 
 class LoadTable:
-    """The newest report of each node. Each is passed on once, the newest ones first."""
+    """The newest load report of each node. Each report is passed on once, newest first."""
 
     def __init__(self, me: str, most: int) -> None:
         self.mine: LoadReport = LoadReport(me, 0, 0)
@@ -27,11 +27,11 @@ class LoadTable:
         return None if report is None else report.load
 
     def begin_period(self) -> None:
-        """Make `load` the report of this node."""
+        """Create this node's next report from `load`."""
         self.mine = LoadReport(self.mine.id, self.mine.count + 1, self.load)
 
     def update(self, report: LoadReport) -> None:
-        """Keep the report of another node, unless a newer one is known."""
+        """Store another node's report, unless a newer report is already known."""
         if report.id == self.mine.id:
             return
         before = self._reports.get(report.id)
@@ -43,11 +43,11 @@ class LoadTable:
                 del self._fresh[next(iter(self._fresh))]
 
     def drop(self, id_: str) -> None:
-        """Forget a node."""
+        """Discard a node's reports."""
         self._reports.pop(id_, None)
         self._fresh.pop(id_, None)
 
     def take(self) -> tuple[LoadReport, ...]:
-        """Return the reports for the next message: that of this node, and the newest ones of others."""
+        """Return the reports for the next message: this node's own, and the newest from other nodes."""
         fresh = self._fresh
         return (self.mine, *(fresh.popitem()[1] for _ in range(min(self._most, len(fresh)))))

@@ -1,7 +1,7 @@
-"""The messages of failure detection: msgpack arrays that begin with the kind of message.
+"""The messages of failure detection, encoded as msgpack arrays that start with the message type.
 
-Every message carries rumors and loads. All fields are bounded, so a message has a few kilobytes at most; one
-that exceeds a bound is not read at all.
+Every message carries rumors and load reports. All fields are bounded, so a message is at most a few kilobytes
+long. A message that exceeds a bound is rejected as a whole.
 """
 
 from __future__ import annotations
@@ -34,35 +34,35 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNT)]
 
 
 class NodeHealth(enum.IntEnum):
-    """The state of a node. Of two states at the same incarnation, the greater one counts."""
+    """The state of a node. Between two states with the same incarnation, the greater value wins."""
 
     ALIVE = 0
     SUSPECT = 1
-    """It did not answer; it may still refute that."""
+    """The node did not respond to a probe, but may still refute the suspicion."""
     DEAD = 2
-    """It has not answered for so long that it is declared dead. If it lives after all, it refutes that."""
+    """The node did not respond for so long that it was declared dead. If it is alive, it can refute this."""
     LEFT = 3
-    """It has announced that it leaves. That is final."""
+    """The node has announced that it is leaving. This state is final."""
 
 
 class Rumor(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state of a node, as one node tells it to others.
+    """The state of a node, as gossiped from one node to another.
 
-    Only the node itself raises its `incarnation`, which makes all rumors about a lower one void.
+    Only the node itself increments its `incarnation`, which invalidates all rumors with a lower incarnation.
     """
 
     id: Id
     state: NodeHealth
     incarnation: Count
     by: Id = ""
-    """The node that suspects it or has declared it dead."""
+    """The id of the node that raised the suspicion or declared the death."""
     name: Id = ""
     address: Address = ""
-    """Where it can be reached; only with ALIVE."""
+    """The address of the node that the rumor is about. Set only if the state is ALIVE."""
 
 
 class LoadReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """How many calls a node is answering. Of two reports, the one with the greater `count` is newer."""
+    """How many calls a node is serving. Of two reports, the one with the greater `count` is newer."""
 
     id: Id
     count: Count
@@ -82,7 +82,10 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """A probe of the node `to`, which answers with `Ack`. Another node at its former address does not."""
+    """A probe of the node `to`, which responds with `Ack`.
+
+    A new node at the same address does not respond.
+    """
 
     sender: Id
     loads: Loads
@@ -92,7 +95,7 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """The answer to the probe of that number, from the target or from a helper that has reached it."""
+    """The response to the probe with this `number`, from the target or from a helper that reached it."""
 
     sender: Id
     loads: Loads
@@ -101,7 +104,7 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class PingRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Asks a helper to probe `target`, and to answer with `Ack` or `Nack`."""
+    """Asks a helper to probe `target`, and to respond with `Ack` or `Nack`."""
 
     sender: Id
     loads: Loads
@@ -111,7 +114,7 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3)
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """The answer of a helper that has not reached the target (Lifeguard): so the helper can be reached."""
+    """A helper's response when it could not reach the target. It shows that the helper is up (Lifeguard)."""
 
     sender: Id
     loads: Loads
@@ -126,7 +129,7 @@ _DECODER: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def decode(body: bytes | memoryview) -> Message:
-    """Return the message in `body`; raise `msgspec.DecodeError` if it is not one."""
+    """Decode the message in `body`. Raises `msgspec.DecodeError` if it is not a valid message."""
     try:
         return _DECODER.decode(body)
     except UnicodeDecodeError as error:

@@ -1,8 +1,8 @@
-"""How unlikely the silence of a node is. No I/O: time is an input.
+"""The φ accrual failure detector, which rates how overdue a heartbeat is. No I/O: time is an input.
 
-Hayashibara, Défago, Yared and Katayama, "The φ Accrual Failure Detector" (SRDS 2004): the times between the
-last heartbeats tell the probability that the next one comes even later than now. φ is the negative decimal
-logarithm of that probability: at φ = 1 one silence in ten is longer, at φ = 8 one in 10^8.
+Hayashibara, Défago, Yared and Katayama, "The φ Accrual Failure Detector" (SRDS 2004). The intervals between
+recent heartbeats give the probability that the next heartbeat arrives even later than now. φ is the negative
+base-10 logarithm of that probability: at φ = 1, one interval in ten is longer, and at φ = 8, one in 10^8.
 """
 
 from __future__ import annotations
@@ -19,20 +19,23 @@ from ...ports.ranges import Range, check_fields
 __all__ = ["PhiAccrual", "PhiConfig", "deviations_of"]
 
 _FAR = 20.0
-"""From here on `erfc` is close to underflow, and its asymptotic expansion is exact enough."""
+"""Beyond this argument, `erfc` is close to underflow and its asymptotic expansion is accurate enough."""
 
 
 class PhiConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """What to expect of heartbeats before the first one, and how much of the past counts."""
+    """The initial assumptions about heartbeats, and how much of their history is used."""
 
     expected_s: Annotated[float, Range(above=0, below="longest_s")] = 0.5
     """How often a heartbeat is sent."""
     window: Annotated[int, Range(2, 10_000)] = 64
-    """How many of the last heartbeats count."""
+    """How many recent heartbeats are used for the statistics."""
     least_deviation_s: Annotated[float, Range(above=0)] = 0.1
-    """The least standard deviation to assume, for pauses of the event loop and of the garbage collector."""
+    """The minimum standard deviation, which allows for pauses of the event loop and the garbage collector."""
     longest_s: Annotated[float, Range(above=0, most=math.inf)] = 4.0
-    """A longer silence was an outage. It does not count, or the next outage would look normal."""
+    """A longer interval was an outage.
+
+    It is left out of the statistics, or the next outage would look normal.
+    """
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -59,12 +62,12 @@ class PhiAccrual:
 
     @property
     def deviation_s(self) -> float:
-        """The standard deviation of that time, at least `least_deviation_s`."""
+        """The standard deviation of the time between heartbeats, but at least `least_deviation_s`."""
         variance = self._squares / len(self._gaps) - self.mean_s**2
         return max(math.sqrt(max(variance, 0.0)), self._config.least_deviation_s)
 
     def heartbeat(self, now: float) -> None:
-        """Note a heartbeat that has come at `now`."""
+        """Record a heartbeat that arrived at `now`."""
         gap = max(now - self._last, 0.0)
         self._last = now
         if gap > self._config.longest_s:
@@ -79,11 +82,11 @@ class PhiAccrual:
         self._squares += gap * gap
 
     def forgive(self, seconds: float, now: float) -> None:
-        """Do not count `seconds` of silence before `now`, in which this node itself did not run."""
+        """Discount the `seconds` before `now` in which the local node itself was paused."""
         self._last = min(self._last + seconds, now)
 
     def reaches(self, deviations: float) -> float:
-        """Return when the silence will be that many standard deviations longer than the mean."""
+        """Return when the next heartbeat will be `deviations` standard deviations later than the mean."""
         return self._last + self.mean_s + deviations * self.deviation_s
 
     def phi(self, now: float) -> float:
@@ -96,5 +99,5 @@ class PhiAccrual:
 
 
 def deviations_of(phi: float) -> float:
-    """Return how many standard deviations beyond the mean a silence of that φ is."""
+    """Return how many standard deviations above the mean an interval must be to reach `phi`."""
     return -NormalDist().inv_cdf(10.0**-phi)

@@ -1,8 +1,8 @@
-"""Which rumors a node still passes on. No I/O.
+"""The queue of rumors that a node has yet to pass on. No I/O.
 
-Das, Gupta and Motivala, "SWIM" (DSN 2002), section 4: rumors travel on the messages that are sent anyway, a
-bounded number on each. Each is sent so often that it reaches all nodes with high probability, and those that
-were sent least often go first. A newer rumor about a node replaces the older one.
+Das, Gupta and Motivala, "SWIM" (DSN 2002), section 4. A bounded number of rumors is piggybacked on each
+message that is sent anyway. Each rumor is sent often enough to reach all nodes with high probability, and the
+rumors that were sent least often go first. A newer rumor about a node replaces the older one.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ class Rumors:
         self._pending: dict[str, _Pending] = {}
 
     def add(self, rumor: Rumor) -> None:
-        """Pass on `rumor` from now on, in place of an older one about the same node."""
+        """Start passing on `rumor`, replacing any older rumor about the same node."""
         self._pending[rumor.id] = _Pending(rumor)
 
     def drop(self, ids: Iterable[str]) -> None:
-        """Pass on nothing about these nodes any more."""
+        """Stop passing on rumors about these nodes."""
         for id_ in ids:
             self._pending.pop(id_, None)
 
     def take(self, repeats: int, first: Sequence[Rumor] = ()) -> tuple[Rumor, ...]:
         """Return the rumors for the next message. Each is returned `repeats` times, then dropped.
 
-        Those in `first` come in addition, because the receiver needs them.
+        The rumors in `first` are always included as well, because the receiver needs them.
         """
         pending = self._pending
         if not pending:

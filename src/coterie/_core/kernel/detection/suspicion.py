@@ -1,7 +1,7 @@
-"""How long a suspicion lasts, and how healthy a node takes itself to be. No I/O: time is an input.
+"""The timeout of a suspicion, and a node's estimate of its own health. No I/O: time is an input.
 
-Dadgar, Phillips and Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection"
-(DSN 2018).
+Dadgar, Phillips and Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection" (DSN
+2018).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ __all__ = ["LocalHealth", "Suspicion"]
 
 
 class Suspicion:
-    """The suspicion of one node. The more other nodes confirm it, the sooner it ends."""
+    """The suspicion that a node has failed. Its timeout gets shorter as more nodes confirm it."""
 
     __slots__ = ("_by", "_enough", "_least_s", "_most_s", "_since", "until")
 
@@ -26,13 +26,13 @@ class Suspicion:
         """When the suspected node is declared dead."""
 
     def _end(self) -> float:
-        if not self._enough:  # No other node could confirm it.
+        if not self._enough:  # No other node could confirm the suspicion.
             return self._since + self._least_s
         part = math.log(len(self._by)) / math.log(self._enough + 1)
         return self._since + max(self._least_s, self._most_s - (self._most_s - self._least_s) * part)
 
     def confirm(self, by: str) -> bool:
-        """Note that `by` suspects the node as well; return whether that shortens the suspicion."""
+        """Record that `by` also suspects the node. Return whether that shortens the timeout."""
         if by in self._by or len(self._by) > self._enough:
             return False
         self._by.add(by)
@@ -40,13 +40,13 @@ class Suspicion:
         return True
 
     def extend(self, seconds: float) -> None:
-        """Do not count `seconds` in which this node itself did not run, and so got no refutation."""
+        """Extend the timeout by `seconds` in which the local node was paused and could get no refutation."""
         self._since += seconds
         self.until = self._end()
 
 
 class LocalHealth:
-    """How much a node distrusts itself: 0 is healthy. With each point its timeouts are longer."""
+    """A node's estimate of its own health. 0 is healthy, and each point makes its timeouts longer."""
 
     __slots__ = ("_worst", "score")
 
@@ -56,7 +56,7 @@ class LocalHealth:
 
     @property
     def factor(self) -> int:
-        """How many times longer than usual timeouts are."""
+        """The factor by which timeouts are multiplied."""
         return 1 + self.score
 
     def worse(self) -> None:

@@ -1,4 +1,4 @@
-"""The nodes that a node knows, the ring of those that live, and the order of probes. No I/O."""
+"""The peers that a node knows, the ring of live peers, and the order in which to probe them. No I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .messages import NodeHealth, Rumor
 __all__ = ["Chance", "Known", "PeerTable"]
 
 Chance = Callable[[int], int]
-"""Returns a random int in [0, bound), as `Entropy.randbelow`."""
+"""Returns a random integer in [0, bound), like `Entropy.randbelow`."""
 
 
 class Known(msgspec.Struct, frozen=True, gc=False):
@@ -34,7 +34,7 @@ class Known(msgspec.Struct, frozen=True, gc=False):
     def is_superseded_by(self, rumor: Rumor) -> bool:
         """Return whether `rumor` replaces this state.
 
-        Nodes that get the same rumors in any order end with the same state.
+        Nodes that receive the same rumors converge on the same state, whatever the order.
         """
         if self.state is NodeHealth.LEFT or rumor.state is NodeHealth.LEFT:
             return self.state is not NodeHealth.LEFT
@@ -42,7 +42,7 @@ class Known(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerTable:
-    """All nodes that are known, except this one."""
+    """All nodes that the local node knows, except itself."""
 
     def __init__(self, me: str, chance: Chance) -> None:
         self._chance = chance
@@ -52,7 +52,7 @@ class PeerTable:
         self._next = 0
         self.members: dict[str, Known] = {}
         self.living: int = 0
-        """How many of them have neither died nor left, as far as is known."""
+        """How many of the peers are not known to have died or left."""
 
     def add(self, member: Known) -> None:
         """Add a node that was not known."""
@@ -62,7 +62,7 @@ class PeerTable:
             self._enter(member.id)
 
     def fill(self, members: Iterable[Known]) -> None:
-        """Add many living nodes that were not known, quicker than one by one."""
+        """Add many live nodes that were not known. Faster than calling `add` for each."""
         new = list(members)
         self.members.update((member.id, member) for member in new)
         self._order += [member.id for member in new]
@@ -84,7 +84,7 @@ class PeerTable:
         if self.members.pop(id_).state < NodeHealth.DEAD:
             self._leave(id_)
         order, at = self._order, self._order.index(id_)
-        if at < self._next:  # Keep those that were probed in this round before `_next`.
+        if at < self._next:  # Keep the nodes that were already probed in this round in front of `_next`.
             self._next -= 1
             order[at] = order[self._next]
             at = self._next
@@ -100,19 +100,19 @@ class PeerTable:
         del self._ring[bisect_left(self._ring, (crc32(id_.encode()), id_))]
 
     def after(self, count: int) -> tuple[str, ...]:
-        """Return up to `count` living nodes that follow this one on the ring."""
+        """Return up to `count` live nodes that follow the local node on the ring."""
         ring, start = self._ring, bisect_left(self._ring, self._me)
         return tuple(ring[(start + step) % len(ring)][1] for step in range(min(count, len(ring))))
 
     def before(self, count: int) -> tuple[str, ...]:
-        """Return up to `count` living nodes that come before this one on the ring."""
+        """Return up to `count` live nodes that precede the local node on the ring."""
         ring, start = self._ring, bisect_left(self._ring, self._me)
         return tuple(ring[(start - step) % len(ring)][1] for step in range(1, min(count, len(ring)) + 1))
 
     def next(self) -> str | None:
-        """Return the next living node to probe: each one once in a round, in a random order.
+        """Return the next live node to probe. Each node is returned once per round, in random order.
 
-        So a death is noticed after two rounds at the latest (SWIM, section 4.3).
+        This guarantees that a death is noticed within two rounds (SWIM, section 4.3).
         """
         order = self._order
         for _ in range(len(order)):

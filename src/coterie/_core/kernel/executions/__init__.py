@@ -1,20 +1,24 @@
-"""Executions: code that runs again after a crash or an error, and whose effects happen once.
+"""Executions: code that is run again after a crash or an error, but whose effects happen only once.
 
-A task, a step of a workflow and a tick of a schedule are executions, and so are the handlers that extensions
-run. They share one promise:
+Tasks, workflow steps and schedule ticks are executions, and so are the handlers that extensions run. They all
+get the same guarantee: after any interruption, code that reads only Coterie's data leaves the same state as
+some uninterrupted run would have. If that is impossible, the execution is parked before its next effect.
 
-    After any interruption, code that reads only Coterie's data leaves what some uninterrupted run would have
-    left. Otherwise the execution is parked before its next effect.
+To achieve this, each effect is committed together with a journal record of it and of everything that the code
+has read since the previous effect. Code that only reads therefore writes no journal. A retry runs the code
+from the top, answers its operations from the journal up to the last recorded effect, and runs live from
+there. An operation is identified by its target and a digest of its arguments, not by its position. Code that
+does not repeat a recorded effect has *diverged*.
 
-Read the modules in this order. `docs/kernel.md` numbers the rules that they refer to.
+Read the modules in this order:
 
-    steps       what a handle does to take part: each of its operations is a step
-    execution   one attempt: it replays the journal, and then records what is new
-    replay      gives each record to the branch that asks for it, or finds that the code has diverged
+    steps       how a handle takes part in an execution: each of its operations is a step
+    execution   one attempt, which replays the journal and then records new operations
+    replay      hands each record to the branch that asks for it, or detects that the code has diverged
     pages       how the records of one execution are stored
-    journal     where they are stored, and who may write there
-    remember    records a value from outside under a key
-    supervisor  what follows a failure: another attempt, or none
+    journal     where the records are stored, and which node may write them
+    remember    records a value from outside Coterie under a key
+    supervisor  decides whether a failed attempt is retried
 """
 
 from .branches import follow_branches

@@ -1,8 +1,8 @@
-"""Branches: the tasks of an execution, such as those of an `asyncio.gather`.
+"""Tracks the branches of an execution: the asyncio tasks that its code creates, as with `asyncio.gather`.
 
-A branch is named by where it was created: `.1.0` is the first task of the second task of the code itself.
-That name is the same in each attempt, whichever task is quicker. A replay uses it to tell equal records
-apart, and to see whether any branch can still ask for a record.
+A branch is named after where it was created: `.1.0` is the first task created by the second task that the
+top-level code created. The name is the same in every attempt, no matter which task runs faster. A replay uses
+it to distinguish equal records, and to determine whether any branch can still ask for a record.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FRAMES = 8
 
 
 class TaskBranch:
-    """One task of an execution."""
+    """One asyncio task of an execution."""
 
     __slots__ = ("children", "created", "groups", "in_step", "name", "parent", "task")
 
@@ -34,50 +34,51 @@ class TaskBranch:
         self.parent: TaskBranch | None = parent
         self.task: ref[asyncio.Future[Any]] | None = None
         self.groups: tuple[Any, ...] = ()
-        """The task groups that it may still be in."""
+        """The task groups that this branch may still be inside."""
         self.created: int = 0
-        """How many tasks it has created."""
+        """How many tasks this branch has created."""
         self.children: int = 0
-        """How many of them are still running."""
+        """How many of the tasks that this branch created are still running."""
         self.in_step: bool = False
-        """Whether Coterie is working for it. The tasks that it creates meanwhile are not branches."""
+        """Whether the branch is inside a Coterie operation. Tasks created meanwhile are not branches."""
 
     @property
     def joins(self) -> bool:
-        """Whether it certainly waits for tasks that it has created, and not for something else."""
+        """Whether this branch is certainly waiting for tasks that it created, and not for something else."""
         awaited = getattr(self.task and self.task(), "_fut_waiter", None)
-        is_join = isinstance(awaited, asyncio.Task) or hasattr(awaited, "_children")  # That is a `gather`.
+        # The future of a `gather` has `_children`.
+        is_join = isinstance(awaited, asyncio.Task) or hasattr(awaited, "_children")
         return self.children > 0 and (
             is_join or any(vars(each)["_exiting"] and _has_tasks(each) for each in self.groups)
         )
 
 
 class TaskBranches:
-    """The branches of one attempt that are running."""
+    """The running branches of one attempt."""
 
     def __init__(self) -> None:
         self.root: TaskBranch = TaskBranch("", None)
         self.running: dict[str, TaskBranch] = {"": self.root}
         self._of_task: dict[asyncio.Future[Any] | None, TaskBranch] = {}
         self.on_change: Callable[[], None] = lambda: None
-        """Called when one begins or ends."""
+        """Called when a branch starts or finishes."""
 
     def current(self) -> TaskBranch:
         """Return the branch of the running code."""
         task = asyncio.current_task()
-        if self.root.task is None and task is not None:  # No branch can be here before the root.
+        if self.root.task is None and task is not None:  # The root is always the first branch to get here.
             self.root.task = ref(task)
         return self._of_task.get(task, self.root)
 
     def interrupt(self) -> None:
-        """Raise `CancelledError` where the root waits, without asking its task to end."""
+        """Raise `CancelledError` where the root branch waits, without marking its task as cancelling."""
         if isinstance(task := self.root.task and self.root.task(), asyncio.Task) and task.cancel():
             task.uncancel()
 
     def add(self, task: asyncio.Future[Any]) -> None:
-        """Note that the running code has created `task`."""
+        """Record that the running code has created `task`."""
         parent = self.current()
-        if parent.in_step:  # It is Coterie's own, and so are the tasks that it creates.
+        if parent.in_step:  # The task is internal to Coterie, and so are any tasks that it creates.
             own = self._of_task[task] = TaskBranch(parent.name, None)
             own.in_step = True
             task.add_done_callback(self._of_task.pop)
@@ -102,12 +103,12 @@ class TaskBranches:
         self.on_change()
 
     async def join(self, within_s: float) -> None:
-        """Wait for all tasks to end, for up to `within_s`."""
+        """Wait up to `within_s` for all tasks to finish."""
         if tasks := [task for task in self._of_task if task is not None]:
             await asyncio.wait(tasks, timeout=within_s)
 
     def responsible_for(self, name: str) -> TaskBranch | None:
-        """Return the branch `name`, or the one that may yet create it. None if it will not come."""
+        """Return the branch `name`, or the ancestor that may still create it. None if it will never run."""
         number = -1
         while name not in self.running:
             name, _, last = name.rpartition(".")
@@ -132,11 +133,11 @@ def _has_tasks(group: Any) -> bool:
     return bool(vars(group)["_tasks"])
 
 
-def _take_cancel_back(group: Any, task: asyncio.Future[Any]) -> None:
-    """Do what a `TaskGroup` forgets before Python 3.13, if a task fails while the group waits for it.
+def _uncancel_parent(group: Any, task: asyncio.Future[Any]) -> None:
+    """Undo the cancellation that a `TaskGroup` leaves behind before Python 3.13, if a task fails during exit.
 
-    The group wakes its parent by cancelling it. If that stood, the failure would look like a request to stop.
-    This runs just before the group's own callback.
+    The group wakes its parent task by cancelling it. Unless that is undone, the failure would look like a
+    request to stop. This function runs just before the group's own callback.
     """
 
     def after_the_group() -> None:
@@ -150,7 +151,7 @@ def _take_cancel_back(group: Any, task: asyncio.Future[Any]) -> None:
 
 
 class _TaskFactory:
-    """Creates tasks as the factory before it did, and tells the execution of their creator."""
+    """Wraps the loop's previous task factory, and reports each new task to its creator's execution."""
 
     def __init__(self, before: Callable[..., asyncio.Future[Any]] | None) -> None:
         self._create = before or _plain_task
@@ -164,11 +165,11 @@ class _TaskFactory:
             task = self._create(loop, coroutine, **options)
         else:
             task = self._create(loop, _without_exit(coroutine), **options)
-            task.add_done_callback(lambda _: coroutine.close())  # It may be cancelled before it has begun.
+            task.add_done_callback(lambda _: coroutine.close())  # The task may be cancelled before it starts.
             here.execution.forked(task)
-        # Also within `remember` or a transaction, where a task is not a branch.
+        # This also applies inside `remember` or a transaction, where a task is not a branch.
         if sys.version_info < (3, 13) and here is not None and (group := _creating_group()) is not None:
-            task.add_done_callback(partial(_take_cancel_back, group))
+            task.add_done_callback(partial(_uncancel_parent, group))
         return task
 
 
@@ -179,7 +180,7 @@ def _plain_task(
 
 
 async def _without_exit(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Await the coroutine of a task. asyncio would let its `SystemExit` end the node."""
+    """Await a task's coroutine, converting `SystemExit`, which asyncio would allow to stop the node."""
     try:
         return await coroutine
     except SystemExit as error:
@@ -187,10 +188,10 @@ async def _without_exit(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 def follow_branches() -> None:
-    """Let executions on the running loop know of their tasks.
+    """Install a task factory on the running loop, so that executions can track the tasks that they create.
 
-    If the program replaces the task factory later, all tasks count as one branch. That is as safe, but
-    branches that ask for equal things in another order then diverge.
+    If the application replaces the task factory later, all tasks count as a single branch. That is just as
+    safe, but branches that make equal requests in a different order then diverge.
     """
     loop = asyncio.get_running_loop()
     if not isinstance(before := loop.get_task_factory(), _TaskFactory):

@@ -1,9 +1,11 @@
-"""`Execution`: one attempt at code whose effects happen once.
+"""One attempt at running code whose effects must happen only once.
 
-The attempt first replays what earlier ones have recorded, and is live from then on. What the code sees waits
-in memory, and is stored in the commit of its next effect (rule 2). So code that only reads pays nothing.
+The attempt first replays what earlier attempts recorded, and then runs live. The results of reads are
+buffered in memory and stored in the commit of the code's next effect, so code that only reads writes no
+journal.
 
-A block calls `run`, and hands a failure to the `Supervisor`. Handles reach the execution through their steps.
+A block calls `Execution.run`, and passes any failure to the `Supervisor`. Handles interact with the execution
+through steps (see `steps`).
 """
 
 from __future__ import annotations
@@ -48,44 +50,52 @@ T = TypeVar("T")
 _log = logging.getLogger("coterie.executions")
 
 _MAX_SEEN_BYTES = 16 * 1024 * 1024
-"""How much the code may see between two effects."""
+"""How much data the code may read between two effects."""
 _MAX_BYTES = 256 * 1024 * 1024
-"""How much it may record in all."""
+"""How much data an execution may record in total."""
 _LAST_BRANCHES_S = 1.0
-"""How long an error waits for the other branches. Some tasks, such as a pool's, never end."""
+"""How long to wait for the other branches after an error. Some tasks, such as a pool's, never finish."""
 _GRACE_S = 5.0
-"""How long code may go on after its attempt has stopped. It may retry for ever, or wait for a dead task."""
+"""How long code may keep running after its attempt has stopped, before it is cancelled.
+
+Without a limit, the code could retry forever, or wait for a task that has died.
+"""
 _THREADS_S = 600.0
-"""How long a failed attempt waits for its threads. Then the work needs a person."""
+"""How long a failed attempt waits for its threads. After that, the work is parked for an operator."""
 _REFUSAL_S = 0.01
-"""How long a stopped attempt takes to refuse a step, so that a loop without a pause cannot block the node."""
+"""The delay before a stopped attempt rejects a step, so that a tight retry loop cannot block the node."""
 _UNSTORED_S = 0.1
-"""How long the reply to a call waits for the next effect, before it gets a commit of its own."""
+"""How long the reply to a call is buffered for the next effect, before it is stored in its own commit."""
 _RECORD_BYTES = 100
-"""About how much memory a record takes beside its name and its answer."""
+"""The approximate memory use of a record, excluding its name and its answer."""
 
 
 def never(_error: BaseException) -> bool:
-    """Return False: the default of `is_final`."""
+    """Always return False. This is the default for `is_final` parameters."""
     return False
 
 
 class Section(NamedTuple):
-    """A part of a branch that holds a lock (rule 8)."""
+    """A critical section: the part of a branch during which it holds a lock.
+
+    A retry acquires the lock again. If the journal ends inside the section and another holder has had the
+    lock since, the code diverges, because continuing could undo that holder's work.
+    """
 
     lock: str
     branch: TaskBranch
     effects: int
-    """How many effects the execution had had when the section began."""
+    """The execution's count of effects when the section began."""
     is_intact: bool
-    """False if another has held the lock since an earlier attempt was in this section."""
+    """False if another holder has had the lock since an earlier attempt was in this section."""
 
 
 class Execution:
-    """One attempt at the execution whose pages are under `prefix` in `journal`.
+    """One attempt at the execution whose pages are stored under `prefix` in `journal`.
 
-    `new` says that there was certainly no attempt before. Code that is `repeatable` is not recorded, and its
-    writes are merely fenced (rule 7). `before_effect` is awaited before anything is stored.
+    `new` means that there was certainly no earlier attempt. `repeatable` code has no journal, but its writes
+    are still fenced, so they are rejected once its node no longer owns the work. `before_effect` is awaited
+    before anything is stored.
     """
 
     def __init__(
@@ -100,38 +110,38 @@ class Execution:
         self.pages: Pages = Pages(journal, prefix)
         self.repeatable: bool = repeatable
         self.is_over: bool = False
-        """Whether the code has returned. The tasks that outlive it may only read."""
+        """Whether the code has returned. Tasks that outlive the code may only read."""
         self.effects: int = 0
-        """How many effects and calls the code has had so far, replayed or live."""
+        """How many effects and calls the code has made so far, whether replayed or live."""
         self.has_written: bool = False
-        """Whether this attempt has sent a commit; or, if it is repeatable, a call."""
+        """Whether this attempt has sent a commit or, for repeatable code, a call."""
         self.has_called: bool = False
-        """Whether it has reached an intent or a reply, so that callees may have left pages."""
+        """Whether this attempt has reached an intent or a reply, so that callees may have stored pages."""
         self.in_doubt: bool = False
-        """Whether the Store may have pages that it does not know of."""
+        """Whether the Store may contain pages that this attempt does not know about."""
         self.is_loaded: bool = new
-        """Whether it knows what earlier attempts have left."""
+        """Whether the records of earlier attempts are known, so that the journal need not be read."""
         self.threads: Started = Started()
-        """The threads that its code has started."""
+        """The threads that the code has started."""
         self.remembered: set[bytes] = set()
         """The digests of the keys that this attempt has passed to `remember`."""
         self._before_effect = before_effect
         self.branches: TaskBranches = TaskBranches()
         self._replay: Replay | None = None
-        self._replaying: asyncio.Task[None] | None = None  # The loop keeps only a weak reference.
+        self._replaying: asyncio.Task[None] | None = None  # The loop keeps only a weak reference to a task.
         self._turn = asyncio.Lock()  # Records are delivered in the order in which they are stored.
         self._stopped: BaseException | None = None
         self.has_left: bool = False
-        """Whether the code has returned or raised. Until then, a stop interrupts it."""
+        """Whether the code has returned or raised. Until then, `stop` interrupts the code."""
         self._will_store = False
         self._storing: asyncio.Task[None] | None = None
         self._warned = False
         self._seen_bytes = self._bytes = 0
-        self._broken: list[Section] = []
+        self._broken_sections: list[Section] = []
 
     @classmethod
     def called_by(cls, caller: Caller, store: Store, payload_hook: PayloadHook) -> Self:
-        """Return the execution of a method that another execution calls. Its pages are among the caller's."""
+        """Return the execution of a method called by another execution, which shares its journal."""
 
         async def lease() -> int:
             return caller.lease
@@ -139,10 +149,10 @@ class Execution:
         journal = Journal(store, caller.prefix, owner=caller, lease=lease, payload_hook=payload_hook)
         return cls(journal, caller.prefix, new=not caller.resent)
 
-    # For the block that runs the code.
+    # Methods for the block that runs the code.
 
     async def load(self) -> None:
-        """Read the journal, unless that is known."""
+        """Read the journal, unless its contents are already known."""
         if not self.is_loaded:
             await self.reload()
 
@@ -150,7 +160,7 @@ class Execution:
         """Read the journal."""
         try:
             await self.pages.load()
-        except UndecodablePayload:  # The key may be on its way to this node.
+        except UndecodablePayload:  # Not corruption: the payload key may not have reached this node yet.
             raise
         except CorruptData as error:
             raise Diverged(
@@ -162,7 +172,10 @@ class Execution:
     async def run(
         self, work: Callable[[], Awaitable[T]], is_final: Callable[[BaseException], bool] = never
     ) -> T:
-        """Return what `work` returns. An error that `is_final` ends the execution, just as a result does."""
+        """Run `work` and return its result.
+
+        An error for which `is_final` returns true completes the execution, just as a result does.
+        """
         await self.load()
         if self.pages.records and not self.repeatable:
             self._replay = Replay(self.pages.records, self.branches, self.pages.changed)
@@ -187,7 +200,7 @@ class Execution:
         return result
 
     async def outlast(self, threads: Started, error: BaseException) -> None:
-        """Wait for the threads of code that has failed. Neither a retry nor an undo may run beside them."""
+        """Wait for the threads of failed code, since neither a retry nor an undo may run alongside them."""
         self.cause_of(error)
         await threads.outlast(math.inf if is_cancelled() else _THREADS_S)
         if threads.are_running:
@@ -198,10 +211,11 @@ class Execution:
             raise self._stopped from error
 
     async def end(self, error: BaseException | None = None) -> None:
-        """Raise unless the code, which has ended, has done all that earlier attempts did (rule 5).
+        """Complete the attempt. Raises if the code has not repeated everything that earlier attempts did.
 
         An `error` may have left the other branches of a `gather` running. They get a moment to finish, and
-        are then stopped: if the end is not stored, the next attempt would repeat what they do unrecorded.
+        are then stopped. Otherwise their effects would go unrecorded, and the next attempt would repeat them
+        if the outcome of this attempt is not stored.
         """
         self.has_left = True
         if self.is_over:
@@ -209,19 +223,22 @@ class Execution:
         await self.recall(END)
         if error is not None:
             await self.branches.join(_LAST_BRANCHES_S)
-        async with self._turn:  # A task that outlives the code may be in a commit.
+        async with self._turn:  # A task that outlives the code may be in the middle of a commit.
             self._check()
             self.is_over, self._stopped = True, error
         if self.has_called:
             try:
-                await self.pages.survey()  # So that the block deletes the pages of callees as well.
+                await self.pages.survey()  # Find the pages of callees, so that the block deletes those too.
             except CoterieError:
                 self.in_doubt = True
 
     async def answer(self, work: Callable[[], Awaitable[T]], is_kept: Callable[[BaseException], bool]) -> T:
-        """Run a call, which its caller may repeat. Any ordinary exception is a reply, and so an end.
+        """Serve a call that its caller may retry.
 
-        The method runs again after an error, unless that `is_kept`.
+        An ordinary exception is a reply, and completes the attempt.
+
+        If the call is retried after an error, the method runs again, unless `is_kept` returns true for that
+        error.
         """
         try:
             return await self.run(work, lambda error: not is_outage(error))
@@ -232,14 +249,14 @@ class Execution:
                 await self.trim()
             if isinstance(cause, CoterieError) and is_outage(cause) and self.has_effects:
                 cause.outcome = Outcome.UNKNOWN
-            if is_panic(cause):  # In a task of its own, it would end the process.
+            if is_panic(cause):  # Raised from a task, `SystemExit` and the like would stop the process.
                 raise RuntimeError(f"the method has raised {cause!r}") from cause
             if cause is error:
                 raise
             raise cause from error
 
     def stop(self, why: BaseException) -> None:
-        """End the attempt as a crash would: from now on, each step raises. The first reason counts."""
+        """Stop the attempt as a crash would, so that every further step raises. The first reason is kept."""
         if self._stopped is None and not self.has_left:
             asyncio.get_running_loop().call_later(_GRACE_S, self._interrupt, context=Context())
         self._stopped = self._stopped or why
@@ -247,40 +264,44 @@ class Execution:
             self._replay.abort()
 
     def blame(self, error: BaseException) -> None:
-        """Let `error` count as why the attempt has stopped: the first reason has only followed from it."""
+        """Make `error` the reason why the attempt stopped, as the first reason only followed from it."""
         self._stopped = error
 
     def cause_of(self, error: BaseException) -> BaseException:
-        """Stop, and return why the attempt has failed: `error`, unless that only followed from another."""
+        """Stop the attempt and return why it failed: `error`, or the earlier error that led to it."""
         stopped, self.has_left = self._stopped, True
         self.stop(error)
         is_asked_to_end = isinstance(error, asyncio.CancelledError) and is_cancelled()
         cause = stopped if isinstance(stopped, CoterieError) and not is_asked_to_end else error
         while isinstance(cause, BaseExceptionGroup) and is_outage(cause):
             cause = cause.exceptions[0]
-        # A lost lease is this node's trouble: a caller is to try again.
+        # A lost lease is a problem of this node only, so the caller should retry.
         return Unavailable(cause.message, outcome=cause.outcome) if isinstance(cause, LeaseLost) else cause
 
     async def trim(self) -> None:
-        """After a failure, make the calls that have changed nothing count as reads (rule 3)."""
+        """After a failure, drop the trailing calls that changed nothing, so that a retry sends them again.
+
+        Such calls count as reads, and a replay stops at the last effect. This lets code that polls see a
+        change.
+        """
         async with self._turn:
             if self.has_called and not self.in_doubt:
-                self.in_doubt = True  # If this fails, the next attempt sends the calls again.
+                self.in_doubt = True  # If trimming fails, the next attempt sends the calls again.
                 with suppress(CoterieError):
                     await self.pages.trim()
                     self.in_doubt = False
 
     @property
     def has_effects(self) -> bool:
-        """Whether any attempt may have had an effect. Ask after `end` or `trim`."""
+        """Whether any attempt may have had an effect. Valid after `end` or `trim`."""
         return self.in_doubt or not self.is_loaded or self.pages.have_effects
 
     @property
     def may_have_acted(self) -> bool:
-        """Like `has_effects`, but it includes what repeatable code has done in this attempt."""
+        """Like `has_effects`, but also true if repeatable code has written anything in this attempt."""
         return self.has_effects or (self.repeatable and self.has_written)
 
-    # For steps.
+    # Methods for steps.
 
     @property
     def is_stopped(self) -> bool:
@@ -288,48 +309,48 @@ class Execution:
         return self._stopped is not None
 
     def scope(self) -> Execution:
-        """Return itself: it records the steps of the running code."""
+        """Return this execution, which records the steps of the running code."""
         return self
 
     def forked(self, task: asyncio.Future[Any]) -> None:
-        """Note that the running code has created a task."""
+        """Record that the running code has created a task."""
         self.branches.add(task)
 
     @property
     def is_replaying(self) -> bool:
-        """Whether records of earlier attempts are left."""
+        """Whether any records of earlier attempts remain to be replayed."""
         return self._replay is not None and bool(self._replay.unmatched)
 
     def may_add(self, ask: Ask) -> bool:
-        """Return whether a replay is under way in which earlier attempts have done without this read."""
+        """Return whether a replay is in progress and earlier attempts did not make this read."""
         return self._replay is not None and self._replay.lacks(ask, self.branches.current())
 
     def will_replay(self, name: str) -> bool:
-        """Return whether the running branch has yet to get a record with this name."""
+        """Return whether a record with this name remains to be replayed to the current branch."""
         branch = self.branches.current().name
         records = () if self._replay is None else self._replay.unmatched.values()
         return any((each.name, each.branch) == (name, branch) for each in records)
 
     async def recall(self, ask: Ask) -> Record | None:
-        """Return the record of `ask`, or None once it is certain that the operation is a new one."""
+        """Return the record that matches `ask`, or None once the operation is certain to be new."""
         if self._stopped is None and self._replay is not None:
             record = await self._replay.take(ask, self.branches.current())
             if record is not None:
-                self._note(record)
+                self._count_record(record)
                 current().acted |= record.kind is not RecordKind.READ
                 return record
         if self._stopped is not None and not self.has_left:
             await asyncio.sleep(_REFUSAL_S)
         self._check()
-        if self._broken and ask is not END:
+        if self._broken_sections and ask is not END:
             self._check_sections(ask)
         return None
 
     async def saw(self, record: Record) -> None:
-        """Add an answer to the next page. Call it last before the code gets the answer."""
+        """Buffer a result for the next page. Call this just before the result is returned to the code."""
         async with self._turn:
             self._check()
-            self._note(record)
+            self._count_record(record)
             self._seen_bytes += _size_of(record)
             if self._seen_bytes <= _MAX_SEEN_BYTES:
                 self.pages.records.append(record)
@@ -344,8 +365,9 @@ class Execution:
             self._storing = asyncio.create_task(self._store_replies(), context=context)
 
     async def _store_replies(self) -> None:
-        """Store the replies of calls with an effect, so that a crash does not run their methods again."""
-        with suppress(CoterieError):  # Then they wait for the next effect, or the attempt has stopped.
+        """Store the replies of calls that had an effect, so that a crash does not repeat the calls."""
+        # On an error, either the replies are stored with the next effect or the attempt has stopped.
+        with suppress(CoterieError):
             async with self._turn:
                 self._will_store = False
                 await self.pages.survey()
@@ -353,7 +375,7 @@ class Execution:
                     await self._append((), Commit(), self.pages.journal.store.commit, "a reply")
 
     async def commit(self, records: tuple[Record, ...], commit: Commit, send: Send) -> int:
-        """Make an effect, and store `records` with it. Raises `Conflict` only for the checks of `commit`."""
+        """Commit an effect together with `records`. Raises `Conflict` only if a check of `commit` fails."""
         async with self._turn:
             return await self._append(records, commit, send, records[-1].name)
 
@@ -363,7 +385,7 @@ class Execution:
         if self._before_effect is not None:
             await self._before_effect()
         self.has_written = True
-        conditions = self.pages.next_conditions()  # The owner's checks may change meanwhile.
+        conditions = self.pages.next_conditions()  # Captured now, as the owner's checks may change meanwhile.
         try:
             version = await self.pages.append(records, commit, send)
         except BaseException as error:
@@ -376,42 +398,42 @@ class Execution:
             raise
         self._seen_bytes = 0
         for record in records:
-            self._note(record)
+            self._count_record(record)
         return version
 
     async def explain(self, refusal: Conflict, conditions: Commit) -> None:
-        """Stop if `conditions` are why a commit was refused, and raise what the code should see instead."""
+        """If a commit failed because of `conditions`, stop the attempt and raise `Unavailable`."""
         if (lost := await ownership_lost(self.pages.journal.store, conditions, refusal)) is not None:
             self.stop(lost)
-            if not isinstance(refusal, Fenced):  # The program's own fence has its own error.
+            if not isinstance(refusal, Fenced):  # A fence set by user code keeps its own error.
                 raise lost from refusal
 
     async def withdraw(self, intent: Record, reply: Record) -> None:
-        """Let `trim` drop an intent whose call has certainly had no effect."""
+        """Mark a call as not applied, so that `trim` drops its intent and a retry may send it again."""
         async with self._turn:
             intent.kind = RecordKind.INTENT
             self.pages.records.append(reply)
 
     def abandon(self, ask: Ask) -> None:
-        """Stop, because the code has cancelled an effect whose outcome is not known yet."""
+        """Stop the attempt, because the code has cancelled an effect whose outcome is still unknown."""
         self.stop(_abandoned(ask.name))
 
     def enter(self, lock: str, *, intact: bool) -> Section:
-        """Begin a section. Unless it is `intact`, it may only be replayed."""
+        """Enter the critical section of `lock`. Unless it is `intact`, the section may only be replayed."""
         section = Section(lock, self.branches.current(), self.effects, intact)
         if not intact:
-            self._broken.append(section)
+            self._broken_sections.append(section)
         return section
 
     def leave(self, section: Section) -> None:
-        """End a section."""
-        self._broken = [each for each in self._broken if each is not section]
+        """Leave a critical section."""
+        self._broken_sections = [each for each in self._broken_sections if each is not section]
 
     def _interrupt(self) -> None:
         if not self.has_left:
             self.branches.interrupt()
 
-    def _note(self, record: Record) -> None:
+    def _count_record(self, record: Record) -> None:
         self._bytes += _size_of(record)
         self.effects += record.kind in {RecordKind.EFFECT, RecordKind.INTENT}
 
@@ -439,10 +461,10 @@ class Execution:
 
     def _check_sections(self, ask: Ask) -> None:
         branch = f"{self.branches.current().name}."
-        for section in self._broken:
+        for section in self._broken_sections:
             holder = section.branch
             while holder.parent is not None and holder.name not in self.branches.running:
-                holder = holder.parent  # The task has taken the lock for its creator.
+                holder = holder.parent  # The task acquired the lock on behalf of its creator.
             if branch.startswith(f"{holder.name}."):
                 error = Diverged(
                     f"the code was interrupted while it held {section.lock}, and another has held it since. "
@@ -456,7 +478,10 @@ class Execution:
 async def ownership_lost(
     store: Store, conditions: Commit, refusal: Conflict | None = None
 ) -> Unavailable | None:
-    """Return an error if `conditions` no longer hold. That is the node's trouble, so it is an outage."""
+    """Return an error if `conditions` no longer hold, which means that this attempt has lost the work.
+
+    The error is `Unavailable`, an outage, because the fault lies with the node and not with the code.
+    """
     if isinstance(refusal, Overtaken):
         return None
     try:

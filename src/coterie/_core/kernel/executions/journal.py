@@ -1,7 +1,7 @@
-"""`Journal`: a part of the Store in which one owner records what has been done.
+"""The journal: a key prefix in the Store under which a single owner records completed work.
 
-Its own entries are the results of whole executions: the steps of a run, or the events of a partition. Below
-each of them, after a further slash, lie the `Pages` of that execution.
+The journal's direct entries are the results of whole executions, such as the steps of a run or the events of
+a partition. The `Pages` of each execution are stored below its entry, after another slash.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from ..reading import read_all
 __all__ = ["RAW", "Journal", "Owner", "PendingCommits", "SelfRecording", "StepRecord", "read_record"]
 
 RAW = b"\0"
-"""Begins a result that is a slice of a larger value, which could otherwise look like an encoded payload."""
+"""The first byte of a result that is a slice of a larger value, so it cannot look like an encoded payload."""
 
 
 class Owner(Protocol):
-    """The right of a node to run an execution, such as a lease."""
+    """A node's right to run an execution, such as a lease."""
 
     @property
     def checks(self) -> tuple[Check, ...]:
@@ -32,12 +32,12 @@ class Owner(Protocol):
 
     @property
     def fences(self) -> tuple[Fence, ...]:
-        """Fences that no earlier owner can pass once this one has passed them."""
+        """Fences that reject all earlier owners once this owner has passed them."""
         ...
 
 
 class SelfRecording:
-    """A function whose only commit also records its result, if it runs within an execution."""
+    """Marks a function whose only commit also records its result, when it runs inside an execution."""
 
     __slots__ = ()
 
@@ -48,19 +48,22 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     name: str
     result: bytes = b""
     detail: bytes = b""
-    """What the block that runs the execution adds."""
+    """Extra data added by the block that runs the execution."""
     pending: str = ""
-    """The id of a commit that a `Resource` may have yet to finish. The result is not used before it has."""
+    """The id of a commit that a `Resource` may not have finished yet. The result is not used until it has."""
 
 
 class PendingCommits(Protocol):
-    """Finishes the commits that `StepRecord.pending` names. A block that sets that field binds this type."""
+    """Finishes the commits named by `StepRecord.pending`.
+
+    A block that sets that field must bind this type.
+    """
 
     async def conclude(self, pending: str) -> bool | None:
-        """Return once a commit is finished: whether it has succeeded, or None if it was finished before.
+        """Wait until a commit is finished. Return whether it succeeded, or None if it was already finished.
 
-        Nobody can commit it afterwards if it was not decided. Raises `Unavailable` if the resource does not
-        answer, and `HeuristicOutcome` if somebody has to fix one.
+        A commit that was still undecided can no longer be committed afterwards. Raises `Unavailable` if the
+        resource does not respond, and `HeuristicOutcome` if a resource needs manual repair.
         """
         ...
 
@@ -74,13 +77,13 @@ async def _no_lease() -> int:
 
 
 class Journal:
-    """The records under `prefix` in the Store, for the node that owns them.
+    """The records under `prefix` in the Store, as accessed by the node that owns them.
 
-    `lease` returns the lease for a new record; without it, the owner has to delete them. `new` says that
-    there are certainly no records yet. `payload_hook` encodes the result of each record.
+    `lease` returns the lease for a new record. Without it, the owner must delete the records itself. `new`
+    means that there are certainly no records yet. `payload_hook` encodes the result of each record.
 
-    `on_doubt` is called when an effect's commit gets no answer. An owner that outlives the execution must
-    then change its checks before it deletes the pages, or that commit could still land afterwards.
+    `on_doubt` is called when the commit of an effect gets no response. An owner that outlives the execution
+    must then change its checks before it deletes the pages, or that commit could still be applied afterwards.
     """
 
     def __init__(
@@ -100,7 +103,7 @@ class Journal:
         self.lease: Callable[[], Awaitable[int]] = lease
         self.on_doubt: Callable[[], None] = on_doubt
         self.keys: set[str] = set()
-        """The keys of all records and pages that there may be in the Store."""
+        """The keys of all records and pages that may exist in the Store."""
         self._payload_hook = payload_hook
         self._records: dict[str, tuple[StepRecord, int]] | None = {} if new else None
         self._added: dict[str, tuple[StepRecord, int]] = {}  # A read that is in progress may miss these.
@@ -108,11 +111,11 @@ class Journal:
 
     @property
     def records(self) -> Mapping[str, tuple[StepRecord, int]] | None:
-        """What `read` returns, if it need not ask the Store."""
+        """The cached result of `read`, or None if the Store has to be read first."""
         return self._records
 
     async def read(self) -> Mapping[str, tuple[StepRecord, int]]:
-        """Return each record with its version, by key, but no pages. The Store is read only once."""
+        """Return each record and its version by key, excluding pages. The result is cached."""
         async with self._reading:
             if self._records is None:
                 entries = await read_all(self.store, self.prefix)
@@ -123,25 +126,25 @@ class Journal:
             return self._records
 
     def add(self, key: str, record: StepRecord) -> None:
-        """Note that `record` was committed."""
+        """Add a record that has just been committed to the cache."""
         (self._added if self._records is None else self._records)[key] = (record, ABSENT)
 
     def forget(self) -> None:
-        """Read the Store again the next time: a commit without an answer may have added a record."""
+        """Invalidate the cache, because a commit that got no response may have added a record."""
         self._records = None
 
     def conditions(self, key: str) -> Commit:
-        """Return what a commit that records `key` must demand: the node is the owner, and the first."""
+        """Return the conditions for recording `key`: this node is the owner, and the key is absent."""
         return Commit((), (), (*self.owner.checks, Check(key, ABSENT)), self.owner.fences)
 
     async def put(self, key: str, record: StepRecord, lease: int = 0) -> Put:
-        """Return the write of a record, for a commit under `conditions(key)`."""
+        """Return the `Put` that writes a record. Commit it with `conditions(key)`."""
         if self._payload_hook.is_active:
             record = msgspec.structs.replace(record, result=self._payload_hook.encode(record.result))
         self.keys.add(key)
         return Put(key, _encode(record), lease)
 
     async def open(self, value: bytes) -> StepRecord:
-        """Return the record that `put` has written. Raises `Unavailable` if the payload codec lacks a key."""
+        """Decode a record written by `put`. Raises `Unavailable` if the payload codec lacks a key."""
         record = read_record(value)
         return msgspec.structs.replace(record, result=self._payload_hook.decode_result(record.result))

@@ -1,4 +1,7 @@
-"""Outages: errors that say nothing about the work that met them. They are waited out, and never counted."""
+"""Outages: transient errors that are not the fault of the work.
+
+They are retried without using up attempts.
+"""
 
 from __future__ import annotations
 
@@ -15,39 +18,42 @@ __all__ = ["OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s",
 T = TypeVar("T")
 
 OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
-"""The errors that mean "no answer for now"."""
+"""The errors that mean "no response for now"."""
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether `error` is an outage, a lost lease, a missing key, or a group of nothing else."""
+    """Return whether `error` is an outage, a lost lease, a missing payload key, or a group of only those."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_outage, error.exceptions))
     return isinstance(error, (*OUTAGES, LeaseLost, UndecodablePayload)) and not isinstance(error, TimedOut)
 
 
 def is_cancelled() -> bool:
-    """Return whether somebody has asked the running task to end. Otherwise `CancelledError` is a failure."""
+    """Return whether the current task was asked to cancel.
+
+    If not, a `CancelledError` is an ordinary failure.
+    """
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
 
 def is_panic(error: BaseException) -> bool:
-    """Return whether `error` is neither an `Exception` nor a request to stop: `SystemExit`, for one."""
+    """Return whether `error` is neither an `Exception` nor a request to stop. `SystemExit` is an example."""
     return not isinstance(error, Exception | asyncio.CancelledError | GeneratorExit | KeyboardInterrupt)
 
 
 def outage_pause_s(outages: int) -> float:
-    """Return the longest pause after this many outages in a row."""
+    """Return the maximum backoff after this many consecutive outages."""
     return backoff_s(outages, first_s=0.025, longest_s=5.0)
 
 
 async def patiently(ask: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
-    """Return what the engine answers to `ask`, however long it is away."""
+    """Return the result of `ask()`, retrying with backoff for as long as the engine is unavailable."""
     outages = 0
     while True:
         try:
             return await ask()
-        except asyncio.CancelledError:  # Some clients raise it when their connection is closed.
+        except asyncio.CancelledError:  # Some client libraries raise this when their connection is closed.
             if is_cancelled():
                 raise
         except OUTAGES:

@@ -1,13 +1,13 @@
-"""`Pages`: how the Store keeps the records of one execution.
+"""The layout in the Store of one execution's records.
 
-    tries            how often it has failed; absent until then
-    <number>         a page: an effect, and all that the code had seen since the page before
-    <number>.<part>  the beginning of a page that is too large for one entry
+    tries            the count of failed attempts; absent until the first failure
+    <number>         a page: one effect, and everything that the code has read since the previous page
+    <number>.<part>  the leading parts of a page that is too large for one entry
     <key>/...        the pages of the call that was made with this key, written by the callee
 
-A page is written once, in the commit of its effect. That commit demands that the node is the owner, that the
-page is absent, and that `tries` is unchanged. So rewriting `tries` ends an attempt: none of its commits can
-land afterwards, nor can those of its callees, however late they come.
+A page is written once, in the commit of its effect. That commit requires that the node is still the owner,
+that the page is absent, and that `tries` is unchanged. Rewriting `tries` therefore fences off an attempt:
+neither its commits nor those of its callees can be applied afterwards, however late they arrive.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ from .records import Record, RecordKind, up_to_last_effect
 __all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "read_tries"]
 
 Send: TypeAlias = Callable[[Commit], Awaitable[int]]
-"""Makes a commit, and returns its revision."""
+"""A function that applies a commit and returns its revision."""
 
 TRIES = "tries"
 EFFECT = "effect"
-"""The name of an entry that shows the caller that its call has changed something."""
+"""The record name that shows a caller that its call has changed something."""
 
 
 class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """What the attempts at an execution have met so far."""
+    """The failures of an execution's attempts so far, and when the next attempt is due."""
 
     failures: int = 0
     deaths: int = 0
-    """How many nodes in a row have died in it."""
+    """How many nodes in a row have died while running the execution."""
     outages: int = 0
-    """How many attempts in a row have met an outage."""
+    """How many attempts in a row have failed with an outage."""
     due: float = 0.0
-    """When the next attempt may begin, in seconds since 1970."""
+    """When the next attempt may start, in Unix time."""
     address: str = ""
-    """The address of the node that has begun an attempt after the last death."""
+    """The address of the node that started an attempt after the last death."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -56,14 +56,14 @@ _read_page = record_decoder(list[Record], "a page of an execution")
 
 
 def read_tries(value: bytes) -> Tries:
-    """Return what the entry `tries` of an execution says."""
+    """Decode the value of an execution's `tries` entry."""
     return _read_tries(read_record(value).result)
 
 
 class Pages:
-    """The records of the execution under `prefix`, for one attempt.
+    """The records of the execution under `prefix`, as seen by one attempt.
 
-    `records` has all that earlier attempts have stored, and then what this one has added, in order.
+    `records` contains, in order, the records stored by earlier attempts and then those added by this attempt.
     """
 
     def __init__(self, journal: Journal, prefix: str) -> None:
@@ -72,7 +72,7 @@ class Pages:
         self.records: list[Record] = []
         self.tries: Tries = Tries()
         self.keys: set[str] = set()
-        """The keys of all entries that the Store may have. `survey` adds those of callees."""
+        """The keys of all entries that may exist in the Store. `survey` adds the keys written by callees."""
         self._stored = 0  # How many of the records are in the Store.
         self._number = 0
         self.changed: set[str] = set()
@@ -82,23 +82,23 @@ class Pages:
 
     @property
     def is_final(self) -> bool:
-        """Whether all that the code has seen is stored, and followed by an effect."""
+        """Whether everything that the code has read is stored, and is followed by an effect."""
         return not self.records or (
             self._stored == len(self.records) and self.records[-1].kind is RecordKind.EFFECT
         )
 
     @property
     def have_effects(self) -> bool:
-        """Whether any record counts as an effect, as far as the last `survey` has shown."""
+        """Whether any record counts as an effect, as of the last `survey`."""
         return up_to_last_effect(self.records, self.changed) > 0
 
     @property
     def has_unstored_effect(self) -> bool:
-        """Whether the reply to a call with an effect is only in memory, as far as `survey` has shown."""
+        """Whether the reply to a call that had an effect is only in memory, as of the last `survey`."""
         return up_to_last_effect(self.records, self.changed) > self._stored
 
     def conditions(self, *more: Check) -> Commit:
-        """Return a commit that succeeds for as long as this attempt may have effects."""
+        """Return a commit without writes that succeeds only while this attempt may still have effects."""
         owner = self.journal.owner
         tries = Check(self.prefix + TRIES, self._tries_version)
         return Commit((), (), (*owner.checks, tries, *more), owner.fences)
@@ -108,14 +108,14 @@ class Pages:
         return self.conditions(Check(self._key(self._number + 1), ABSENT))
 
     def caller(self, intent: Record, *, resent: bool) -> Caller:
-        """Return where the callee of an intent keeps its pages, and on which conditions it may write them."""
-        # With the page of the intent among them, no late copy of the call acts once all this is deleted.
+        """Return where the callee of `intent` stores its pages, and the conditions for writing them."""
+        # Also check the intent's page, so that a late duplicate of the call cannot act after it is deleted.
         conditions = self.conditions(Check(self._key(intent.page), intent.version))
         prefix = f"{self.prefix}{intent.answer.decode()}/"
         return Caller(prefix, conditions.checks, conditions.fences, self._lease or 0, resent)
 
     async def load(self) -> None:
-        """Read what earlier attempts have left."""
+        """Read the records that earlier attempts have stored."""
         entries = {entry.key: entry for entry in await self.survey()}
         self.records, self._stored, self._number = [], 0, 0
         for key, entry in entries.items():
@@ -128,7 +128,7 @@ class Pages:
                 records = _read_page(b"".join([*(part.result[1:] for part in parts), last[1:]]))
                 self.records += records
                 self._note_stored(int(name), entry.version)
-                self._lease = entry.lease  # Pages expire together, or a replay would find only some.
+                self._lease = entry.lease  # All pages share a lease, or a replay might find only some.
 
     async def is_older(self, version: int) -> bool:
         """Return whether an entry with this version was certainly written before the first page."""
@@ -136,19 +136,19 @@ class Pages:
         if not 0 < version < first:
             return False
         moved = await self.journal.store.get(move_key(self.prefix.partition("/")[0]))
-        return version_of(moved) < first  # A move writes in the order of the keys.
+        return version_of(moved) < first  # A move between engines writes in key order, not by age.
 
     async def survey(self) -> list[Entry]:
-        """Return all entries below the prefix, also those of callees."""
+        """Read and return all entries under the prefix, including those written by callees."""
         entries = await read_all(self.journal.store, self.prefix)
         for entry in entries:
-            self._note(entry.key)
+            self._track_key(entry.key)
             if "/" in entry.key[len(self.prefix) :] and read_record(entry.value).name == EFFECT:
                 self.changed.add(self._head(entry.key))
         return entries
 
     async def append(self, added: Sequence[Record], commit: Commit, send: Send) -> int:
-        """Send `commit` with a page of all records that are not stored yet, and of `added`."""
+        """Send `commit` together with a new page, which holds all unstored records followed by `added`."""
         records = [*self.records[self._stored :], *added]
         key, body = self._key(self._number + 1), _encode(records)
         conditions = self.next_conditions()
@@ -165,7 +165,7 @@ class Pages:
         return version
 
     async def trim(self) -> None:
-        """After a failed attempt, store the replies that count, and delete what follows the last effect."""
+        """After a failed attempt, delete the records after the last effect, and store the rest."""
         await self.survey()
         kept = up_to_last_effect(self.records, self.changed)
         dropped, self.records = self.records[kept:], self.records[:kept]
@@ -173,7 +173,7 @@ class Pages:
         if pages:
             self._stored = sum(0 < each.page < dropped[0].page for each in self.records)
         store, checks = self.journal.store, self.conditions().checks
-        await erase(store, pages[:-1], checks)  # From the end, so that a crash leaves no gap.
+        await erase(store, pages[:-1], checks)  # Last page first, so that a crash leaves no gap.
         if self._stored < kept:
             await self.append((), Commit((), tuple(pages[-1:])), store.commit)
         heads = {
@@ -186,10 +186,14 @@ class Pages:
         self.journal.keys.difference_update(unwanted)
 
     async def count(self, tries: Tries, lease: int) -> None:
-        """Store `tries`, which ends all earlier attempts. Raises `Conflict` if another node is the owner."""
+        """Store `tries`, which fences off all earlier attempts.
+
+        Raises `Conflict` if the owner has changed.
+        """
         store, key = self.journal.store, self.prefix + TRIES
-        self._tries_version = version_of(await store.get(key))  # An earlier write may have lost its answer.
-        self._note(key)
+        # Re-read the version, because an earlier write may have succeeded although its response was lost.
+        self._tries_version = version_of(await store.get(key))
+        self._track_key(key)
         put = Put(key, _encode(StepRecord(TRIES, _encode(tries))), lease)
         self._tries_version = await store.commit(joined(Commit((put,)), self.conditions()))
         self.tries = tries
@@ -198,7 +202,7 @@ class Pages:
         return f"{self.prefix}{page:09}"
 
     def _head(self, key: str) -> str:
-        """Return the number of the page, or the key of the call, that an entry belongs to."""
+        """Return the page number or the call key that an entry belongs to."""
         return key[len(self.prefix) :].partition("/")[0].partition(".")[0]
 
     def _note_stored(self, page: int, version: int) -> None:
@@ -212,6 +216,6 @@ class Pages:
             self._lease = await self.journal.lease()
         return await self.journal.put(key, record, self._lease)
 
-    def _note(self, key: str) -> None:
+    def _track_key(self, key: str) -> None:
         self.keys.add(key)
         self.journal.keys.add(key)

@@ -1,4 +1,4 @@
-"""Errors of other systems as a journal keeps them, so that a replay can raise what the code has caught."""
+"""Serializes exceptions for the journal, so that a replay can raise an error that the code once caught."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ _FIELDS = ("errno", "strerror", "filename", "filename2")
 _CATCH = "catch the error inside of the function, and return a value"
 
 
-class _NotKept:
-    """Stands for a part of a replayed error that could not be stored. To use it is to diverge."""
+class _Unstored:
+    """A placeholder for a part of a replayed error that could not be stored.
+
+    Using it makes the code diverge.
+    """
 
     def __init__(self, text: str, execution: Execution) -> None:
         self._text = text
@@ -39,12 +42,12 @@ class _NotKept:
         self._execution.stop(error)
         raise error
 
-    __class__ = property(_diverge)  # `isinstance` asks for it
+    __class__ = property(_diverge)  # `isinstance` reads this attribute.
     __getattr__ = __getitem__ = __iter__ = __len__ = __eq__ = __hash__ = _diverge
 
 
 def preserve(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
-    """Return the class of an error, its arguments and its attributes. Each part says how it is kept."""
+    """Serialize an error's class, arguments and attributes. Each part is tagged with how it is stored."""
 
     def part(value: object) -> tuple[str, object]:
         if depth and isinstance(value, Exception):
@@ -69,9 +72,10 @@ def preserve(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
 
 
 def revive(preserved: bytes, execution: Execution | None = None) -> Exception:
-    """Return a copy of an error that was preserved. If there can be none, raise `Diverged`.
+    """Rebuild an error from the output of `preserve`. Raises `Diverged` if that is impossible.
 
-    An `execution` diverges if its code uses a part that could not be stored. Without one, that part is None.
+    If `execution` is given, it diverges when its code uses a part of the error that could not be stored.
+    Otherwise such a part is None.
     """
 
     def value(part: tuple[str, Any]) -> Any:
@@ -82,14 +86,15 @@ def revive(preserved: bytes, execution: Execution | None = None) -> Exception:
             return [revive(each, execution) for each in kept]
         if how == "whole":
             return kept
-        return None if execution is None else _NotKept(kept, execution)
+        return None if execution is None else _Unstored(kept, execution)
 
     (name, *bases), parts, attributes, cause = msgspec.msgpack.decode(preserved)
     kinds = [each for each in _subclasses(Exception) if _name_of(each) == name]
-    kinds.sort(key=lambda each: [*map(_name_of, each.__bases__)] == bases)  # Two may have the same name.
+    # Two classes may have the same name, so prefer the class with the same bases.
+    kinds.sort(key=lambda each: [*map(_name_of, each.__bases__)] == bases)
     arguments = tuple(map(value, parts))
     try:
-        error = kinds[-1].__new__(kinds[-1], *arguments)  # `__init__` may take anything.
+        error = kinds[-1].__new__(kinds[-1], *arguments)  # Skip `__init__`, whose signature is unknown.
     except (IndexError, TypeError, ValueError):
         refusal = Diverged(f"a function has raised {name} before, which cannot be made again", hint=_CATCH)
         if execution is not None:
@@ -101,7 +106,7 @@ def revive(preserved: bytes, execution: Execution | None = None) -> Exception:
             setattr(error, key, value(each))
         elif (
             execution is not None or each[0] != "text" or not hasattr(error, key)
-        ):  # Else its class has a default.
+        ):  # Otherwise use the class's default.
             vars(error)[key] = value(each)
     if isinstance(error, CoterieError):
         error.outcome = Outcome(str(error.outcome))

@@ -1,4 +1,4 @@
-"""What code asks of Coterie within an execution, and what is recorded of it. No I/O."""
+"""The operations that code requests inside an execution, and the records that are kept of them. No I/O."""
 
 from __future__ import annotations
 
@@ -23,70 +23,74 @@ __all__ = [
 ]
 
 FINAL_READS = "the end of what was read"
-"""The name of a record that makes earlier ones final, and that no replay asks for."""
+"""The name of a marker record that makes all earlier reads final. A replay never asks for it."""
 WRITES_OF = "the writes of "
-"""With the name of a transaction that is rehearsed, that of the record of its writes."""
+"""The name prefix for the record of a rehearsed transaction's writes. The transaction's name follows."""
 REPLY_TO = "the reply to "
-"""With the key of an intent, the name of the record of its reply."""
+"""The name prefix for the record of a call's reply. The key of the call's intent follows."""
 
 
 class RecordKind(enum.IntEnum):
-    """What a record means for the records before it."""
+    """The kind of a record, which determines whether the records before it are final and must be replayed."""
 
     READ = 0
-    """Nothing has changed. It only counts if an effect follows."""
+    """The operation changed nothing. It is replayed only if an effect follows it."""
     EFFECT = 1
-    """Something has changed, so all that was seen before it is final."""
+    """The operation changed something, so everything that was read before it is final."""
     INTENT = 2
-    """A call is about to be sent. It counts as an effect, unless its reply is known and nothing changed."""
+    """A call is about to be sent.
+
+    This counts as an effect, unless the call has replied and changed nothing.
+    """
     REPLY = 3
-    """It counts as an effect if its call has changed something."""
+    """The reply to a call. This counts as an effect if the call changed something."""
 
 
 class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
-    """One operation, and the answer that the code got."""
+    """One recorded operation, and the result that the code received."""
 
     kind: RecordKind
     name: str
     digest: bytes = b""
     answer: bytes = b""
-    """For an intent, its key."""
+    """The encoded result. For an intent, this is the intent's key."""
     branch: str = ""
     failed: bool = False
-    """Whether the answer is an error."""
+    """Whether `answer` is an error."""
     in_handler: bool = False
     """Whether the code was in an `except`, or in a `finally` after an error."""
     page: int = 0
     version: int = 0
-    """The number and the version of its page, once it is stored."""
+    """The number and the version of the record's page, once it is stored."""
     is_optional: bool = False
-    """As in `Ask`."""
+    """See `Ask.is_optional`."""
 
 
 class Ask(msgspec.Struct, eq=False, gc=False):
-    """An operation, known by what it is and not by its position (rule 1)."""
+    """An operation that the code requests. It is identified by name and arguments, not by its position."""
 
     name: str
-    """What it does, and to what: `put stock/tea`."""
+    """The action and its target, such as `put stock/tea`."""
     digest: bytes = b""
-    """Of its arguments, and of the principal that it is made for."""
+    """A digest of the operation's arguments and of the principal on whose behalf it runs."""
     is_optional: bool = False
-    """Whether a replay may omit it, add it, or ask for it out of order: a message, or a `remember`."""
+    """Whether a replay may omit, add or reorder the operation. True for messages and for `remember`."""
     keeps_turn: bool = False
-    """Whether it waits for its turn even in a replay that has given up the recorded order."""
+    """Whether the operation waits for its turn even after the replay has abandoned the recorded order."""
 
     def __post_init__(self) -> None:
         here = CURRENT.get(None)
-        if here is not None and here.principal is not None:  # For somebody else, it is another operation.
+        # The same request for another principal is a different operation.
+        if here is not None and here.principal is not None:
             self.digest = digest_of((self.digest, here.principal.identity))
 
     def matches(self, record: Record) -> bool:
-        """Return whether `record` is of an equal operation."""
+        """Return whether `record` is a record of the same operation."""
         return record.name == self.name and record.digest == self.digest
 
 
 def digest_of(arguments: object) -> bytes:
-    """Return a digest that is the same for equal arguments, in any process. Empty if they have none."""
+    """Return a digest that is equal for equal arguments in any process. Empty if they cannot be encoded."""
     try:
         return canonical_digest(arguments)
     except UNENCODABLE:
@@ -94,12 +98,15 @@ def digest_of(arguments: object) -> bytes:
 
 
 def classes_in(value: object) -> list[str]:
-    """Return the name of the class of a value, or those of its items. Its digest says nothing about them."""
+    """Return the class name of a value, or those of its items. A value's digest does not cover its class."""
     return [type(each).__name__ for each in (value if isinstance(value, list | tuple) else (value,))]
 
 
 def up_to_last_effect(records: Sequence[Record], changed: Collection[str]) -> int:
-    """Return how many of `records` are replayed (rule 3). `changed` has the keys of calls with an effect."""
+    """Return how many of `records` are replayed: all up to and including the last effect.
+
+    `changed` contains the keys of the calls that had an effect.
+    """
     replied: set[str] = set()
     for count in range(len(records), 0, -1):
         record = records[count - 1]

@@ -1,4 +1,4 @@
-"""`remember`: records a value from outside, so that code which runs again gets the same one (rule 6)."""
+"""Implements `remember`, which records a value from outside Coterie so that a retry gets the same value."""
 
 from __future__ import annotations
 
@@ -26,15 +26,18 @@ __all__ = ["Key", "digest_of_key", "remember"]
 T = TypeVar("T")
 
 Key: TypeAlias = str | int | UUID | tuple[str | int | UUID, ...]
-"""What names an item."""
+"""The types of key that can identify an item."""
 
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
-"""The types that need no annotation although MessagePack does not know them: `uuid4` has none."""
+"""Types that work without a return annotation, which `uuid4` lacks, although they are not in MessagePack."""
 _NAME_THE_ITEM = 'the key must name the item, as in f"charge/{invoice.id}"'
 
 
 def digest_of_key(key: object, of: str) -> bytes:
-    """Return the digest of a `Key`; raise `InvalidArgument` for anything else. `of` says what takes it."""
+    """Return the digest of a `Key`, or raise `InvalidArgument`.
+
+    `of` names the caller in the error message.
+    """
     parts = key if isinstance(key, tuple) and key else (key,)
     is_fit = all(isinstance(each, str | int | UUID) and not isinstance(each, bool) for each in parts)
     if not is_fit or key == "" or not (digest := digest_of(key)):
@@ -50,23 +53,27 @@ async def remember(key: Key, function: Callable[[], Awaitable[T]], /) -> T: ...
 @overload
 async def remember(key: Key, function: Callable[[], T], /) -> T: ...
 async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> Any:
-    """Return what `function()` returns, and the same value for the same `key` in every later attempt.
+    """Return the result of `function()`, and the same value for the same `key` in every later attempt.
 
-    Use it for what comes from outside of Coterie, such as a time, a random id or another system's answer:
+    Use this for values from outside Coterie, such as the time, a random id or another system's response:
 
         for invoice in unpaid:
             token = await remember(f"token/{invoice.id}", uuid4)
             await bank.charge(invoice, idempotency_key=token)
 
-    The key must name the item, and not its position. It is a string, an integer, a `UUID` or a tuple of
-    those, and belongs to the running task, step or handler. Using it twice in one attempt raises
-    `InvalidArgument`, unless the first call has raised. A retry may use other keys, in any order.
+    The key must identify the item, not its position. It is a string, an integer, a `UUID` or a tuple of
+    those, and is scoped to the running task, step or handler. Using a key twice in one attempt raises
+    `InvalidArgument`, unless the first call raised an error. A retry may use different keys, in any order.
 
-    The value is stored before it is returned. Its type is what the function is annotated to return; without
-    an annotation it must be a plain value, a date, a `Decimal` or a `UUID`, or else `InvalidArgument` is
-    raised. If the function raises, the next attempt calls it again, unless the code has caught the error and
-    had an effect: then it gets a copy of the error. The function itself may run more than once, and what it
-    does through handles counts as outside. So it may catch an outage and return a fallback.
+    The value is stored before it is returned. Its type is taken from the function's return annotation.
+    Without an annotation, it must be a plain value, a date, a `Decimal` or a `UUID`, or else
+    `InvalidArgument` is raised.
+
+    If the function raises, the next attempt calls it again. The exception is code that catches the error and
+    then has an effect: in that case the next attempt gets a copy of the error.
+
+    The function itself may run more than once, and its use of handles is not recorded, just like a call to
+    another system. It may therefore catch an outage and return a fallback.
     """
     digest = digest_of_key(key, "remember(key, function)")
     if not callable(function):
@@ -74,7 +81,7 @@ async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> An
             f"remember takes a function after its key, not {function!r:.60}",
             hint="write remember(key, lambda: ...), or remember(key, function)",
         )
-    if current_scope() is OUTLIVED:  # The next attempt would get another value.
+    if current_scope() is OUTLIVED:  # Nothing is recorded any more, so a retry would get another value.
         raise OUTLIVED.refusal()
     if (execution := recording()) is None:
         return await _called(function)
@@ -93,18 +100,18 @@ async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> An
 
 async def _recorded(ask: Ask, function: Callable[[], Any], execution: Execution) -> Any:
     returns = type_of(function, "return")
-    _codec(returns, "")  # If its type cannot be stored, that must show before it has had an effect.
+    _codec(returns, "")  # Reject a type that cannot be stored now, before the function has had an effect.
     async with RecordedStep(execution, ask) as step:
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(returns, step.answer)
     if step.record is not None:
         raise revive(step.answer, execution)
-    await keep_reads(execution)  # The function may act on earlier reads, so those are final before it runs.
+    await keep_reads(execution)  # The function may act on earlier reads, so make those final first.
     try:
         with within_scope(None):
             encoded = _encoded(function, returns, await _called(function))
     except Exception as error:
-        await step.saw(preserve(error))  # Like any read, that is final only if an effect follows.
+        await step.saw(preserve(error))  # Like any read, the error is final only if an effect follows.
         raise
     async with step:
         await step.commit(Commit(), execution.pages.journal.store.commit, encoded)

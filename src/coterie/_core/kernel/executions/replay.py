@@ -1,15 +1,17 @@
-"""`Replay`: gives the records of earlier attempts to the code, in the order in which it got them then.
+"""Replays the records of earlier attempts to the code, in the order in which it originally received them.
 
-A branch that asks for something waits until its record is the next one (rule 3). One that asks for something
-new waits until no record is left (rule 5). If the next record has no taker, and no branch can come up with
-one, the code has diverged. There are two exceptions.
+A branch that asks for a recorded operation waits until that record is next. A branch that asks for a new
+operation waits until no records are left, so nothing new happens while a record is unmatched. If no branch is
+asking for the next record, and none still can, the code has diverged. There are two exceptions.
 
-Messages and remembered values are optional. They take their turn like any other record, but where the replay
-would otherwise diverge, an unasked one is set aside for later, and a new one goes ahead.
+Messages and remembered values are optional. They wait for their turn like any other record. But where the
+replay would otherwise diverge, an optional record that no branch asks for is set aside for later, and a new
+optional operation may go ahead.
 
-The branch whose record is next may be blocked by one that waits here, as behind a semaphore. So after a few
-seconds the replay gives up the recorded order. From then on nothing is optional: in another order, code may
-compute other messages than before, and would send them in addition.
+The branch whose record is next may be blocked by a branch that is waiting here, for example on a semaphore.
+So after a few seconds the replay abandons the recorded order. From then on nothing is optional, because code
+that runs in a different order may compute different messages, and would send those in addition to the
+original ones.
 """
 
 from __future__ import annotations
@@ -32,22 +34,30 @@ __all__ = ["END", "Replay", "diverged"]
 _log = logging.getLogger("coterie.executions")
 
 END = Ask("end")
-"""What the code asks for when it returns."""
+"""The pseudo-operation that the code asks for when it returns."""
 
 _STALL_S = 3.0
-"""How long a branch waits for the turn of its record, before the replay gives up the recorded order."""
+"""How long a branch waits for its record's turn before the replay abandons the recorded order."""
 _PATIENCE_S = 600.0
-"""How long a new operation waits for a branch that is busy elsewhere. That branch is usually just repeating a
-slow call, so a short limit would park correct code at every attempt."""
+"""How long a new operation waits for a branch that is busy with something else.
+
+That branch is usually just repeating a slow call, so a short limit would park correct code on every attempt.
+"""
 _WARNING_S = 30.0
-"""When that wait is logged."""
+"""How long a new operation waits for a busy branch before a warning is logged."""
 _PARENT_PATIENCE_S = 3.0
-"""The same for a branch that joins tasks which all wait here. Only a timeout of its own could wake it.
-This is less than the usual deadline of a call, whose caller should learn that it has diverged."""
+"""How long to wait for a branch that is joining tasks which are all waiting for the replay.
+
+Only its own timeout could wake such a branch. The limit is shorter than the usual deadline of a call, so that
+the caller learns that the call has diverged.
+"""
 _ERROR_PATIENCE_S = 1.0
-"""The same before it diverges. An error of the record's branch may be on its way up, to end the attempt."""
+"""How long to wait before reporting a divergence.
+
+An error in the record's branch may still be propagating, and be about to end the attempt.
+"""
 _TURNS = 4
-"""How many turns of the event loop the code gets to start or to join tasks, before the next record."""
+"""How many event loop iterations the code gets to start or join tasks before the next record is delivered."""
 
 
 class _Waiter(NamedTuple):
@@ -57,14 +67,14 @@ class _Waiter(NamedTuple):
 
 
 class Replay:
-    """The records that the code has yet to ask for. `run` delivers them.
+    """The records that the code has not asked for yet. `run` delivers them.
 
-    `changed` has the keys of the calls that have had an effect.
+    `changed` contains the keys of the calls that had an effect.
     """
 
     def __init__(self, records: Iterable[Record], branches: TaskBranches, changed: Collection[str]) -> None:
         self.unmatched: OrderedDict[int, Record] = OrderedDict(enumerate(records))
-        """By their position in the journal."""
+        """The records that have not been delivered yet, by their position in the journal."""
         self.is_over: bool = False
         self._positions: defaultdict[tuple[str, bytes], deque[int]] = defaultdict(deque)
         """The positions of the unmatched records, by name and digest."""
@@ -77,32 +87,32 @@ class Replay:
         ]
         """The positions of the effects that the code has to repeat."""
         self._set_aside: defaultdict[tuple[str, bytes], deque[Record]] = defaultdict(deque)
-        """The optional records that nobody has asked for in their turn, by name and digest."""
+        """The optional records that no branch asked for when it was their turn, by name and digest."""
         self._reached: dict[str, int] = {}
-        """By the name of a branch, the position of its last record. An older read would be stale for it."""
+        """The position of each branch's last record, by branch name. An older read would be stale for it."""
         self._is_ordered = True
         self._has_deviated = False
-        """Whether the code has omitted or added something optional."""
+        """Whether the code has omitted or added an optional operation."""
         self._has_swapped = False
-        """Whether a branch does what another one did before, as when a list comes in another order."""
+        """Whether a branch has taken another branch's record, as happens when a list's order changes."""
         self._has_timed_out = False
-        """Whether a busy branch has used up `_PATIENCE_S`, and no record was delivered since."""
+        """Whether a busy branch has used up `_PATIENCE_S`, and no record has been delivered since."""
         replies = {each.name: at for at, each in self.unmatched.items() if each.name.startswith(REPLY_TO)}
-        self._mere_replies = {
+        self._read_replies = {
             key: reply
             for name, reply in replies.items()
             if (key := name.removeprefix(REPLY_TO)) not in changed
         }
-        """The positions of the replies of the calls that have changed nothing, by key."""
+        """The positions of the replies to calls that changed nothing, by the key of the call."""
         self._latest: dict[str, _Waiter] = {}
-        """By the name of a branch, what it has asked for last."""
+        """The most recent request of each branch, by branch name."""
         self._branches = branches
         self._changed = asyncio.Event()
         branches.on_change = self._changed.set
         self._waiters: dict[asyncio.Future[Record | None], _Waiter] = {}
 
     def lacks(self, ask: Ask, branch: TaskBranch) -> bool:
-        """Return whether the branch's records have an effect before any record with the name of `ask`."""
+        """Return whether the branch's remaining records have an effect before any record named like `ask`."""
         for record in self.unmatched.values():
             own = self._branches.responsible_for(record.branch)
             if own is None or f"{branch.name}.".startswith(f"{own.name}."):
@@ -113,7 +123,7 @@ class Replay:
         return False
 
     async def take(self, ask: Ask, branch: TaskBranch) -> Record | None:
-        """Return the record for `ask` when its turn has come, or None if the operation is a new one."""
+        """Wait for the turn of the record that matches `ask` and return it, or None for a new operation."""
         if found := self._set_aside.get((ask.name, ask.digest)):
             return found.popleft()
         if self.is_over:
@@ -127,7 +137,7 @@ class Replay:
             self._waiters.pop(answer, None)
 
     async def run(self, on_diverged: Callable[[Diverged], None]) -> None:
-        """Deliver all records, or find that the code has diverged. `on_diverged` must call `abort`."""
+        """Deliver all records, or detect that the code has diverged. `on_diverged` must call `abort`."""
         while self.unmatched:
             position, record = next(iter(self.unmatched.items()))
             if record.name == FINAL_READS:
@@ -138,7 +148,7 @@ class Replay:
         self.abort()
 
     def abort(self) -> None:
-        """Deliver nothing more."""
+        """Stop delivering records, and wake all waiting branches."""
         self.is_over = True
         self.unmatched.clear()
         self._changed.set()
@@ -147,7 +157,7 @@ class Replay:
                 answer.set_result(None)
 
     async def _advance(self, position: int, record: Record) -> bool:
-        """Deliver a record, pass over the next one, or let a new message go ahead. Return False if stuck."""
+        """Deliver a record, skip the next record, or let a new message go ahead. Return False if stuck."""
         patient, stalls_at = not self._has_timed_out, math.inf
         while True:
             await self._let_code_run()
@@ -176,20 +186,20 @@ class Replay:
                 await wait_at_most(self._changed, _PARENT_PATIENCE_S)
             elif may_come or (patient and busy):
                 if not is_stalled and any(self._positions_of(each.ask) for each in waiters):
-                    # A branch that waits for Coterie, such as for the lock of a dead node, is not stalled.
+                    # A branch that waits on Coterie, such as for a dead node's lock, is not stalled.
                     is_working = any(each.in_step for each in active)
                     stalls_at = min(stalls_at, now + (_PATIENCE_S if is_working else _STALL_S))
                     await wait_at_most(self._changed, min(stalls_at - now, _STALL_S))
                     continue
                 stalls_at = math.inf
                 await self._wait_for_busy_branches(record, is_blocking=bool(waiters))
-            elif self._go_on(position, own, waiters, may_deviate=self._may_deviate(patient=patient)):
+            elif self._unblock(position, own, waiters, may_deviate=self._may_deviate(patient=patient)):
                 return True
             elif patient and self._branches.root.created:
                 await wait_at_most(self._changed, _ERROR_PATIENCE_S)
             else:
                 return False
-            patient = self._changed.is_set() or not waiters  # If nobody waits, the code is merely slow.
+            patient = self._changed.is_set() or not waiters  # If no branch is waiting, the code is just slow.
 
     def _fits(self, waiter: _Waiter, position: int) -> bool:
         is_newer = position > self._reached.get(waiter.branch.name, -1)
@@ -209,7 +219,7 @@ class Replay:
         return self._positions[ask.name, ask.digest]
 
     def _out_of_turn(self, waiters: list[_Waiter]) -> tuple[_Waiter, int] | None:
-        """Return the first of `waiters` that has a record further on, and the position of that record."""
+        """Return the first of `waiters` that matches a later record, and the position of that record."""
         for waiter in (each for each in waiters if not each.ask.keeps_turn):
             name, first = waiter.branch.name, None
             for position in self._positions_of(waiter.ask):
@@ -217,7 +227,7 @@ class Replay:
                     if self.unmatched[position].branch == name:
                         return waiter, position
                     first = position if first is None else first
-            # A branch that has simply come further than before must leave the records of others alone.
+            # A branch that has simply got further than before must not take the records of other branches.
             if first is not None and (self._has_swapped or self._has_effects_left(name)):
                 self._has_swapped = True
                 return waiter, first
@@ -232,7 +242,7 @@ class Replay:
             _log.warning(
                 "a retry cannot do anything new until its code has repeated %r. If the task that did it is "
                 "blocked by another one, as behind a semaphore, the work is parked in %g s",
-                record.name.partition(" ")[0],  # The rest may hold a key of the program's data.
+                record.name.partition(" ")[0],  # The rest may contain a key of the application's data.
                 _PATIENCE_S - _WARNING_S,
             )
             await wait_at_most(self._changed, _PATIENCE_S - _WARNING_S)
@@ -240,20 +250,27 @@ class Replay:
                 self._is_ordered, self._has_timed_out = False, True
 
     def _may_deviate(self, *, patient: bool) -> bool:
-        """Return whether to omit or add something optional now. The first time, wait as for a divergence."""
+        """Return whether an optional operation may be omitted or added now.
+
+        Before the first deviation, the replay waits as long as it would before reporting a divergence.
+        """
         return self._is_ordered and (self._has_deviated or not patient or not self._branches.root.created)
 
-    def _go_on(
+    def _unblock(
         self, position: int, own: TaskBranch | None, waiters: list[_Waiter], *, may_deviate: bool
     ) -> bool:
-        """Get past a record that has no taker, if the code may do without it or may send something first."""
+        """Get past a record that no branch asks for. Return False if that is not allowed.
+
+        The record is either skipped, or a new optional operation goes ahead of it.
+        """
         record = self.unmatched[position]
         senders = [each for each in waiters if each.ask.is_optional and self._is_ordered]
         if record.is_optional:
             senders = []
         elif any(each.branch is own for each in senders) and not self._is_anyone_due(position, waiters):
-            senders = [each for each in senders if each.branch is own]  # It may ask for the record later.
-        elif self._pass_over(position):
+            # The branch may still ask for the record later.
+            senders = [each for each in senders if each.branch is own]
+        elif self._skip_read(position):
             return True
         if not may_deviate or not (senders or record.is_optional):
             return False
@@ -271,10 +288,13 @@ class Replay:
         limit = self._writes[index] if index < len(self._writes) else math.inf
         return any(found[0] <= limit for each in waiters if (found := self._positions_of(each.ask)))
 
-    def _pass_over(self, position: int) -> bool:
-        """Drop a record if the code may do without it: that of a read, for which it may have a cache."""
+    def _skip_read(self, position: int) -> bool:
+        """Skip the record of a read, which the code may have served from a cache.
+
+        Return whether it was one.
+        """
         record = self.unmatched[position]
-        if record.kind is RecordKind.INTENT and (reply := self._mere_replies.get(record.answer.decode())):
+        if record.kind is RecordKind.INTENT and (reply := self._read_replies.get(record.answer.decode())):
             self._remove(reply)
         elif record.kind is not RecordKind.READ or record.name.startswith(REPLY_TO):
             return False
@@ -299,7 +319,7 @@ class Replay:
             return Diverged(
                 f"an earlier attempt has done {record.name!r} in an `except` or `finally` after an error, "
                 "and this one does not get that error there",
-                hint="what follows a passing error is final once it has an effect. Let the error leave the "
+                hint="effects made after catching a transient error are final. Let the error leave the "
                 "code first; to clean up after a step, give it an `undo`",
             )
         if ask is END:

@@ -1,11 +1,12 @@
-"""Steps: how the operations of handles take part in the execution that the running code belongs to.
+"""Steps: how a handle's operations take part in the execution that the running code belongs to.
 
     async with begin_step("put stock/tea", value) as step:
-        if step.record is not None:          # An earlier attempt has done it.
+        if step.record is not None:          # An earlier attempt has already done this.
             return step.record.version
         return await step.commit(commit, store.commit)
 
-Outside of executions the same code simply commits. `Call.execution` says which kind of step the code gets.
+Outside an execution, the same code simply commits. `Call.execution` determines which kind of step the code
+gets.
 """
 
 from __future__ import annotations
@@ -66,14 +67,14 @@ _read_error = msgspec.msgpack.Decoder(tuple[str, str, str | None, Outcome, float
 
 
 class Step:
-    """One operation of a handle. This class is for code outside of executions, and records nothing."""
+    """One operation of a handle. This base class is used outside executions, and records nothing."""
 
     record: Record | None = None
-    """What an earlier attempt has recorded of it, if it is replayed."""
+    """The record from an earlier attempt, if the step is being replayed."""
     is_final: bool = False
-    """Whether it has to commit even if it writes nothing."""
+    """Whether the step must commit even if it writes nothing."""
     keeps_answers: bool = False
-    """Whether its answer is needed."""
+    """Whether the step stores its result, so that the handle must provide an encoded `answer`."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -83,14 +84,14 @@ class Step:
     ) -> None: ...
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
-        """Make the effect with `send`, and return its revision. After a `Conflict`, it may be tried again.
+        """Commit the effect with `send`, and return its revision. May be called again after a `Conflict`.
 
-        `pending` is for `StepRecord.pending`.
+        `pending` is stored as `StepRecord.pending`.
         """
         return send(commit)
 
     async def saw(self, answer: bytes) -> None:
-        """End the step without an effect."""
+        """Finish the step as a read, with `answer` as its result and no effect."""
 
     def unsent(self, messages: Sequence[T]) -> Sequence[T]:
         """Return those `messages` that no earlier attempt has sent. See `begin_messages`."""
@@ -101,7 +102,7 @@ PLAIN = Step()
 
 
 def current_scope() -> object:
-    """Return what `Scope.scope` says for the running code."""
+    """Return the scope that applies to the running code, as given by `Scope.scope`, or None."""
     here = CURRENT.get(None)
     if here is None or here.execution is None:
         return None
@@ -135,12 +136,13 @@ def begin_step(name: str, *arguments: object) -> Step:
 def begin_messages(name: str, identities: Iterable[object]) -> Step:
     """Return the step that sends one or more messages in one commit, to be entered with `async with`.
 
-    Each message is known by `name`, by its identity, and by how often it was sent. A retry may omit messages
-    and add new ones. The step has a `record` if all were sent before; otherwise, send the `unsent` ones.
+    A message is identified by `name`, by its identity, and by how often the same message has been sent. A
+    retry may omit messages and add new ones. The step has a `record` if all messages were sent before.
+    Otherwise, send those that `unsent` returns.
     """
     if (execution := recording()) is None:
         return begin_step(name)
-    # Messages that cannot be encoded all look alike, so only their place in the journal tells them apart.
+    # Messages that cannot be encoded have no digest, so only their position in the journal identifies them.
     digests = map(digest_of, identities)
     return _Messages(execution, [Ask(name, digest, is_optional=bool(digest)) for digest in digests])
 
@@ -152,10 +154,10 @@ def recording() -> Execution | None:
 
 
 class RecordedStep(Step):
-    """A step of an execution. Entering it waits for its turn in a replay, and raises a recorded error.
+    """A step of an execution. In a replay, entering it waits for its turn and raises any recorded error.
 
-    An error of Coterie that leaves it is recorded as its answer. But an outage ends the attempt (rule 2),
-    unless it is one of the `answers`.
+    A `CoterieError` that propagates out of the step is recorded as its result. An outage is not recorded: it
+    stops the attempt as a crash would, unless its type is listed in `answers`.
     """
 
     keeps_answers = True
@@ -172,7 +174,7 @@ class RecordedStep(Step):
         self.record = await self.execution.recall(self.ask)
         if self.record is not None and self.record.failed:
             code, message, hint, outcome, retry_after_s = _read_error(self.answer)
-            # It is final, so it is no longer an outage: waiting would not change it.
+            # A recorded timeout is final, so it must not count as an outage: retrying would not change it.
             kind = TimedOut if code == DeadlineExceeded.code else error_of_code(code)
             error = kind(message, hint=hint, outcome=outcome)
             error.retry_after_s = retry_after_s
@@ -197,16 +199,16 @@ class RecordedStep(Step):
 
     @property
     def answer(self) -> bytes:
-        """The answer in `record`."""
+        """The result stored in `record`."""
         assert self.record is not None  # noqa: S101 - the caller has looked
         return self.record.answer
 
     def reopen(self) -> None:
-        """Do the operation after all: its record was of a read that the code no longer relies on."""
+        """Run the operation live after all, because its record was of a read that the code no longer uses."""
         self.record, self._open = None, True
 
     def new_record(self, kind: RecordKind, answer: bytes = b"", ask: Ask | None = None) -> Record:
-        """Return a record of this step, or of a further part of it that is known as `ask`."""
+        """Return a record of this step, or of an additional part of the step that `ask` identifies."""
         ask = ask or self.ask
         record = Record(kind, ask.name, ask.digest, answer, self._branch.name)
         record.in_handler, record.is_optional = self._in_handler, ask.is_optional
@@ -216,7 +218,7 @@ class RecordedStep(Step):
         return self.commit_as((self.new_record(RecordKind.EFFECT, answer),), commit, send)
 
     async def commit_as(self, records: tuple[Record, ...], commit: Commit, send: Send) -> int:
-        """Do as `commit`, for a step that has several records."""
+        """Like `commit`, but for a step that has several records."""
         version = await self.execution.commit(records, commit, send)
         self._open = False
         return version
@@ -226,7 +228,7 @@ class RecordedStep(Step):
         await self.execution.saw(self.new_record(kind, answer))
 
     async def replied(self, answer: bytes) -> None:
-        """End the step with the final reply of somebody else."""
+        """Finish the step with the final reply of the party that was called."""
         await self.saw(answer)
 
 
@@ -245,7 +247,7 @@ class _Messages(RecordedStep):
             if self.record is None:
                 self._unsent.append(index)
         if self._unsent:
-            self.ask = self._asks[self._unsent[0]]  # An error is recorded as the answer to this one.
+            self.ask = self._asks[self._unsent[0]]  # Any error is recorded as the result of this message.
             self.reopen()
         return self
 
@@ -258,7 +260,7 @@ class _Messages(RecordedStep):
 
 
 class _FencedStep(Step):
-    """A step of repeatable code: only the owner may commit it."""
+    """A step of repeatable code. It is not recorded, but only the owner of the work can commit it."""
 
     def __init__(self, execution: Execution) -> None:
         self._execution = execution
@@ -274,7 +276,7 @@ class _FencedStep(Step):
 
 
 class FinalStep(Step):
-    """The only step of an execution that is one transaction. Its commit writes `record` under `key`."""
+    """The only step of an execution that consists of one transaction. Its commit writes `record` to `key`."""
 
     is_final = keeps_answers = True
 
@@ -284,14 +286,14 @@ class FinalStep(Step):
         self._record = record
 
     def scope(self) -> Step:
-        """Return itself."""
+        """Return this step, which serves as its own scope."""
         return self
 
     def forked(self, task: asyncio.Future[Any]) -> None:
         """Do nothing."""
 
     async def add_to(self, commit: Commit, answer: bytes = b"", pending: str = "") -> Commit:
-        """Return `commit` with the record, and without its conditions."""
+        """Return `commit` with the write of the record added, but without the journal's conditions."""
         record = StepRecord(self._record.name, answer, self._record.detail, pending)
         return msgspec.structs.replace(
             commit, puts=(*commit.puts, await self._journal.put(self._key, record))
@@ -309,20 +311,21 @@ class FinalStep(Step):
 
 
 class NoEffects(Step):
-    """The scope of code that may only read, such as a transaction's function (rule 9).
+    """The scope of code that may only read, such as the function of a transaction.
 
-    `why` and `hint` make up the error that refuses an effect.
+    A transaction has no effects other than its commit. `why` and `hint` make up the error that rejects an
+    effect.
     """
 
     def __init__(self, why: str, hint: str, after: Scope | None = None) -> None:
         self.is_over: bool = False
-        """Whether the code has returned. The tasks that outlive it belong to `after`."""
+        """Whether the code has returned. Tasks that outlive the code belong to the scope `after`."""
         self._why = why
         self._hint = hint
         self._after = after
 
     def scope(self) -> object:
-        """Return itself, while it applies."""
+        """Return this scope while its code is running, and afterwards the scope `after`, if any."""
         if not self.is_over:
             return self
         return None if self._after is None else self._after.scope()
@@ -331,7 +334,7 @@ class NoEffects(Step):
         """Do nothing."""
 
     def refusal(self) -> InvalidArgument:
-        """Return the error for an effect."""
+        """Return the error to raise when the code attempts an effect."""
         return InvalidArgument(self._why, hint=self._hint)
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
@@ -347,7 +350,7 @@ OUTLIVED = NoEffects(
 
 
 def called_without_effects(target: str) -> NoEffects:
-    """Return the scope of a method whose caller may have no effects."""
+    """Return the read-only scope for a method whose caller is not allowed to have effects."""
     return NoEffects(
         f"{target} may only read, since its caller could repeat its effects: that is a transaction, "
         "a @reentrant method, a GET request, a task that has outlived its creator, or code that may run "
@@ -359,7 +362,7 @@ def called_without_effects(target: str) -> NoEffects:
 
 @contextmanager
 def within_scope(scope: Scope | None) -> Generator[None, None, None]:
-    """Let the code within the `with` take its steps from `scope`."""
+    """Make `scope` provide the steps for the code inside the `with` block."""
     inner, token = enter()
     inner.execution = scope
     try:
@@ -368,7 +371,7 @@ def within_scope(scope: Scope | None) -> Generator[None, None, None]:
         leave(inner, token)
 
 
-# The usual kinds of step.
+# Common kinds of step.
 
 
 async def recorded(
@@ -380,12 +383,14 @@ async def recorded(
     answers: tuple[type[CoterieError], ...] = (),
     is_final: Callable[[T], bool] | None = None,
 ) -> T:
-    """Return what `read` returns, which is a `tp`; in a replay, what it has returned before.
+    """Return the result of `read`, which has the type `tp`. In a replay, return the recorded result.
 
-    With `version_of`, a replay may add the read if the data has not changed since the first effect. A process
-    that had the data in a cache never asked for it. `answers` is as for `RecordedStep`.
+    With `version_of`, a replay may add a read that was not recorded, provided that the data has not changed
+    since the first effect. This is needed because an earlier attempt may have had the data in a cache. See
+    `RecordedStep` for `answers`.
 
-    Once the code has had an effect, a value that `is_final` is kept even if none follows: it may vanish.
+    Once the code has had an effect, a value for which `is_final` returns true is kept in the journal even if
+    no effect follows, because the value may be gone by the next attempt.
     """
     if (execution := recording()) is None:
         return await read()
@@ -394,7 +399,7 @@ async def recorded(
         try:
             if await execution.pages.is_older(version_of(found := await read())):
                 return found
-        except CoterieError as error:  # Unless that is an outage, it is like any other read.
+        except CoterieError as error:  # Unless this is an outage, fall back to an ordinary recorded read.
             if is_outage(error):
                 execution.stop(error)
                 raise
@@ -409,34 +414,38 @@ async def recorded(
 
 
 async def keep_reads(execution: Execution) -> None:
-    """Store what the code has seen, before a write that does no harm twice, and so is not recorded."""
+    """Store the code's reads so far.
+
+    Call this before a write that is safe to repeat and so is not recorded.
+    """
     if not execution.is_replaying and not execution.pages.is_final:
         async with RecordedStep(execution, Ask(FINAL_READS)) as step:
             await step.commit(Commit(), execution.pages.journal.store.commit)
 
 
 class Intent(RecordedStep):
-    """An effect that commits elsewhere, such as a call (rule 4).
+    """An effect that commits elsewhere, such as a call, and is therefore recorded before it is sent.
 
-    Entering it stores the intent, unless an earlier attempt has. Then `record` is that of its reply, if any.
-    If `is_effect`, it counts as one in any case. Otherwise the pages of its callee say whether it was one.
+    Entering the step stores the intent, unless an earlier attempt has done so. After that, `record` is the
+    record of the reply, if there is one. With `is_effect`, the intent always counts as an effect. Otherwise
+    the callee's pages show whether it had an effect.
     """
 
     def __init__(self, execution: Execution, ask: Ask, *, is_effect: bool) -> None:
         super().__init__(execution, ask)
         self.resent: bool = False
-        """Whether an earlier attempt may have sent it."""
+        """Whether an earlier attempt may already have sent the call."""
         self.is_effect: bool = is_effect
         self._intent = self.new_record(RecordKind.EFFECT if is_effect else RecordKind.INTENT)
 
     @property
     def key(self) -> str:
-        """New for each intent, and the same in all attempts."""
+        """A key that is unique to this intent, and the same in all attempts."""
         return self._intent.answer.decode()
 
     @property
     def caller(self) -> Caller:
-        """What the callee needs to keep its pages."""
+        """The information that the callee needs in order to store its pages."""
         return self.execution.pages.caller(self._intent, resent=self.resent)
 
     async def __aenter__(self) -> Self:
@@ -461,11 +470,12 @@ class Intent(RecordedStep):
             await self.execution.withdraw(self._intent, self.new_record(RecordKind.READ))
 
     def withdraw(self) -> None:
-        """Let the intent count as a read, because something else stands in for a call that had no effect."""
+        """Treat the intent as a read, because its call had no effect and a substitute result is used."""
         self._intent.kind = RecordKind.INTENT
 
     def _store(self, commit: Commit) -> Awaitable[int]:
-        # If a power cut takes the intent, it also takes all that the callee has committed after it.
+        # Relaxed durability is safe: a power failure that loses the intent loses the callee's later commits
+        # too.
         relaxed = self._intent.kind is RecordKind.INTENT
         return self.execution.pages.journal.store.commit(msgspec.structs.replace(commit, relaxed=relaxed))
 
@@ -474,7 +484,7 @@ class Intent(RecordedStep):
         return current().bindings[Entropy].identifier()
 
     def had_no_effect(self, error: BaseException) -> bool:
-        """Return whether `error` says that no attempt has made this effect."""
+        """Return whether `error` proves that the effect was not applied, in this or any earlier attempt."""
         return outcome_of(error) is Outcome.NOT_APPLIED and not self.resent
 
     async def replied(self, answer: bytes) -> None:

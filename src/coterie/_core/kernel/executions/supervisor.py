@@ -1,13 +1,14 @@
-"""`Supervisor`: one policy for failure, whichever block runs the code.
+"""The supervisor, which applies the same failure policy to every execution, whichever block runs it.
 
-    it meets an outage        again, without limit: that does not count as an attempt
-    it raises anything else   again, until its attempts are used up
-    it diverges               no further attempt
-    its node dies             again; after two deaths alone, and after five no more
-    it holds the GIL          as if its node had died; after the second time no more
+    an outage                 retry without limit; this does not count as an attempt
+    any other exception       retry until the attempts are used up
+    the code diverges         no further attempt
+    the node dies             retry; after two deaths in isolation from other suspects; give up after five
+    the code holds the GIL    treated like the death of its node; give up after the second time
 
-Attempts and pauses are stored with the execution, so a restart does not reset them. What gives up keeps its
-journal: the block parks it, and it continues where it was when somebody resumes it.
+The attempt count and the backoff are stored with the execution, so a restart does not reset them. An
+execution that is given up keeps its journal. The block parks it, and it continues where it left off when it
+is resumed.
 """
 
 from __future__ import annotations
@@ -32,39 +33,42 @@ __all__ = ["SUSPECT", "Again", "Done", "Failed", "RetryPolicy", "Supervisor"]
 T = TypeVar("T")
 
 SUSPECT = 2
-"""After this many deaths, an execution runs apart from the other suspects."""
+"""After this many node deaths, an execution is a suspect, and does not run alongside other suspects."""
 _KILLS_ITS_NODE = (
     "code that crashes, blocks the event loop or holds the GIL belongs in a task with process=True"
 )
 _MAX_DEATHS = 5
 _ALONE_S = 60.0
-"""How long a suspect keeps the others waiting. It doubles with each further death."""
+"""How long a suspect may keep other suspects waiting. This doubles with each further death."""
 _TRIES_S = 7 * 86400.0
-"""For how long a count is kept after its last change, in case its work vanishes without a word."""
+"""How long a `tries` entry is retained after its last change, in case its work vanishes without cleanup."""
 _TICK_S = 0.002
-"""A timer may fire this much before its time."""
+"""A timer may fire this much too early."""
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """How often failing code is tried, and the pauses in between. The default takes about a minute."""
+    """How often failing code is attempted, and the backoff between attempts.
+
+    The default takes about a minute.
+    """
 
     attempts: float = 10
     base_s: float = 0.25
     longest_s: float = 20.0
 
     def pause_s(self, failures: int) -> float:
-        """Return the longest pause after this many failures. The shortest is half as long."""
+        """Return the maximum backoff after this many failures. The minimum is half of that."""
         return backoff_s(failures - 1, first_s=self.base_s, longest_s=self.longest_s)
 
 
 class Done(msgspec.Struct, Generic[T], frozen=True):
-    """The code has returned `value`."""
+    """The verdict that the code has returned `value`."""
 
     value: T
 
 
 class Again(msgspec.Struct, frozen=True):
-    """Make another attempt after `pause_s`. There is no `error` if an earlier pause is not over yet."""
+    """The verdict to retry after `pause_s`. `error` is None if an earlier backoff has not elapsed yet."""
 
     pause_s: float
     tries: Tries
@@ -72,38 +76,38 @@ class Again(msgspec.Struct, frozen=True):
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """Make no further attempt. `tries` says what has led to that; the stored count begins anew."""
+    """The verdict to make no further attempt. `tries` holds the final counts; the stored counts are reset."""
 
     tries: Tries
     error: BaseException
 
 
 class StallWatcher(Protocol):
-    """Notices whether the GIL is held for longer than a lease, which looks like a death to other nodes."""
+    """Detects when the GIL is held for longer than a lease, which other nodes mistake for a death."""
 
     @property
     def address(self) -> str:
-        """Where other nodes can ask this one."""
+        """The address at which other nodes can query this node."""
         ...
 
     def watching(self, execution: str) -> AbstractContextManager[None]:
-        """Look out for that during an attempt at the execution with this prefix."""
+        """Watch for a stall during an attempt at the execution with this key prefix."""
         ...
 
     async def has_stalled(self, address: str, execution: str) -> bool:
-        """Return whether the node at `address` has noticed it. If that is silent, wait for it a while."""
+        """Return whether the node at `address` detected a stall. Waits a while if it is unresponsive."""
         ...
 
 
 class Supervisor:
-    """Makes the attempts at the executions of one node."""
+    """Runs the attempts at a node's executions, and decides whether to retry them."""
 
     def __init__(self, store: Store, clock: Clock, entropy: Entropy) -> None:
         self.witness: StallWatcher | None = None
         self._retention = Retention(store, _TRIES_S)
         self._clock = clock
         self._random = entropy.random
-        self._alone = asyncio.Lock()
+        self._isolation = asyncio.Lock()
 
     async def attempt(
         self,
@@ -116,9 +120,10 @@ class Supervisor:
         timeout_s: float | None = None,
         is_final: Callable[[BaseException], bool] = never,
     ) -> Done[T] | Again | Failed:
-        """Run `work` once, and say what follows. Raises only if somebody asks the task or the process to end.
+        """Run `work` once, and return the verdict. Raises only if the task or the process is asked to stop.
 
-        `timeout_s` is the limit that `work` sets itself. `admit` and `judge` explain the other parameters.
+        `timeout_s` is the time limit that `work` itself enforces. See `admit` and `judge` for the other
+        parameters.
         """
         async with self.admit(execution, policy, after=after, deaths=deaths) as verdict:
             if verdict is not None:
@@ -134,10 +139,10 @@ class Supervisor:
     def admit(
         self, execution: Execution, policy: RetryPolicy, *, after: Again | None = None, deaths: int = 0
     ) -> AbstractAsyncContextManager[Again | Failed | None]:
-        """Yield None if the code may run within the `async with`, and else why not.
+        """Yield None if the code may run inside the `async with` block, or else the verdict that prevents it.
 
-        `after` is how the last attempt on this node has ended. `deaths` is at least 1 if a node may have died
-        in the execution; if the block knows of more, it says so.
+        `after` is the verdict of the previous attempt on this node. `deaths` must be at least 1 if a node may
+        have died while running the execution. A block that knows of more deaths passes that number.
         """
         if execution.is_loaded and not execution.pages.tries.due and not deaths:
             return nullcontext()
@@ -158,20 +163,22 @@ class Supervisor:
             yield Again(left_s, tries)
         elif not deaths or (after is not None and after.error is not None):
             yield None
-        elif why := await self._why_not(execution, deaths := max(tries.deaths + 1, min(deaths, SUSPECT))):
+        elif why := await self._park_reason(execution, deaths := max(tries.deaths + 1, min(deaths, SUSPECT))):
             await self._store(execution, Tries())
             yield Failed(msgspec.structs.replace(tries, deaths=deaths), Parked(why, hint=_KILLS_ITS_NODE))
         else:
             witness, prefix = self.witness, execution.pages.prefix
             tries = msgspec.structs.replace(tries, deaths=deaths, address=witness.address if witness else "")
-            async with self._apart(deaths):
-                await self._store(execution, tries)  # The death is counted first: the code may be its cause.
+            async with self._isolated(deaths):
+                # Count the death before running the code, which may have caused it and may kill this node
+                # too.
+                await self._store(execution, tries)
                 await patiently(execution.reload, self._random)
                 with witness.watching(prefix) if witness else nullcontext():
                     yield None
 
-    async def _why_not(self, execution: Execution, deaths: int) -> str:
-        """Return why code in which this many nodes have died must not run again; empty if it may."""
+    async def _park_reason(self, execution: Execution, deaths: int) -> str:
+        """Return why an execution with this many node deaths must not run again, or an empty string."""
         address, prefix = execution.pages.tries.address, execution.pages.prefix
         if address and self.witness is not None and await self.witness.has_stalled(address, prefix):
             return "it has held the GIL for longer than a lease, which blocks its node"
@@ -180,13 +187,13 @@ class Supervisor:
         return ""
 
     @asynccontextmanager
-    async def _apart(self, deaths: int) -> AsyncGenerator[None, None]:
-        """Let one suspect run at a time, so that the next death counts only against the guilty one."""
+    async def _isolated(self, deaths: int) -> AsyncGenerator[None, None]:
+        """Run one suspect at a time, so that the next node death is counted only against the culprit."""
         if deaths < SUSPECT:
             yield
             return
-        await self._alone.acquire()
-        holding = [self._alone]
+        await self._isolation.acquire()
+        holding = [self._isolation]
 
         def release() -> None:
             if holding:
@@ -209,11 +216,11 @@ class Supervisor:
         deadline: float | None = None,
         is_final: Callable[[BaseException], bool] = never,
     ) -> Again | Failed:
-        """Count an attempt that has raised `error`, and say what follows.
+        """Count an attempt that has raised `error`, and return the verdict.
 
-        It waits out an outage of the Store.
-        An attempt that has reached its `deadline`, a time of the loop's clock, has failed whatever it was
-        waiting for. An error that `is_final` is an answer, which no further attempt would change.
+        If the Store is unavailable, this waits until it is back. An attempt that has reached its `deadline`,
+        a time on the event loop's clock, counts as failed even if it was waiting out an outage. An error for
+        which `is_final` returns true is a result, which no further attempt would change.
         """
         raised, error = error, execution.cause_of(error)
         if is_cancelled() or isinstance(raised, KeyboardInterrupt | GeneratorExit):
@@ -235,16 +242,17 @@ class Supervisor:
         pause_s *= 0.5 + 0.5 * self._random()
         pause_s += (error.retry_after_s or 0.0) if isinstance(error, CoterieError) else 0.0
         tries = msgspec.structs.replace(tries, due=self._clock.time() + pause_s)
-        if execution.has_written or not tries.outages or stored.deaths:  # Otherwise waiting costs no commit.
+        # An outage that hit an attempt before it wrote anything needs no commit.
+        if execution.has_written or not tries.outages or stored.deaths:
             await self._end_attempt(execution, tries)
         return Again(pause_s, tries, error)
 
     async def fence(self, execution: Execution) -> None:
-        """End an attempt that was cancelled, so that the Store refuses its commits that are under way."""
+        """Fence off a cancelled attempt, so that the Store rejects its commits that are still in flight."""
         await self._store(execution, Tries())
 
     async def postpone(self, execution: Execution, again: Again) -> None:
-        """Make sure that the Store has the count of `again`, because any node may make the next attempt."""
+        """Ensure that the counts in `again` are stored, because any node may make the next attempt."""
         if execution.pages.tries != again.tries:
             await self._store(execution, again.tries)
 
@@ -253,7 +261,7 @@ class Supervisor:
             await execution.trim()
 
     async def _store(self, execution: Execution, tries: Tries) -> bool:
-        """Store `tries`. Return False if the owner has changed, which ends the attempt as well."""
+        """Store `tries`. Return False if the owner has changed, which also fences off the attempt."""
 
         async def count() -> None:
             try:

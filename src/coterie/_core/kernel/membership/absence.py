@@ -1,4 +1,4 @@
-"""`Absences`: when the engine last left a node without an answer."""
+"""Records the most recent period in which the engine did not respond to a node."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ..telemetry.failures import RECENT_S
 __all__ = ["Absence", "Absences"]
 
 _AWAY_S = 2.0
-"""A shorter absence is not reported."""
+"""An engine outage that is shorter than this is not reported."""
 
 
 class Absence(msgspec.Struct, frozen=True):
-    """The engine was away for at least `lasted_s`, until `ago_s` ago."""
+    """An outage of the engine that lasted at least `lasted_s` and ended `ago_s` seconds ago."""
 
     lasted_s: float
     ago_s: float
@@ -26,17 +26,17 @@ class Absence(msgspec.Struct, frozen=True):
 
 
 class Absences:
-    """Watches the requests that keep a node in the cluster. It makes those anyway, so this costs none."""
+    """Detects engine outages from the node's membership requests, so that it needs no requests of its own."""
 
     def __init__(self) -> None:
         self._since: float | None = None
-        """If requests have failed in a row, when the first of them began."""
+        """When the current series of failed requests started, or None if the last request succeeded."""
         self._error = ""
         self._latest: tuple[float, float, str] | None = None
 
     @property
     def recent(self) -> Absence | None:
-        """The last absence, unless it is long over."""
+        """The most recent outage, or None if there was none within `RECENT_S`."""
         if self._latest is None:
             return None
         since, until, error = self._latest
@@ -45,12 +45,12 @@ class Absences:
 
     @contextmanager
     def watching(self) -> Generator[None, None, None]:
-        """Note whether the request within fails or is late."""
+        """Record whether the request inside the `with` block fails or is slow."""
         loop = asyncio.get_running_loop()
         began, failed = loop.time(), False
 
         def late() -> None:
-            # If this timer is late too, it is the node that has stood still.
+            # If this timer is late too, then the node was paused, and the engine is not to blame.
             if self._since is None and loop.time() < began + 1.25 * _AWAY_S:
                 self._since, self._error = began, "it gave no answer"
 

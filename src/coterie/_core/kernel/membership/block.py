@@ -1,4 +1,4 @@
-"""Membership as a node runs it: the node enters the cluster, and follows which others are members."""
+"""The block that joins a node to the cluster and tracks the other members."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ __all__ = ["MembershipBlock"]
 
 _log = logging.getLogger("coterie.membership")
 _ANNOUNCE_S = 2.0
-"""How long a node tries to tell the others that it drains."""
+"""How long a node tries to announce to the other nodes that it is draining."""
 
 
 class MembershipBlock(Block):
-    """Offers the `MemberView` and the `ClusterClock`, and tells `followers` of changes."""
+    """Provides the `MemberView` and the `ClusterClock`, and notifies `followers` of membership changes."""
 
     name = "membership"
     order = 10
@@ -41,11 +41,11 @@ class MembershipBlock(Block):
         super().__init__(runtime)
         self.followers: list[Callable[[MemberEvent], None]] = []
         self.suspected: frozenset[str] = frozenset()
-        """The ids of the members that other nodes take for dead. That is only a hint."""
+        """The ids of the members that failure detection suspects to be dead. This is only advisory."""
         self.on_suspicion: list[Callable[[str], None]] = [self._alarm]
-        """Each is called with the id of a node that has just become suspected."""
+        """Callbacks that receive the id of a node that has just become suspected."""
         self.on_change: list[Callable[[], None]] = []
-        """Each is called first whenever the members or the suspicions change, to invalidate a cache."""
+        """Callbacks that invalidate caches. They run first whenever the members or the suspicions change."""
         self.membership: Membership = Membership(
             runtime.ports.store,
             f"{runtime.app.name}/member/",
@@ -71,13 +71,16 @@ class MembershipBlock(Block):
         await self.runtime.with_engine(self._check_name)
 
     async def _check_name(self) -> None:
-        """Refuse to start while another node of this name lives."""
+        """Refuse to start while another node with the same name is alive."""
         for member in self.members:
             if member.name == self.runtime.config.name and member.address:
-                await self._succeed(member)
+                await self._take_over_name(member)
 
-    async def _succeed(self, member: Member) -> None:
-        """Wait to take the place of `member`. Silence does not prove it gone: it may be behind a firewall."""
+    async def _take_over_name(self, member: Member) -> None:
+        """Wait until this node can replace `member`, which has the same name.
+
+        A missing response does not prove that the member is gone, since it may be behind a firewall.
+        """
         runtime, answer = self.runtime, None
         with suppress(CoterieError):
             answer = await PING.ask(runtime.channels[member.address], None, timeout_s=1.0)
@@ -121,11 +124,11 @@ class MembershipBlock(Block):
 
     @property
     def members(self) -> Iterable[Member]:
-        """All members, as the Store has them."""
+        """All members that the Store lists."""
         return tuple(self.membership.view.members.values())
 
     async def is_member(self, id_: str) -> bool:
-        """Return whether a node is a member, as the Store says at this moment."""
+        """Return whether a node is a member. Reads the Store if the local view does not list the node."""
         return await self.membership.is_member(id_)
 
     async def retire(self) -> None:
@@ -143,7 +146,7 @@ class MembershipBlock(Block):
         await self._clock.close()
 
     def not_ready(self) -> Iterable[str]:
-        # A node that can work without the Store must keep getting traffic.
+        # A node that can work without the Store must keep receiving traffic.
         return () if self.runtime.works_offline and self.membership.me else self._problems()
 
     def _problems(self) -> Iterable[str]:
@@ -174,7 +177,7 @@ class MembershipBlock(Block):
             self.runtime.channels.retain(member.address for member in self.members)
 
     def suspect(self, ids: frozenset[str]) -> None:
-        """Mark the nodes with these ids, and no others, as suspected."""
+        """Replace the set of suspected nodes with `ids`."""
         if ids != self.suspected:
             new, self.suspected = ids - self.suspected, ids
             self._changed()

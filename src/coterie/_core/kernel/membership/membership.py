@@ -1,8 +1,9 @@
-"""Keeps this node in the cluster, and follows which other nodes are members.
+"""Keeps this node in the cluster, and tracks which other nodes are members.
 
-A membership ends with its lease, or earlier in two steps: another node marks the record as doubted, and
-deletes it if it is unchanged a moment later. So a node that has seen its record without a doubt is certain to
-be a member for that moment. This is a second, short lease, which costs nothing while nobody needs it.
+A membership ends when its lease expires, or earlier by eviction in two steps: another node marks the member's
+record as doubted, and deletes the record if it is still unchanged a moment later. So a node that has read its
+own record without that mark is certain to remain a member for that moment. In effect this is a second, short
+lease, which costs nothing while it is not needed.
 """
 
 from __future__ import annotations
@@ -29,15 +30,15 @@ __all__ = ["Membership", "name_taken"]
 
 _log = logging.getLogger("coterie.membership")
 _REFUTE_S = 0.3
-"""How long a member has to refute a doubt."""
+"""How long a member has to clear the `doubted` mark before it is evicted."""
 _CERTAIN_S = 0.25
-"""For how long it relies on a look at its record. The rest is a margin for the drift of clocks."""
+"""How long a member relies on a read of its own record. The rest of `_REFUTE_S` allows for clock drift."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Member).decode
 
 
 def name_taken(holder: Member, id_: str) -> AlreadyExists:
-    """Return the error for the node `id_`, whose name belongs to `holder`."""
+    """Return the error for the node `id_`, whose name is already in use by `holder`."""
     return AlreadyExists(
         f"a node called {holder.name!r} runs already (pid {holder.pid} on {holder.host}, id {holder.id}), "
         f"so this one (id {id_}) cannot serve",
@@ -48,14 +49,14 @@ def name_taken(holder: Member, id_: str) -> AlreadyExists:
 class Membership:
     """This node's membership, and its view of the other members.
 
-    `start` begins to follow the view. `join` enters the cluster, with a record that lives as long as the
-    node's lease of `lease_s` seconds, and `leave` ends that. While the Store does not answer, the view stays
-    as it is.
+    `start` begins watching the members. `join` enters the cluster with a record that lasts as long as the
+    node's lease of `lease_s` seconds, and `leave` removes that record. While the Store is unavailable, the
+    view does not change.
 
-    Only one member at a time holds a name, by a key under `names`; this one does if it `is_named`. A member
-    that has lost its name to another stays out of the cluster and calls `on_replaced`.
+    Only one member at a time can hold a name, by writing a key under `names`. This node does so if `is_named`
+    is true. A member that has lost its name to another node stays out of the cluster and calls `on_replaced`.
 
-    The `marks` are written each time that the node enters the cluster, since the engine may have lost them.
+    `marks` are written each time the node enters the cluster, because the engine may have lost them.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class Membership:
         self.view: MemberView = MemberView(prefix)
         self.me: Member | None = None
         self.fresh: bool = False
-        """Whether the view follows the Store now."""
+        """Whether the view is currently in sync with the Store."""
         self._marks = marks
         self.leases_lost: int = 0
         self.absences: Absences = Absences()
@@ -95,26 +96,29 @@ class Membership:
 
     @property
     def lease(self) -> StoreLease | None:
-        """The lease that the membership of this node ends with."""
+        """The lease on which this node's membership depends."""
         return self._lease
 
     @property
     def joined(self) -> bool:
-        """Whether the lease of this node's membership certainly lives at this moment."""
+        """Whether this node's membership lease is certain not to have expired yet."""
         return self._lease is not None and self._lease.valid
 
     async def start(self) -> None:
-        """Follow the view, and return once it is known. Raises `Unavailable` if the Store cannot be read."""
+        """Start watching the members, and return once they are known.
+
+        Raises `Unavailable` if the Store cannot be read.
+        """
         await self._background.start("the view of the cluster", self._follow)
 
     async def join(self, member: Member) -> None:
         """Enter the cluster as `member`, and stay until `leave`. Raises `Unavailable` or `AlreadyExists`."""
         self.me = member
         self._lease = await self._enter(member)
-        self._background.run("the lease of this member", self._stay)
+        self._background.run("the lease of this member", self._keep_membership)
 
     async def announce(self, state: MemberState) -> None:
-        """Tell the other members that this one is now in `state`."""
+        """Announce to the other members that this node is now in `state`."""
         await self.update(state=state)
 
     async def update(self, **fields: Any) -> None:
@@ -126,7 +130,7 @@ class Membership:
             await self._restore(self._lease)
 
     async def leave(self) -> None:
-        """Leave the cluster: the record is gone when this returns, or else when the lease expires."""
+        """Leave the cluster. The record is deleted now or, if that fails, when the lease expires."""
         lease = self._lease
         await self.close()
         if lease is not None:
@@ -139,15 +143,15 @@ class Membership:
         self._lease = None
 
     def is_certain(self, lease: StoreLease) -> bool:
-        """Return whether this node has been a member without a break from the start of `lease` until now."""
+        """Return whether this node has certainly been a member ever since `lease` was granted."""
         return lease is self._lease and self._clock.boottime() < self._certain_until
 
     async def confirm(self, lease: StoreLease) -> None:
-        """Return if `is_certain` was true at some moment of this call. Raises `LeaseLost` if it was not."""
+        """Confirm that `is_certain` held at some moment during this call, or raise `LeaseLost`."""
         await self._restore(lease, unless_certain_at=self._clock.boottime())
 
     async def doubt(self, id_: str) -> bool:
-        """Evict a member unless it shows in time that it is alive; return whether this has evicted it."""
+        """Evict a member unless it proves in time that it is alive. Return whether this call evicted it."""
         entry = await self._store.get(self._prefix + id_)
         if entry is None or (member := _decode(entry.value)).state is not MemberState.SERVING:
             return False
@@ -158,12 +162,12 @@ class Membership:
                 unchanged = Check(entry.key, await self._store.commit(Commit((put,), (), (unchanged,))))
             await asyncio.sleep(_REFUTE_S)
             await self.evict(member, unchanged)
-        except Conflict:  # It has refuted the doubt, or another node sees to it.
+        except Conflict:  # The member has cleared the mark, or another node is evicting it.
             return False
         return True
 
     async def evict(self, member: Member, *checks: Check) -> None:
-        """Delete the record and free the name of a member that is dead, without waiting for its lease."""
+        """Delete a dead member's record and free its name, without waiting for its lease to expire."""
         held = await self._store.get(self._names + member.name) if self._names else None
         if held is not None and _decode(held.value).id == member.id:
             with suppress(Conflict):
@@ -171,14 +175,14 @@ class Membership:
         await self._store.commit(Commit((), (self._prefix + member.id,), checks))
 
     async def get(self, id_: str) -> Member:
-        """Return a member as the Store has it now. Raises `NotFound`."""
+        """Read a member's record from the Store. Raises `NotFound`."""
         entry = await self._store.get(self._prefix + id_)
         if entry is None:
             raise NotFound(f"{id_} is not a member")
         return _decode(entry.value)
 
     async def is_member(self, id_: str) -> bool:
-        """Return whether there is a record of a member. The view alone may not have the newest ones yet."""
+        """Return whether a member's record exists. Falls back to the Store, since the view may lag behind."""
         return id_ in self.view.members or await self._store.get(self._prefix + id_) is not None
 
     async def lease_of(self, id_: str) -> int:
@@ -187,11 +191,11 @@ class Membership:
         return 0 if entry is None else entry.lease
 
     async def wait_changed(self) -> None:
-        """Return at the next change of the view."""
+        """Wait for the next change to the view."""
         await self._changed.wait()
 
     async def wait_gone(self, id_: str) -> None:
-        """Return once a node is not a member."""
+        """Wait until the node `id_` is not a member."""
         while True:
             changed = self._changed
             if not await self.is_member(id_):
@@ -207,7 +211,7 @@ class Membership:
         return lease
 
     async def _claim_name(self, member: Member, lease: StoreLease) -> None:
-        """Hold the name for as long as `lease` lives. Raises `AlreadyExists` if another node holds it."""
+        """Claim the member's name for the duration of `lease`. Raises `AlreadyExists` if it is taken."""
         key, version = self._names + member.name, ABSENT
         while self._is_named:
             with suppress(Conflict):
@@ -219,7 +223,7 @@ class Membership:
                 raise name_taken(holder, member.id)
             version = version_of(held)  # The name is free again, or an earlier attempt has claimed it.
 
-    async def _stay(self) -> None:
+    async def _keep_membership(self) -> None:
         try:
             await self._renew()
         except AlreadyExists as error:
@@ -245,7 +249,7 @@ class Membership:
                     await self._restore(lease)
                     await self._claim_name(self.me, lease)
             except LeaseLost:
-                await lease.revoke()  # After an eviction it still lives, but what it holds is lost.
+                await lease.revoke()  # An evicted node's lease is still alive, but what it holds is lost.
                 _log.warning(
                     "the lease of this member has expired: the node was silent for too long. If code has "
                     "blocked its event loop or held the GIL, move that into a task with process=True"
@@ -254,9 +258,10 @@ class Membership:
                 self._lease = None
 
     async def _restore(self, lease: StoreLease, *, unless_certain_at: float = math.inf) -> None:
-        """Make the record in the Store equal to `me`, which refutes any doubt.
+        """Make the record in the Store equal to `me`, which also clears a `doubted` mark.
 
-        Raises `LeaseLost` if it is gone: once deleted, it is never written again under the same lease.
+        Raises `LeaseLost` if the record is gone. Once deleted, it is never written again under the same
+        lease.
         """
         async with self._confirming:
             while self.me is not None and lease is self._lease:
@@ -272,7 +277,7 @@ class Membership:
                         await self._store.commit(Commit((put,), (), (check,)))
                     self._certain_until = began + _CERTAIN_S
                     return
-        raise LeaseLost("this node is no member of the cluster any more")
+        raise LeaseLost("this node is no longer a member of the cluster")
 
     async def _follow(self, ready: Callable[[], None]) -> None:
         def apply(batch: ChangeBatch) -> None:
@@ -280,7 +285,7 @@ class Membership:
             events = self.view.apply(batch)
             ready()
             for event in events:
-                self._tell(event)
+                self._notify(event)
                 is_in_danger = event.member.doubted or event.kind is EventKind.LEFT
                 if is_in_danger and self.me is not None and event.member.id == self.me.id:
                     self._challenged.set()
@@ -293,7 +298,7 @@ class Membership:
         finally:
             self.fresh = False
 
-    def _tell(self, event: MemberEvent) -> None:
+    def _notify(self, event: MemberEvent) -> None:
         try:
             self._on_event(event)
         except Exception:  # noqa: BLE001 - the view continues, whatever a listener does

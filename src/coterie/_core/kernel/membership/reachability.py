@@ -1,4 +1,4 @@
-"""Finds out whether nodes on other hosts can reach this one, by asking them to call it back."""
+"""Checks whether nodes on other hosts can reach this node, by asking them to call it back."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ _RETRY_S = 5.0
 
 
 class Reachability:
-    """Reports a wrong address or a closed firewall in the log, and in the node's record for `coterie status`.
+    """Detects a wrong address or a blocking firewall.
 
-    It stops at the first success. Failure detection reports later outages.
+    The problem is logged, and stored in the node's record for `coterie status`. The check stops after its
+    first success. Failure detection reports any later outages.
     """
 
     def __init__(self, runtime: Runtime, membership: Membership) -> None:
@@ -33,7 +34,7 @@ class Reachability:
         _CALL_BACK.answer(runtime, self._call_back)
 
     async def check(self) -> None:
-        """Return once a node on another host has reached this one."""
+        """Keep checking until a node on another host has reached this node."""
         membership = self._membership
         asked: list[Member] = []
         while me := membership.me:
@@ -53,7 +54,7 @@ class Reachability:
                 await self._report(me, f"it is a loopback address, and {peers[0].name} is on another host")
             elif any(answers):
                 await self._report(me, next(filter(None, answers)))
-            elif peers == asked:  # Dead nodes would have lost their leases by now.
+            elif peers == asked:  # If these peers were dead, they would have lost their leases by now.
                 await self._report(me, f"it gets no answer from {', '.join(m.name for m in peers)}")
             asked = peers
             await asyncio.sleep(max(_RETRY_S, self._runtime.lease_s))
@@ -70,7 +71,7 @@ class Reachability:
         await self._membership.update(unreachable=problem)
 
     async def _ask(self, peer: Member) -> str | None:
-        """Return why `peer` cannot reach this node: empty if it can, and None if it does not answer."""
+        """Return why `peer` cannot reach this node: empty if it can, and None if it does not respond."""
         try:
             channel = self._runtime.channels[peer.address]
             return await _CALL_BACK.ask(channel, self._runtime.id, timeout_s=2 * _TIMEOUT_S)
@@ -78,7 +79,7 @@ class Reachability:
             return None
 
     async def _call_back(self, id_: str) -> str:
-        # The address comes from the Store, so a caller cannot make this node connect to just anything.
+        # The address comes from the Store, so a caller cannot make this node connect to an arbitrary host.
         runtime, member = self._runtime, await self._membership.get(id_)
         if id_ == runtime.id:
             return "another node advertises the same address"

@@ -1,10 +1,12 @@
-"""`Groups`: which node works on which partition.
+"""Distributes partitions over the nodes, and runs a worker for each partition that this node owns.
 
-A group's plan assigns each partition to a member. The member with the lowest id writes it when members come
-and go; if it does not, the next one does. Rebalancing is cooperative: only the partitions that move are
-stopped. A member takes a partition by writing its owner entry, once the last owner has deleted that entry,
-or is no longer a member. The version of the entry is the generation. Every commit of the owner checks it, so
-a node that was replaced cannot write.
+A group's plan assigns each partition to a member. The member with the lowest id rewrites the plan when
+members join or leave, and if it fails to, the next member does. Rebalancing is cooperative: only the
+partitions that move are stopped.
+
+A member takes a partition by writing its owner entry, once the previous owner has deleted that entry or is no
+longer a member. The version of the entry is the generation. Every commit by the owner checks it, so a node
+that has been replaced cannot write.
 """
 
 from __future__ import annotations
@@ -35,12 +37,15 @@ _log = logging.getLogger("coterie.sharding")
 _SETTLE_S = 0.02
 """How long the planner waits for further changes: nodes often start together."""
 _NEXT_S = 0.5
-"""How long the second member waits for a plan before it makes one. The next two wait twice as long, the four
-after them three times, and so on: however many have died, few write at once."""
+"""How long the second member waits for a new plan before it writes the plan itself.
+
+The next two members wait twice as long, the four after them three times as long, and so on. So only a few
+members write at the same time, no matter how many have died.
+"""
 _PLANNERS = 16
-"""The members after these do not even work out a plan. If all these die, the next ones move up."""
+"""Only this many members compute plans at all. If all of them die, the next members move up."""
 _POLL_S = 5.0
-"""How often a node compares the plan with what it does, if nothing seems to change."""
+"""How often a node compares the plan with the partitions that it owns, in the absence of any change."""
 _encode = msgspec.msgpack.Encoder().encode
 read_plan: Callable[[bytes], tuple[str, ...]] = record_decoder(tuple[str, ...], "a plan of a group")
 
@@ -49,31 +54,31 @@ class Worker(Protocol):
     """Works on one partition, for as long as this node owns it."""
 
     async def run(self) -> None:
-        """Work until cancelled. It is called again after an error, unless that is `Lost`."""
+        """Work until cancelled. This is called again after any error other than `Lost`."""
         ...
 
     async def finish(self, within_s: float) -> None:
-        """Begin nothing new, and return when what is under way has ended and is written down."""
+        """Start no new work, and return when the work in progress has finished and is stored."""
         ...
 
 
 class Unit(msgspec.Struct, frozen=True, eq=False):
-    """Something whose partitions the nodes share, so that each partition has one owner."""
+    """A named set of partitions that is spread over the nodes, so that each partition has one owner."""
 
     name: str
     partitions: int
     work: Callable[[Ownership], Worker]
-    """Returns what works on a partition."""
+    """Creates the worker for a partition."""
     handover_s: float = 1.0
-    """How long the work under way may take when its partition moves to another node."""
+    """How long work in progress may take to finish when its partition moves to another node."""
     growing: Callable[[], int] | None = None
-    """Returns the current number of partitions, if other programs can add some."""
+    """Returns the current number of partitions, for units to which other applications can add partitions."""
     planned: bool = True
     """If false, there is no plan, and `Groups.assign` says which partitions this node takes."""
 
 
 class Ownership(Claim):
-    """The claim of this node to a partition. It ends with the `lease` of its membership."""
+    """This node's claim on a partition. It ends at the latest with the node's membership `lease`."""
 
     def __init__(self, groups: Groups, unit: Unit, partition: int, version: int, lease: StoreLease) -> None:
         put = Put(groups.keys.owner(unit.name, partition), groups.runtime.id.encode(), lease.id)
@@ -84,18 +89,18 @@ class Ownership(Claim):
         self.lease: StoreLease = lease
         self.worker: Worker = unit.work(self)
         self.leaving: bool = False
-        """Whether this node is giving it up."""
+        """Whether this node is in the process of giving up the partition."""
 
 
 class Groups:
-    """Shares partitions among the nodes. `units` are those that this node knows, by name."""
+    """Distributes partitions over the nodes. `units` contains the units that this node knows, by name."""
 
     def __init__(self, runtime: Runtime, keys: GroupKeys, units: Mapping[str, Unit]) -> None:
         self.runtime: Runtime = runtime
         self.keys: GroupKeys = keys
         self.units: Mapping[str, Unit] = units
         self.owned: dict[str, Ownership] = {}
-        """What this node works on, by the key of the owner's entry."""
+        """The partitions that this node owns, by the key of their owner entry."""
         self.leaving: bool = False
         self._membership = runtime.block(MembershipBlock)
         self._membership.followers.append(lambda _event: self._changed())
@@ -109,7 +114,7 @@ class Groups:
         self._assistants: dict[str, Sequence[str]] = {}
 
     async def start(self) -> None:
-        """Begin to take partitions."""
+        """Start taking partitions."""
         self._background.run("the plans of groups", self._follow)
         self._background.run("planning of groups", self._plan)
         self._background.run("the partitions of this node", self._take)
@@ -124,19 +129,22 @@ class Groups:
         await self._background.stop()
 
     async def close(self) -> None:
-        """Stop at once, without a word to the Store. Idempotent."""
+        """Stop immediately, without contacting the Store. Idempotent."""
         self.leaving = True
         await self._background.stop()
 
     def assign(self, unit: str, partitions: frozenset[int]) -> list[asyncio.Task[None]]:
-        """Work on these partitions of a unit without a plan. Return the tasks of those that are given up."""
+        """Set the partitions that this node takes of a unit that has no plan.
+
+        Returns the worker tasks of the partitions that the node has to give up.
+        """
         self._assigned[unit] = partitions
         self._to_take.set()
         mine = (each for each in self.owned.values() if each.unit == unit)
         return [self._tasks[each.key] for each in mine if each.partition not in partitions]
 
     def _size(self, unit: Unit) -> int:
-        """Return the number of partitions. The last planner may have learned of new ones first."""
+        """Return a unit's number of partitions. The last planner may know of more than this node does."""
         if unit.growing is None:
             return unit.partitions
         plan, _ = self._plans.get(unit.name, ((), ABSENT))
@@ -155,7 +163,10 @@ class Groups:
         return [self.runtime.id if each in mine else "" for each in range(self._size(unit))]
 
     def assistants(self, ownership: Ownership) -> Sequence[str]:
-        """Return the addresses of members without a partition of the unit that should help with this one."""
+        """Return the addresses of the members that should help with this partition.
+
+        These are chosen from the members that own no partition of the unit.
+        """
         if ownership.key not in self._assistants:
             plan, _ = self._plans.get(ownership.unit, ((), ABSENT))
             owners = {*plan, self.runtime.id}
@@ -169,13 +180,13 @@ class Groups:
 
     def _members(self, unit: str) -> list[Member]:
         """Return the members that can work on a unit, sorted by id."""
-        return sorted(self._able(unit), key=lambda each: each.id)
+        return sorted(self._eligible(unit), key=lambda each: each.id)
 
-    def _able(self, unit: str) -> Iterator[Member]:
+    def _eligible(self, unit: str) -> Iterator[Member]:
         members = self._membership.membership.view.members.values()
         return (each for each in members if each.state is MemberState.SERVING and unit in each.units)
 
-    # What the Store says.
+    # Tracking the state in the Store.
 
     def _changed(self) -> None:
         self._assistants.clear()
@@ -221,11 +232,11 @@ class Groups:
         return {unit: self._size(each) for unit, each in self.units.items() if each.planned}
 
     def _rank(self, unit: str) -> int:
-        """Return how many members plan a unit before this one, counted up to `_PLANNERS`."""
-        return len([*islice((each for each in self._able(unit) if each.id < self.runtime.id), _PLANNERS)])
+        """Return how many members are ahead of this node as planners of a unit, capped at `_PLANNERS`."""
+        return len([*islice((each for each in self._eligible(unit) if each.id < self.runtime.id), _PLANNERS)])
 
-    def _wanted(self) -> dict[str, tuple[str, ...]]:
-        """Return the plans that are not as they should be, if that is any business of this node."""
+    def _new_plans(self) -> dict[str, tuple[str, ...]]:
+        """Return the new plans of the units whose plan must change. Empty if this node is not a planner."""
         sizes = self._sizes()
         if all(self._rank(unit) == _PLANNERS for unit in sizes):
             return {}
@@ -235,32 +246,34 @@ class Groups:
         return {unit: plan for unit, plan in planned.items() if plan != before.get(unit)}
 
     async def _plan(self) -> NoReturn:
-        """Write plans when members come and go, forever."""
+        """Rewrite the plans whenever members join or leave. Runs forever."""
         store = self.runtime.ports.store
         while True:
             self._to_plan.clear()
-            if (wanted := self._wanted()) and not self.leaving:
+            if (wanted := self._new_plans()) and not self.leaving:
                 rank = min(map(self._rank, wanted))
                 await asyncio.sleep(_SETTLE_S + _NEXT_S * rank.bit_length())
-                for unit, plan in self._wanted().items():
-                    if rank and plan != wanted.get(unit):  # The members ahead have yet to try this one.
+                for unit, plan in self._new_plans().items():
+                    # The members ahead of this node have not had their turn to write this newer plan.
+                    if rank and plan != wanted.get(unit):
                         continue
                     key, version = self.keys.plans + unit, self._plans.get(unit, ((), ABSENT))[1]
                     try:
                         await store.commit(Commit((Put(key, _encode(plan)),), (), (Check(key, version),)))
-                    except Conflict:  # Another member was first.
+                    except Conflict:  # Another member wrote a plan first.
                         entry = await store.get(key)
                         if entry is not None:
                             self._plans[unit] = read_plan(entry.value), version_of(entry)
             settled = None if wanted else self._sizes()
             await wait_at_most(self._to_plan, _POLL_S)
-            while not self._to_plan.is_set() and self._sizes() == settled:  # Nobody says when they grow.
+            # There is no notification when a unit gains partitions, so poll for that.
+            while not self._to_plan.is_set() and self._sizes() == settled:
                 await wait_at_most(self._to_plan, _POLL_S)
 
     # The partitions of this node.
 
     async def _take(self) -> None:
-        """Take the partitions that the plans give to this node, and give up the others."""
+        """Take the partitions that the plans assign to this node, and give up the others."""
         me, members = self.runtime.id, self._membership.membership.view.members
         while not self.leaving:
             self._to_take.clear()
@@ -271,7 +284,7 @@ class Groups:
                     mine = self.owned.get(key)
                     holder, version = self._owners.get(key, ("", ABSENT))
                     free = holder != me and holder not in members
-                    # An entry of this node without an `Ownership`: the answer to its commit was lost.
+                    # If the entry names this node without an `Ownership`, the commit's response was lost.
                     if mine is None and (member if free else holder) == me:
                         check = Check(key, version if holder else ABSENT)
                         taking.append(self._take_one(unit, partition, check, holder))
@@ -289,7 +302,7 @@ class Groups:
             await wait_at_most(self._to_take, _POLL_S)
 
     def _is_lost(self, mine: Ownership, holder: str, version: int) -> bool:
-        """Return whether a claim has ended. Versions do not show that after the Store was restored."""
+        """Return whether a claim has ended. Versions alone do not show this after the Store was restored."""
         is_replaced = holder != self.runtime.id and version > mine.version
         return is_replaced or self._membership.membership.lease not in {None, mine.lease}
 
@@ -298,11 +311,11 @@ class Groups:
         if lease is None or not lease.valid:
             return
         if holder not in {"", self.runtime.id} and await self._membership.is_member(holder):
-            return  # It has joined a moment ago.
+            return  # The holder has only just joined, so the view does not list it yet.
         put = Put(key, self.runtime.id.encode(), lease.id)
         try:
             version = await self.runtime.ports.store.commit(Commit((put,), (), (check,)))
-        except (Conflict, LeaseLost):  # The watch is about to say why.
+        except (Conflict, LeaseLost):  # The watch will shortly deliver the change that caused this.
             return
         ownership = self.owned[key] = Ownership(self, unit, partition, version, lease)
         self._to_take.set()  # The plan may have changed meanwhile.
@@ -330,7 +343,7 @@ class Groups:
             self._tasks[ownership.key].cancel()
 
     async def _release(self, ownership: Ownership, within_s: float) -> None:
-        """Finish what is under way in a partition, and let another member take it."""
+        """Finish the work in progress on a partition, and release it for another member to take."""
         if ownership.ended:
             return
         task = self._tasks[ownership.key]

@@ -1,8 +1,8 @@
-"""The keys under which the Store says who owns a partition. A unit is anything that has partitions.
+"""The keys that record in the Store which member owns a partition. A unit is anything that has partitions.
 
 group/plan/<unit>               which member should own each partition
-group/pin/<unit>/<partition>    a member that should own it instead; the entry expires
-group/owner/<unit>/<partition>  the member that owns it; the entry ends with the member's lease
+group/pin/<unit>/<partition>    a member that overrides the plan for one partition; the entry expires
+group/owner/<unit>/<partition>  the member that owns the partition; the entry expires with its lease
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class GroupKeys:
         self.owners: str = f"{self.groups}owner/"
 
     def owner(self, unit: str, partition: int) -> str:
-        """Return the key of the owner of a partition."""
+        """Return the key of a partition's owner entry."""
         return f"{self.owners}{unit}/{partition:04}"
 
     def pin(self, unit: str, partition: int) -> str:

@@ -13,10 +13,11 @@ __all__ = ["plans"]
 def plans(
     before: Mapping[str, Sequence[str]], members: Mapping[str, Sequence[str]], partitions: Mapping[str, int]
 ) -> dict[str, tuple[str, ...]]:
-    """Return the plan of each unit in `partitions` that has members. Planning again changes nothing.
+    """Return a plan for each unit in `partitions` that has members. Planning again changes nothing.
 
-    Each unit is balanced, and so is the total of each member. Relays have a total of their own, since most
-    are idle. The other units in `before` count too, so that nodes which know different units agree.
+    Each unit's partitions are spread evenly, and so is each member's total over all units. Internal units
+    (`MOSTLY_IDLE`), such as relays, are totalled separately, since most of them are idle. Units that appear
+    only in `before` also count, so that nodes which know different units reach the same result.
     """
     totals: defaultdict[bool, Counter[str]] = defaultdict(Counter)
     loads = {unit: totals[unit.startswith(f"{MOSTLY_IDLE}/")] for unit in (*before, *partitions)}
@@ -29,19 +30,19 @@ def plans(
         shares[unit] = _divide(partitions[unit], members[unit], had, load)
         load.update(shares[unit])
     while sum(_move_one(each, loads[unit]) for unit, each in shares.items()):
-        pass  # Each move lowers the sum of the squared totals, so this ends.
+        pass  # Each move lowers the sum of the squared totals, so the loop terminates.
     return {unit: _assign(before.get(unit, ()), each) for unit, each in shares.items()}
 
 
 def _divide(partitions: int, members: Sequence[str], had: Counter[str], load: Counter[str]) -> Counter[str]:
-    """Return equal shares. The remainder stays where it was, or goes to the members with the least `load`."""
+    """Divide partitions equally. The remainder stays where it was, or goes to the least loaded members."""
     share, remainder = divmod(partitions, len(members))
     ranked = sorted(members, key=lambda member: (had[member] <= share, load[member], member))
     return Counter({member: share + (rank < remainder) for rank, member in enumerate(ranked)})
 
 
 def _move_one(shares: Counter[str], load: Counter[str]) -> bool:
-    """Move one partition of the remainder if that evens out `load`. Return whether it does."""
+    """Move one partition of the remainder if that evens out `load`. Return whether a partition was moved."""
     ranked = sorted(shares, key=lambda member: (shares[member], load[member], member))
     taker, giver = ranked[0], ranked[-1]
     if shares[giver] == shares[taker] or load[giver] - load[taker] < 2:
@@ -52,7 +53,7 @@ def _move_one(shares: Counter[str], load: Counter[str]) -> bool:
 
 
 def _assign(before: Sequence[str], shares: Counter[str]) -> tuple[str, ...]:
-    """Return a member for each partition: the one `before`, as far as its share allows."""
+    """Return a member for each partition, keeping the member from `before` as far as its share allows."""
     plan, room = [""] * shares.total(), shares.copy()
     for partition, member in enumerate(before[: len(plan)]):
         if room[member] > 0:

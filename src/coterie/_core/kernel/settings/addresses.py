@@ -32,9 +32,9 @@ def parse_advertise(text: str) -> tuple[str, int]:
 
 
 def advertised(bound: str, advertise: str) -> str:
-    """Return where other nodes reach a node that listens on `bound`. This is never a wildcard.
+    """Return the address at which other nodes reach a node that listens on `bound`. Never a wildcard.
 
-    Raises `InvalidConfiguration` if that would take a guess.
+    Raises `InvalidConfiguration` if the address would have to be guessed.
     """
     host, port = _split(bound)
     if advertise:
@@ -53,7 +53,7 @@ def advertised(bound: str, advertise: str) -> str:
 
 
 def advertised_http(bound: str, advertise: str) -> str:
-    """Return the address of a gateway that listens on `bound`. It is shown to people, so a guess will do."""
+    """Return the address of a gateway that listens on `bound`. It is only displayed, so it may be a guess."""
     host, port = _split(bound)
     if _is_wildcard(host):
         own = [parse_advertise(advertise)[0]] if advertise else _own_addresses(ipv6=":" in host)
@@ -69,7 +69,7 @@ def is_loopback(address: str) -> bool:
 
 
 def _own_addresses(*, ipv6: bool) -> list[str]:
-    """Return the addresses of this host that others may be able to use. Only Linux lists them."""
+    """Return this host's addresses that other hosts may be able to reach. Works only on Linux."""
     try:
         table = Path("/proc/self/net", "if_inet6" if ipv6 else "fib_trie").read_text()
     except OSError:

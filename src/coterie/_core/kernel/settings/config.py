@@ -1,7 +1,7 @@
 """The settings of a node. Each is declared once, as a field of `NodeConfig`.
 
-Its check, its option, its environment variable, its key in `coterie.toml` and its row in
-docs/configuration.md all follow from that field. `coterie._core.node.settings` finds the values.
+A setting's validation, command-line option, environment variable, key in `coterie.toml` and row in the
+reference documentation are all derived from that field. `coterie._core.node.settings` reads the values.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 CONFIG_FILE = "coterie.toml"
 DEFAULT_URL = "sqlite:///{data}/{app}.db"
-"""The engine of an app when none is named."""
+"""The URL of the engine that an app uses if none is configured."""
 
 
 _IN_TABLES = {
@@ -49,29 +49,29 @@ _IN_TABLES = {
     "retention": "runs_s",
     "telemetry": "log_level log_format",
 }
-"""The node's settings in each table of the file. Those that say where the data is stand above all tables."""
+"""The node's settings in each table of coterie.toml. Settings for the location of data are top-level keys."""
 
 
 class Option(msgspec.Struct, frozen=True, kw_only=True):
-    """One setting as people give it."""
+    """Describes how users specify one setting: on the command line, in the environment or in the file."""
 
     name: str
     default: object
     values: Field
     help: str
     metavar: str
-    """What stands for the value in `--help`; empty if the name or the type says it."""
+    """The placeholder for the value in `--help`. Empty if the name or the type is clear enough."""
     table: str
-    """Its table in the file; empty if it stands above all tables."""
+    """The setting's table in coterie.toml. Empty for a top-level key."""
     url: bool = False
-    """Whether it is the URL of an engine, which may have a password."""
+    """Whether the value is the URL of an engine, which may contain a password."""
     secret: bool = False
     for_clients: bool = False
-    """Whether it is needed to reach the cluster, so that commands which run no node take it too."""
+    """Whether the setting is needed to reach the cluster, so that commands that run no node accept it too."""
     repeated: bool = False
-    """Whether the option may be given several times, for a list that is separated by commas."""
+    """Whether the option may be given several times. The values are joined into a comma-separated list."""
     per_node: bool = False
-    """Whether it is an address to listen at, so that `coterie up` gives each node the next port."""
+    """Whether the value is a listening address, so that `coterie up` gives each node the next port."""
 
     @property
     def environment(self) -> str:
@@ -83,16 +83,17 @@ class Option(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def file_key(self) -> str:
-        """The key that names a file from which to read it; empty unless it may hold credentials."""
+        """The key that names a file to read the value from. Empty unless the value may hold credentials."""
         return f"{self.name}_file" if self.url or self.secret else ""
 
 
 def setting(default: T, text: str, metavar: str = "", **traits: bool) -> T:
-    """Declare a field of `Settings` that has an option and an environment variable. `text` is its help.
+    """Declare a field of `Settings` that has a command-line option and an environment variable.
 
-    It must be a string, a number or a `Literal`. These `traits` may be true: `secret` and `url` hide
-    credentials and allow `NAME_file`; `for_clients` gives the option to commands that run no node;
-    `repeated` joins several options with commas; `per_node` lets `coterie up` count up its port.
+    `text` is the help text. The field must be a string, a number or a `Literal`. These `traits` may be set to
+    true: `secret` and `url` hide credentials and allow `NAME_file`; `for_clients` adds the option to commands
+    that run no node; `repeated` joins several occurrences with commas; `per_node` makes `coterie up`
+    increment the port for each node.
     """
     if isinstance(default, bool):
         raise InvalidConfiguration("a setting cannot be a bool", hint='use Literal["on", "off"]')
@@ -101,7 +102,7 @@ def setting(default: T, text: str, metavar: str = "", **traits: bool) -> T:
 
 
 class Settings:
-    """The base of a frozen dataclass with the settings of an extension. Each field must have a default.
+    """The base class for a frozen dataclass of an extension's settings. Each field must have a default.
 
     A field declared with `setting` can be given on the command line, in the environment or in coterie.toml.
     Any other field can be given only in the file, and may have any type that msgspec converts.
@@ -109,14 +110,14 @@ class Settings:
 
     __dataclass_fields__: ClassVar[dict[str, Any]]
     table: ClassVar[str]
-    """The name of its table in coterie.toml."""
+    """The name of the table in coterie.toml that holds these settings."""
 
     def __post_init__(self) -> None:
         check_fields(self)
         check_secrets(self)
 
     def node_defaults(self) -> Mapping[str, object]:
-        """Return other defaults for the node's own settings, by name, if these settings call for them."""
+        """Return any defaults of the node's own settings that these settings override, by name."""
         return {}
 
 
@@ -125,18 +126,18 @@ S = TypeVar("S", bound=Settings)
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeConfig:
-    """What a node needs to know besides its program. Validated on construction."""
+    """The configuration of a node. It is validated on construction."""
 
-    name: str = setting("", "The node's name; by default one made up at the start.", "NAME")
+    name: str = setting("", "The node's name; by default generated at startup.", "NAME")
     engine: str = setting("", "The engine; by default SQLite in `data`.", url=True, for_clients=True)
     store: str = setting("", "The engine for state, if it is not `engine`.", url=True, for_clients=True)
     events: str = setting("", "The engine for the Log, if it is not `engine`.", url=True, for_clients=True)
     listen: str = setting(
         "127.0.0.1:0",
-        "Where it listens for other nodes (port 0: any free one), or `unix:/path`.",
+        "Where the node listens for other nodes (port 0: any free port), or `unix:/path`.",
         "HOST:PORT",
     )
-    advertise: str = setting("", "Where other nodes reach it, if not at `listen`.", "HOST[:PORT]")
+    advertise: str = setting("", "Where other nodes reach this node, if not at `listen`.", "HOST[:PORT]")
     http: str = setting("127.0.0.1:8400", "Where the HTTP gateway listens, or `off`.", "HOST:PORT|off")
     data: str = setting(".coterie", "Where the embedded engine keeps its files.", "DIR", for_clients=True)
 
@@ -162,28 +163,28 @@ class NodeConfig:
 
     queues: str = setting(
         "",
-        "The only queues whose runs it takes; `default` stands for runs without one.",
+        "The only queues that the node serves; `default` stands for runs without one.",
         "NAMES",
         repeated=True,
     )
     threads: Annotated[int, Range(1, 10_000)] = setting(
-        32, "How many plain tasks it runs at a time. Other functions may use 8 more threads."
+        32, "How many non-async tasks run at a time. Other functions may use 8 more threads."
     )
     workers: Annotated[int, Range(0, 10_000)] | None = setting(
-        None, "How many tasks it runs in processes at a time; by default one a core. With 0 they use threads."
+        None, "How many tasks run in processes at a time; by default one per core. With 0 they use threads."
     )
 
     lease_s: Annotated[float, Range(0.2, 3600, or_zero=True)] = setting(
         0.0, "How long a silent node stays a member and keeps its locks; 0 for what the engine needs."
     )
     gossip_s: Annotated[float, Range(0.02, 3600, or_zero=True)] = setting(
-        0.5, "How often nodes ask each other whether they live; 0 for never."
+        0.5, "How often nodes probe each other to detect failures; 0 for never."
     )
     drain_s: Annotated[float, Range(0, DAY_S)] = setting(
-        20.0, "How long a node that was told to stop waits for what it accepted."
+        20.0, "How long a stopping node waits for accepted work to finish."
     )
     shutdown_delay_s: Annotated[float, Range(0, below="drain_s", or_zero=True)] | None = setting(
-        None, "For how much of `drain_s` it still takes requests; by default 8 s behind a load balancer."
+        None, "For how much of `drain_s` requests are accepted; by default 8 s behind a load balancer."
     )
     runs_s: Annotated[float, Range(3600, 366 * DAY_S)] = setting(
         7 * 86400.0, "How long the runs of workflows are kept after they end, with their ids and results."
@@ -198,16 +199,16 @@ class NodeConfig:
     )
 
     gateway: Mapping[str, Any] = field(default_factory=dict)
-    """The table `[gateway]` of the file: limits, timeouts and trusted hosts of the HTTP gateway."""
+    """The `[gateway]` table of coterie.toml: the limits, timeouts and trusted hosts of the HTTP gateway."""
     extensions: tuple[Settings, ...] = ()
-    """The settings of extensions, as far as they differ from the defaults."""
+    """The settings of those extensions that do not just use their defaults."""
 
     def of(self, kind: type[S]) -> S:
         """Return the settings of an extension."""
         return next((each for each in self.extensions if isinstance(each, kind)), None) or kind()
 
     def with_settings(self, settings: Settings) -> NodeConfig:
-        """Return a copy in which `settings` replace those of the same type."""
+        """Return a copy in which `settings` replaces the existing settings of the same type."""
         others = (each for each in self.extensions if type(each) is not type(settings))
         return replace(self, extensions=(*others, settings))
 
@@ -227,7 +228,7 @@ class NodeConfig:
 
     @property
     def worker_count(self) -> int:
-        """`workers`, or its default."""
+        """The value of `workers`, which defaults to the number of CPU cores."""
         cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
         return cores if self.workers is None else self.workers
 
@@ -277,7 +278,7 @@ class NodeConfig:
             )
 
     def lines(self, name: str) -> tuple[str, ...]:
-        """Return the lines of a key or a token. The node uses the first, and accepts all of them."""
+        """Return the lines of a key or token setting. The node uses the first, and accepts any of them."""
         text: str = getattr(self, name)
         return tuple(text.splitlines()) or ("",)
 
@@ -286,12 +287,12 @@ class NodeConfig:
         return self.engine or DEFAULT_URL.format(data=quote(str(Path(self.data).absolute())), app=app)
 
     def certificate_directory(self, app: str) -> Path:
-        """Return where the host's certificate is, or would be."""
+        """Return the directory for the host's certificate, whether or not it exists."""
         return Path(self.certificates or Path(self.data, f"{app}.tls"))
 
 
 def check_lines(name: str, lines: Sequence[str]) -> None:
-    """Raise `InvalidConfiguration` unless each line can be a key or a token, and is no comment."""
+    """Raise `InvalidConfiguration` unless each line is a valid key or token, and not a comment."""
     if len(lines) > 4 or any(len(each) < 16 or " " in each or each[0] == "#" for each in lines):
         raise InvalidConfiguration(f"{name} must have 1 to 4 lines of at least 16 characters, without spaces")
 
@@ -307,7 +308,7 @@ def check_address(name: str, address: str, alternative: str) -> None:
 
 
 def check_secrets(settings: NodeConfig | Settings) -> None:
-    """Raise `InvalidConfiguration` if a secret has several lines, and one of them cannot be a key."""
+    """Raise `InvalidConfiguration` if a secret has several lines and one of them is not a valid key."""
     for name, option in options_of(type(settings)).items():
         if option.secret and len(lines := getattr(settings, name).splitlines()) > 1:
             check_lines(name, lines)

@@ -1,7 +1,11 @@
-"""Synchronous code: plain functions that a node runs on threads, and handles that block.
+"""Support for synchronous code: plain functions that a node runs on threads, and blocking handles.
 
-Both go through a `Portal`. It lets a task on the node's loop do what a thread asks for. So a thread gets
-exactly what a coroutine would: the same journal, locks, deadlines and errors.
+Handles are implemented only once, as async code. A thread that uses `.sync` sends each call through a
+`Portal` to a task on the node's event loop, which performs the call on the thread's behalf. So a thread gets
+exactly the same journal, locks, deadlines and errors as a coroutine would.
+
+Read `portal` first. `blocking` implements `.sync`, `plain` runs plain functions on threads, `presence` lets a
+thread find or connect to a running app, and `misuse` guards against common programming errors.
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped

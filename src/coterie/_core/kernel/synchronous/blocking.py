@@ -1,4 +1,4 @@
-"""`.sync`: the same handle, with methods that block until they have their result."""
+"""Implements `.sync`, a view of a handle whose methods block until they have their result."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ T = TypeVar("T")
 
 _END = object()
 _ENTERED: ContextVar[tuple[ExitStack, ...]] = ContextVar("coterie_entered", default=())
-"""The `with`s that the running thread is in. One handle may serve many threads."""
+"""The `with` blocks that the current thread is in. Not stored on the handle, which threads may share."""
 
 
 class Synchronous:
-    """A handle that synchronous code can use."""
+    """The base class of handles that synchronous code can use through `.sync`."""
 
     presence: Presence = Presence()
-    """The `Presence` of the app that has declared it."""
+    """The `Presence` of the app that declared this handle."""
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Let the methods that have to be awaited refuse synchronous code, which has forgotten `.sync`."""
+        """Make the async methods raise an error when synchronous code calls them without `.sync`."""
         super().__init_subclass__(**options)
         for name in ("__call__", *(name for name in dir(cls) if not name.startswith("_"))):
             method = inspect.getattr_static(cls, name, None)
@@ -53,18 +53,17 @@ class Synchronous:
     def sync(self) -> Any:
         """The same handle for code that is not `async`: `stock.sync.get("tea")`.
 
-        Calls block, `async for` becomes `for`, and `async with` becomes `with`. It works in any thread. If no
-        node of the app runs in this process, the first use connects to the configured engine.
+        Calls block, `async for` becomes `for`, and `async with` becomes `with`. This works on any thread. If
+        no node of the app runs in this process, the first use connects to the configured engine.
 
-        Coterie's handles declare exact types for it, such as `BlockingHandle[int]`, which are in the module
-        `forms` of their package. A subclass can do the same under `TYPE_CHECKING`, as `Task` does.
-        `BlockingHandle[int]`.
+        Coterie's handles declare exact types for this property, such as `BlockingHandle[int]`, in the `forms`
+        module of their package. A subclass can do the same under `TYPE_CHECKING`, as `Task` does.
         """
         return Blocking(self, self.presence)
 
 
 class Blocking:
-    """Stands for `target` in synchronous code. Handles that its methods return block as well."""
+    """A blocking proxy for `target`. Handles that its methods return are wrapped in the same way."""
 
     def __init__(self, target: Any, presence: Presence) -> None:
         self.__wrapped__ = target
@@ -75,7 +74,7 @@ class Blocking:
 
     @property
     def sync(self) -> Blocking:
-        """Itself."""
+        """This proxy itself, which is already blocking."""
         return self
 
     def __getattr__(self, name: str) -> Any:
@@ -92,7 +91,7 @@ class Blocking:
     def __iter__(self) -> Iterator[Any]:
         items: Any = aiter(self.__wrapped__)
         closing = aclosing(items) if hasattr(items, "aclose") else nullcontext()
-        with _reached(self._presence) as (portal, root):
+        with _portal_to(self._presence) as (portal, root):
             portal.enter(closing, CURRENT.get(root))
             try:
                 while (item := portal.ask(partial(anext, items, _END), CURRENT.get(root))) is not _END:
@@ -102,7 +101,7 @@ class Blocking:
 
     def __enter__(self) -> Any:
         with ExitStack() as stack:
-            portal, call = stack.enter_context(_reached(self._presence))
+            portal, call = stack.enter_context(_portal_to(self._presence))
             manager = self._manager()
             value, inner = portal.enter(manager, call)
             stack.callback(CURRENT.reset, CURRENT.set(inner or call))
@@ -124,14 +123,14 @@ class Blocking:
 
 
 class BlockingApp(Blocking):
-    """`app.sync`. Within `with app.sync:`, a thread can use `acting_as`, `deadline` and the like."""
+    """The type of `app.sync`. Inside `with app.sync:`, a thread can use `acting_as`, `deadline` and so on."""
 
     def __call__(self, function: Any, /) -> Any:
-        """Return a function that blocks, for any `async def` or method of a client."""
+        """Return a blocking version of any `async def` function or client method."""
         return partial(blocking, self._presence, function)
 
     def connect(self, *args: Any, **kwargs: Any) -> AbstractContextManager[Any]:
-        """Do as `App.connect`, for a plain `with`."""
+        """Like `App.connect`, but for a plain `with` statement."""
         return on_own_loop(self.__wrapped__.connect(*args, **kwargs), self._presence)
 
     def _manager(self) -> AbstractAsyncContextManager[None]:
@@ -140,7 +139,7 @@ class BlockingApp(Blocking):
 
 @contextmanager
 def on_own_loop(manager: AbstractAsyncContextManager[Any], presence: Presence) -> Generator[Any, None, None]:
-    """Run a connection or a cluster in the background. Within the `with`, this thread belongs to it."""
+    """Run a connection or a cluster on a background loop. Inside the `with`, this thread's handles use it."""
     with own_loop(manager) as (value, call), ExitStack() as stack:
         if call is not None:
             stack.callback(CURRENT.reset, CURRENT.set(call))
@@ -148,20 +147,20 @@ def on_own_loop(manager: AbstractAsyncContextManager[Any], presence: Presence) -
 
 
 def blocking(presence: Presence, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call `function` on the loop of an app, await what it returns, and return that for synchronous code."""
+    """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
     args, kwargs = tuple(map(unwrapped, args)), {name: unwrapped(each) for name, each in kwargs.items()}
 
     async def call() -> Any:
         result = function(*args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
-    with _reached(presence) as (portal, here):
+    with _portal_to(presence) as (portal, here):
         return _adapted(portal.ask(call, here), presence)
 
 
 @contextmanager
-def _reached(presence: Presence) -> Generator[tuple[Portal, Call], None, None]:
-    """Yield the way to the node of the running thread, or else of the app, and the call to act as."""
+def _portal_to(presence: Presence) -> Generator[tuple[Portal, Call], None, None]:
+    """Yield a portal to the current thread's node, or else to the app, and the call to run under."""
     check_may_block()
     here = CURRENT.get(None)
     is_on_a_node = here is not None and here.bindings.get(Presence) is presence
@@ -174,14 +173,14 @@ def _reached(presence: Presence) -> Generator[tuple[Portal, Call], None, None]:
             )
         if not threads.loop.is_running() and not threads.owns_this_thread():
             raise NotRunning(
-                "the app runs on an event loop that is standing still, so nothing would answer",
+                "the app runs on an event loop that is not running, so nothing would answer",
                 hint="in a plain `def` test, use cluster_fixture(app), or `with Cluster(app).sync:`",
             )
         yield Portal.to(threads), call
 
 
 def unwrapped(value: Any) -> Any:
-    """Return the handle that `value` stands for, or else `value`."""
+    """Return the handle behind a `Blocking` proxy. Any other value is returned unchanged."""
     return value.__wrapped__ if isinstance(value, Blocking) else value
 
 
@@ -196,7 +195,7 @@ def _adapted(result: Any, presence: Presence) -> Any:
 
 
 def blocking_type(name: str) -> type:
-    """Return a placeholder for a type that only a stub defines. A module `forms` uses it as `__getattr__`."""
+    """Return a placeholder for a type that only a stub defines. `forms` modules use this as `__getattr__`."""
     if not name.startswith("Blocking"):
         raise AttributeError(name)
     return type(name, (), {"__class_getitem__": classmethod(GenericAlias)})

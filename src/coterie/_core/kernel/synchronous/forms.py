@@ -1,6 +1,6 @@
 """The types of `.sync`, such as `BlockingHandle[int]`. Type checkers read them from `forms.pyi`.
 
-At run time, their names serve only in annotations.
+At run time these names are placeholders, which are useful only in annotations.
 """
 
 from __future__ import annotations

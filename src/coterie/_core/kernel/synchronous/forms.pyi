@@ -49,19 +49,19 @@ class _Form:
 
 class BlockingConnection(_Form):
     def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
-        """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
+        """Return every member's status, including members that do not respond within `timeout_s`."""
 
 class BlockingApp(_Form):
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None
     ) -> AbstractContextManager[BlockingConnection]:
-        """Join as a caller that serves nothing: within the `async with`, the handles work."""
+        """Connect as a client that runs no work. The app's handles work within the `async with`."""
     def lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingLock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
     def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingReadWriteLock:
-        """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
+        """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
     def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> BlockingSemaphore:
-        """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
+        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
     def election(self, name: str, *, wait_s: float | None = None) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
     @overload
@@ -83,7 +83,7 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
     @property
     def name(self) -> str: ...
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
+        """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
     def options(
         self,
         *,
@@ -100,7 +100,7 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
         expires: float | datetime | None = None,
         unique: bool = False,
     ) -> BlockingStarter[_P, _R]:
-        """Say how to start a run: `await checkout.options(id=order.id).start(order)`."""
+        """Choose how to start a run: `await checkout.options(id=order.id).start(order)`."""
     def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Start a run, and wait for its result. `options` gives it an id, a delay or a queue."""
     def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
@@ -127,11 +127,11 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
 class BlockingTask(BlockingWorkflow[_P, _R]):
     @property
     def function(self) -> Callable[_P, Any]:
-        """The function as it was written. Calling it involves no node, which suits unit tests."""
+        """The undecorated function. Calling it involves no node, which suits unit tests."""
     def step_of(self, arguments: bytes) -> StepCall:
         """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process."""
+        """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
     def map(
         self: Callable[[_A], _B], inputs: Iterable[_A], *, id: str | None = None, chunk: int | None = None
     ) -> BlockingBatch[_B]:
@@ -154,7 +154,7 @@ class BlockingStrongMap(_Form, Generic[_V]):
     def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, _V]:
         """Return the values of the `keys` that exist, in the given order. Each read is linearizable."""
     def get_item(self, key: str) -> Item[_V] | None:
-        """Return the value of `key` with its version and when it expires, or None when it is absent."""
+        """Return the value of `key` with its version and expiry time, or None when it is absent."""
     def put(
         self,
         key: str,
@@ -168,9 +168,9 @@ class BlockingStrongMap(_Form, Generic[_V]):
     def put_many(
         self, items: Mapping[str, _V], *, atomic: bool = True, fence: Fencing | None = None, ttl_s: Ttl = None
     ) -> None:
-        """Write all `items` or none. Raises `TooLarge` if they do not fit one commit, otherwise as `put`."""
+        """Write all `items` or none. Raises `TooLarge` if they do not fit in one commit. See also `put`."""
     def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
-        """Remove the entry of `key`, if there is one. With `expect` and `fence`, as `put`."""
+        """Remove the entry of `key`, if there is one. `expect` and `fence` work as in `put`."""
     @overload
     def update(
         self,
@@ -191,24 +191,24 @@ class BlockingStrongMap(_Form, Generic[_V]):
         ttl_s: float | None = None,
     ) -> _V: ...
     def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_V]]:
-        """Iterate over the entries whose keys start with `prefix`, in the order of their keys."""
+        """Iterate over the entries whose keys start with `prefix`, in key order."""
     def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_V]]:
-        """Yield each change of the keys that start with `prefix`, beginning with the entries that exist."""
+        """Yield each change to the keys that start with `prefix`, beginning with the existing entries."""
 
 class BlockingStarter(_Form, Generic[_P, _R]):
     def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
     @property
     def name(self) -> str:
-        """That of the workflow or task."""
+        """The name of the workflow or task."""
     def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
-        """Start a run, or find the one with this id, and return its handle."""
+        """Start a run, or find the existing run with this id, and return its handle."""
     def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Start a run, or find the one with this id, and wait for its result."""
+        """Start a run, or find the existing run with this id, and wait for its result."""
 
 class BlockingSqlStep(_Form, Generic[_P, _R]):
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Run the transaction. In a step, a handler or other code that is repeated, it commits once."""
+        """Run the transaction. In a step, a handler or other code that is retried, it commits only once."""
 
 class BlockingSchedules(_Form, Generic[*_Ts]):
     def add(
@@ -220,37 +220,37 @@ class BlockingSchedules(_Form, Generic[*_Ts]):
         every_s: float | None = None,
         policy: SchedulePolicy | None = None,
     ) -> BlockingStoredSchedule:
-        """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds."""
+        """Add a schedule that starts the workflow with `args`."""
     def get(self, id: str) -> BlockingStoredSchedule:
-        """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
+        """Return the schedule with this id, for example to pause it. Raises `NotFound` if there is none."""
     def list(self) -> Sequence[BlockingStoredSchedule]:
         """Return all schedules that the caller may see."""
     def remove(self, id: str) -> None:
-        """Remove a schedule, if there is one. The runs that it has started continue."""
+        """Remove a schedule, if it exists. Runs that it has already started continue."""
 
 class BlockingSchedule(_Form):
     @property
     def name(self) -> str: ...
     def __call__(self, *args: Any) -> object: ...
     def history(self) -> list[TickRecord]:
-        """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
+        """Return the outcomes of the latest ticks, oldest first. Parked ticks are always included."""
     def pause(self) -> None:
-        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
+        """Stop starting ticks, on all nodes, until `resume` is called. Runs in progress continue."""
     def resume(self) -> None:
-        """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
+        """Resume the schedule with its next tick."""
     def trigger(self) -> None:
-        """Start one extra run now, even while the schedule is paused. Does not wait for it."""
+        """Start one extra run now, even if the schedule is paused. Does not wait for the run."""
     def unpark(self, tick: float, how: Unparking = "resume") -> None:
-        """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it."""
+        """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run."""
     def backfill(self, since: datetime, until: datetime) -> int:
-        """Start the runs of a workflow for the ticks from `since` to before `until` that have none."""
+        """Start the workflow for each tick from `since` up to, but excluding, `until` that has no run yet."""
 
 class BlockingStoredSchedule(BlockingSchedule):
     @property
     def id(self) -> str: ...
     @property
     def arguments(self) -> dict[str, Any]:
-        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
+        """The arguments of the schedule's runs, by name."""
 
 class BlockingReadWriteLock(_Form):
     @property
@@ -262,7 +262,7 @@ class BlockingQuery(_Form, Generic[_R]):
     def report(self, value: _R) -> None:
         """Set the answer from inside a step, and store it now. That costs one commit."""
     def reported(self) -> _R | None:
-        """Return what the running step has last reported, also in an earlier attempt or on another node."""
+        """Return the value that the running step last reported, even in an earlier attempt on any node."""
 
 class BlockingOutput(_Form, Generic[_R]):
     def write(self, value: _R) -> None:
@@ -276,20 +276,20 @@ class BlockingLockable(_Form):
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> None: ...
     def acquire(self) -> Lease:
-        """Wait for the lock and return the lease, to be given back with `release(lease)`."""
+        """Wait for the lock and return the lease. Release it with `release(lease)`."""
     def release(self, lease: Lease) -> None:
-        """Give back what `acquire` returned. Does nothing if the lease is over."""
+        """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
 
 class BlockingSemaphore(BlockingLockable): ...
 class BlockingLock(BlockingLockable): ...
 
 class BlockingElection(BlockingLockable):
     def leader(self) -> Leader | None:
-        """Return the present leader, or None."""
+        """Return the current leader, or None."""
     def candidates(self) -> list[str]:
-        """Return the names of all candidates, the leader first and then in their order."""
+        """Return the node names of all candidates in queue order, starting with the leader."""
     def watch(self) -> Generator[Leader | None]:
-        """Yield the present leader, then each change. Endless; raises `Unavailable` when the Store does."""
+        """Yield the current leader, then every change, forever. Raises `Unavailable` if the Store does."""
 
 class BlockingHandle(_Form, Generic[_R]):
     @property
@@ -297,19 +297,19 @@ class BlockingHandle(_Form, Generic[_R]):
     def result(self) -> _R:
         """Wait for the run to end, and return its result."""
     def result_for(self, digest: bytes) -> _R:
-        """Do as `result`. With a `digest`, raise `NotFound` if a run with other arguments has the id."""
+        """Like `result`, but given a `digest`, raise `NotFound` if a run with other arguments has the id."""
     def status(self) -> RunStatus:
-        """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
+        """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
     def cancel(self) -> None:
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
     def terminate(self) -> None:
         """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
     def resume(self) -> None:
-        """Continue a parked run from the step where it stopped. Does nothing to other runs."""
+        """Continue a parked run from the step where it stopped. Does nothing if the run is not parked."""
     def signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> None:
         """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later."""
     def update(self, update: Update[_A, _B], value: _A, *, id: str = "") -> _B:
-        """Send the run a value as `signal` does, and wait for its answer."""
+        """Send the run a value as `signal` does, and wait for the run's answer."""
     def query(self, query: Query[_A]) -> _A | None:
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
     def follow(self, query: Query[_A]) -> Iterator[_A]:
@@ -317,7 +317,7 @@ class BlockingHandle(_Form, Generic[_R]):
     def read(self, output: Output[_A], *, after: int | str | None = None) -> Iterator[OutputItem[_A]]:
         """Yield the items of an output in order, as steps write them, until the run ends or is parked."""
     def retry(self) -> None:
-        """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
+        """Restart a failed or cancelled run from the beginning. Does nothing if it has another status."""
     def fork(self, step: str, *, id: str = "") -> BlockingHandle[_R]:
         """Start a new run that reuses this run's results before `step`, which is a name or a number."""
 
@@ -325,10 +325,10 @@ class BlockingBatch(_Form, Generic[_R]):
     @property
     def id(self) -> str: ...
     def progress(self) -> Progress:
-        """Return how far the batch is, without waiting."""
+        """Return the batch's progress, without waiting."""
     def results(self) -> Iterator[_R | Exception]:
-        """Yield the result of each input in their order, as soon as it is there, or else its error."""
+        """Yield the result or the error of each input, in input order, as soon as it is available."""
     def reduce(self, function: Callable[[_A, _R], _A], initial: _A) -> _A:
-        """Fold the results in the order of the inputs, in the caller. Raises the first error among them."""
+        """Fold the results in input order, in the calling process. Raises the first error of any input."""
     def cancel(self) -> None:
         """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""

@@ -1,4 +1,8 @@
-"""Two mistakes of synchronous code that would silently lose or repeat an effect."""
+"""Guards against two programming errors in synchronous code that would silently lose or repeat an effect.
+
+One is calling an async method without `.sync`. The other is moving work to a thread pool, where it would run
+outside its execution.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
 _BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_until_complete"})
-"""What hands a coroutine to a loop. asgiref's `async_to_sync` does so, too."""
+"""The functions that pass a coroutine to an event loop. asgiref's `async_to_sync` uses them too."""
 
 
 def on_a_loop(method: F) -> F:
-    """Let a method that returns something to await refuse code that cannot await it."""
-    if method.__globals__ is globals():  # It is inherited, and checked already.
+    """Wrap a method that returns an awaitable, so that it raises if its caller cannot await the result."""
+    if method.__globals__ is globals():  # The method is inherited, and already wrapped.
         return method
 
     @wraps(method)
@@ -45,13 +49,16 @@ def on_a_loop(method: F) -> F:
 
 
 def _awaits_or_hands_over(code: CodeType) -> bool:
-    """Return whether `code` can use a coroutine without a loop: a body that is replayed, or a bridge."""
+    """Return whether `code` can use a coroutine without a running loop.
+
+    That is true of a workflow body that is being replayed, and of code that calls one of the `_BRIDGES`.
+    """
     return bool(code.co_flags & inspect.CO_COROUTINE) or not _BRIDGES.isdisjoint(code.co_names)
 
 
 @cache
 def follow_threads() -> None:
-    """Let what an execution gives to a `ThreadPoolExecutor` be a part of it."""
+    """Patch `ThreadPoolExecutor.submit`, so that a job is part of the execution that submits it."""
     submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(submit)

@@ -1,4 +1,4 @@
-"""Plain `def` functions, wherever a node would await an `async def`."""
+"""Runs plain `def` functions on threads, wherever a node would otherwise await an `async def`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _AWAITABLE = re.compile(r"(\w+\.)*(Awaitable|Coroutine|Coro|Future)\b")
 
 
 def counts_as_async(function: F) -> F:
-    """Let mocks and frameworks take a `def` that returns a coroutine for an `async def`."""
+    """Mark a `def` that returns a coroutine, so that mocks and frameworks treat it as an `async def`."""
     if sys.version_info >= (3, 12):
         return inspect.markcoroutinefunction(function)
     vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
@@ -42,9 +42,9 @@ def is_async(function: object) -> bool:
 
 
 def is_plain(function: object) -> bool:
-    """Return whether calling `function` does its work, rather than returning something to await.
+    """Return whether calling `function` does its work directly, rather than returning an awaitable.
 
-    A lambda does not count: most of them only pass arguments to something that is to be awaited.
+    A lambda never counts as plain, because most lambdas only pass arguments to an async function.
     """
     while not is_async(function) and not inspect.isasyncgenfunction(function):
         if isinstance(function, partial):
@@ -61,12 +61,12 @@ def is_plain(function: object) -> bool:
 
 
 def _is_ours(function: object) -> bool:
-    """Return whether it is a method of a handle or a client. Those must be called on the loop."""
+    """Return whether `function` is a method of a handle or a client. Those must be called on the loop."""
     return str(getattr(function, "__globals__", {}).get("__name__")).startswith("coterie.")
 
 
 async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a plain function on one of the node's threads. What it does through `.sync`, this task does."""
+    """Call a plain function on one of the node's threads. The current task performs its `.sync` calls."""
     bindings = current().bindings
     threads, around = bindings[ProgramThreads], bindings[Presence].around
     portal = Portal(threads.loop, threads)
@@ -77,7 +77,7 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
                 stack.enter_context(manager())
             try:
                 return function(*args, **kwargs)
-            except StopIteration as error:  # A future cannot hold it, and would never end.
+            except StopIteration as error:  # A future cannot hold this exception, and would never complete.
                 raise RuntimeError("the function has raised StopIteration") from error
 
     with threads.lending():
@@ -88,7 +88,7 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
 
 
 def as_async(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
-    """Return `function`, or if it is a plain one, an `async def` that calls it on a thread."""
+    """Wrap a plain function in an `async def` that calls it on a thread. Return other functions unchanged."""
     if not is_plain(function) or inspect.isgeneratorfunction(function):
         return function
 

@@ -1,7 +1,8 @@
-"""`Portal`: a task that awaits things on behalf of one thread.
+"""The portal through which a thread has a task on the event loop await operations on its behalf.
 
-For a plain function that a node runs, this is the task that awaits the function. Any other thread gets a task
-for each request, which stays for as long as the thread is within a `with`: a lock belongs to its task.
+For a plain function that a node runs, this is the task that awaits the function. Any other thread gets a new
+task for each request. That task lives on while the thread is inside a `with` block, because a lock belongs to
+the task that acquired it.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ __all__ = ["Portal", "check_may_block", "has_loop"]
 
 T = TypeVar("T")
 
-_LOOK_S = 0.1
-"""How often one side looks whether the other has gone."""
+_POLL_S = 0.1
+"""How often the thread and the task each check whether the other side is gone."""
 
-_of_thread = threading.local()
+_per_thread = threading.local()
 
 
 def has_loop() -> bool:
@@ -70,16 +71,19 @@ def check_may_block() -> None:
 class _Request(NamedTuple):
     operation: Callable[[], Awaitable[Any]]
     call: Call | None
-    """What is current for the thread, which may have set a principal or a deadline."""
+    """The thread's current call, in which it may have set a principal or a deadline."""
     reply: Future[tuple[Any, Call | None]]
     is_exit: bool
 
 
 class Portal:
-    """The way from one thread to `loop`. `threads` are those of the node that runs there, if any."""
+    """Carries requests from one thread to `loop`. `threads` is the thread pool of the node there, if any."""
 
     waiting: ClassVar[Callable[[], AbstractContextManager[None]]] = nullcontext
-    """The context in which a thread waits for an answer. In Django's tests, it lets other threads run."""
+    """The context manager around a thread's wait for a response.
+
+    In Django tests, it lets other threads run.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads: ProgramThreads | None = None) -> None:
         self.loop = loop
@@ -91,35 +95,35 @@ class Portal:
         self._is_pooled = False
         self._is_over = False
 
-    # For the thread.
+    # Methods that run on the thread.
 
     @classmethod
     def to(cls, threads: ProgramThreads) -> Portal:
-        """Return the portal from the running thread to the node that has these `threads`."""
-        for portal in (getattr(_of_thread, "lent", None), getattr(_of_thread, "last", None)):
+        """Return the portal from the current thread to the node that owns the pool `threads`."""
+        for portal in (getattr(_per_thread, "lent", None), getattr(_per_thread, "last", None)):
             if isinstance(portal, Portal) and portal.loop is threads.loop and portal.leads_to(threads):
                 return portal
-        _of_thread.last = portal = cls(threads.loop, threads)
+        _per_thread.last = portal = cls(threads.loop, threads)
         return portal
 
     def leads_to(self, threads: ProgramThreads) -> bool:
-        """Return whether these are the threads of its node."""
+        """Return whether this portal leads to the node that owns the pool `threads`."""
         return self._threads is threads
 
     def within(self, function: Callable[[], T]) -> T:
         """Call `function`, whose requests all go through this portal."""
-        _of_thread.lent = self
+        _per_thread.lent = self
         try:
             return function()
         finally:
-            _of_thread.lent = None
+            _per_thread.lent = None
 
     def ask(self, operation: Callable[[], Awaitable[T]], call: Call | None, *, is_exit: bool = False) -> T:
-        """Return what `operation` returns on the loop, as a part of `call`."""
+        """Run `operation` on the loop as part of `call`, and block until it has a result."""
         return self._ask(operation, call, is_exit=is_exit)[0]
 
     def enter(self, manager: AbstractAsyncContextManager[T], call: Call | None) -> tuple[T, Call | None]:
-        """Begin an `async with`. Return its value, and the call that is current within it."""
+        """Enter an async context manager. Return its value, and the call that is current inside it."""
 
         async def enter() -> T:
             value = await manager.__aenter__()
@@ -129,18 +133,19 @@ class Portal:
         return self._ask(enter, call, is_exit=False)
 
     def exit(self, manager: AbstractAsyncContextManager[Any], error: BaseException | None) -> bool:
-        """End what `enter` has begun. Return whether it suppresses `error`."""
+        """Exit a context manager that was entered with `enter`. Return whether it suppresses `error`."""
 
         async def leave() -> bool:
             self._held.remove(manager)
-            seen = self._cancelled or error  # A lock turns the cancellation that it has caused into an error.
+            # Pass on the cancellation, so that a lock that caused it can turn it into an error.
+            seen = self._cancelled or error
             details = (None, None, None) if seen is None else (type(seen), seen, seen.__traceback__)
             is_suppressed = await manager.__aexit__(*details)
             if self._cancelled is not None and error is None and not is_suppressed:
                 raise self._cancelled
             return bool(is_suppressed)
 
-        # Python closes unfinished generators at its exit, when no other thread runs any more.
+        # Python closes unfinished generators at interpreter exit, when the loop's thread no longer runs.
         return not sys.is_finalizing() and self.ask(leave, CURRENT.get(None), is_exit=True)
 
     def _ask(
@@ -153,16 +158,16 @@ class Portal:
             self.loop.call_soon_threadsafe(self._accept, request, context=copy_context())
         try:
             with Portal.waiting():
-                while not self.loop.is_closed() and not wait((request.reply,), _LOOK_S).done:
+                while not self.loop.is_closed() and not wait((request.reply,), _POLL_S).done:
                     pass
-        except BaseException:  # Ctrl-C, for one.
+        except BaseException:  # For example, Ctrl-C.
             self.loop.call_soon_threadsafe(self._interrupt, request)
             raise
         if not request.reply.done():
             raise NotRunning("the node or the connection that this thread was using has ended")
         return request.reply.result()
 
-    # On the loop.
+    # Methods that run on the event loop.
 
     def _accept(self, request: _Request) -> None:
         if self._is_over:
@@ -177,7 +182,7 @@ class Portal:
             self._task.cancel()
 
     async def serve(self, thread: asyncio.Future[T]) -> T:
-        """Answer the requests of a thread, and return its result."""
+        """Serve a thread's requests until it finishes, and return its result."""
         self._task = asyncio.current_task()
         thread.add_done_callback(lambda _: self._requests.put_nowait(None))
         try:
@@ -186,15 +191,15 @@ class Portal:
         finally:
             self._is_over = True
             if not thread.cancel() and not thread.cancelled():
-                thread.exception()  # The loop logs errors that nobody has asked for.
+                thread.exception()  # Retrieve any exception, or the loop would log it as never retrieved.
 
     async def _serve(self, thread: asyncio.Future[Any] | None) -> None:
-        """Answer requests. After a cancellation, only go on until the thread has left all its `with`s."""
+        """Serve requests. After a cancellation, continue only until the thread has left its `with` blocks."""
         own = CURRENT.get(None)
         try:
             while self._is_needed(thread):
                 try:
-                    async with asyncio.timeout(_LOOK_S if self._cancelled else None):
+                    async with asyncio.timeout(_POLL_S if self._cancelled else None):
                         request = await self._requests.get()
                     if request is None:
                         break

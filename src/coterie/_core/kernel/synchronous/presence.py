@@ -1,4 +1,4 @@
-"""`Presence`: where in this process a thread finds an app that is running."""
+"""Lets a thread find a running node or connection of an app in this process, or open a connection."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 @contextmanager
 def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call | None], None, None]:
-    """Enter `manager` on a new loop with a thread of its own. Yield its value, and the call within it."""
+    """Enter `manager` on a new event loop in a new thread. Yield its value, and the call inside it."""
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
     loop, over = runner.get_loop(), asyncio.Event()
 
@@ -50,27 +50,30 @@ def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call
 
 
 class Presence:
-    """The nodes and connections of one app in this process. If there is none, a thread calls `connect`."""
+    """The nodes and connections of one app in this process. If there are none, `use` calls `connect`."""
 
     barred: ClassVar[Callable[[], Exception] | None] = None
-    """In a process that must not reach the engine: returns the error that says why."""
+    """Set in a process that must not access the engine. Returns the error that explains why."""
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[object]] | None = None) -> None:
         self._connect = connect
         self.running: list[Call] = []
-        """The root calls of the nodes and connections, the latest last."""
+        """The root calls of the running nodes and connections, oldest first."""
         self.tested: list[Call] = []
-        """Those of the clusters of tests. They come first."""
+        """The root calls of test clusters, which take precedence over `running`."""
         self.around: list[Callable[[], AbstractContextManager[object]]] = []
-        """What each plain function runs within, on its thread or in its worker process."""
+        """Context managers that wrap each plain function, on its thread or in its worker process."""
         self.imports: dict[str, str] = {}
-        """The files of the modules that a worker process imports before those of its tasks, by name."""
+        """The modules that a worker process imports before those of its tasks: file paths by module name."""
         self.loaders: list[Callable[[], None]] = []
-        """What finishes the app's declarations once the whole program is imported. See `load`."""
+        """Callbacks that complete the app's declarations once the whole application is imported.
+
+        See `load`.
+        """
         self.check_engine: Callable[[], None] = lambda: None
-        """Raises while this app must not reach a configured engine, as in the tests of a Django project."""
+        """Raises while this app must not access a configured engine, as in the tests of a Django project."""
         self.target: str = "TARGET"
-        """How the command line has named the app, for the commands that the console shows."""
+        """How the app was named on the command line, for use in the commands that the console suggests."""
         self._lock = threading.Lock()
         self._connection = ExitStack()
         self._users = 0
@@ -82,14 +85,14 @@ class Presence:
             load()
 
     def adopt(self, handle: T) -> T:
-        """Return `handle`. If it has a `.sync`, that now leads to this app."""
+        """Bind the `.sync` of `handle`, if it has one, to this app, and return `handle`."""
         if isinstance(getattr(type(handle), "presence", None), Presence):
             vars(handle)["presence"] = self
         return handle
 
     @contextmanager
     def use(self) -> Generator[Call, None, None]:
-        """Yield the call as which a thread that belongs to no node may use the app."""
+        """Yield the call under which a thread that belongs to no node can use the app."""
         with self._lock:
             if Presence.barred is not None:
                 raise Presence.barred()
@@ -116,7 +119,7 @@ class Presence:
                     self._connection.close()
 
     def forget(self) -> None:
-        """In the child of a fork: leave alone all that the parent runs."""
+        """In a forked child, abandon the parent's nodes and connections without closing them."""
         if not (self.running or self.tested or self._lock.locked()):
             return
         _INHERITED.append((self._connection, self.running, self.tested))
@@ -126,7 +129,10 @@ class Presence:
 
 _ALL: WeakSet[Presence] = WeakSet()
 _INHERITED: list[object] = []
-"""Kept for ever: their finalizers would act on the sockets of the parent."""
+"""Objects inherited through a fork.
+
+They are never freed, as their finalizers would use the parent's sockets.
+"""
 
 
 def _each(method: Callable[[Presence], None]) -> Callable[[], None]:
@@ -138,7 +144,7 @@ def _each(method: Callable[[Presence], None]) -> Callable[[], None]:
 
 
 atexit.register(_each(Presence.disconnect))
-# First of all: any hook may start a collection, and the garbage of the parent can crash the child.
+# Registered first: any other hook may trigger a collection, and the parent's garbage can crash the child.
 os.register_at_fork(after_in_child=gc.freeze)
 # An open SQLite file must not cross a fork, as it would under `gunicorn --preload`.
 os.register_at_fork(before=_each(Presence.disconnect), after_in_child=_each(Presence.forget))

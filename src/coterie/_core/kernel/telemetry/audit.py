@@ -33,7 +33,10 @@ def log_line(
 
 
 def outcome_of(error: BaseException | None) -> str:
-    """Return the outcome of an action that has ended with `error`. Its message could hold a value."""
+    """Return the audit outcome of an action that ended with `error`.
+
+    The error's message is not used, because it could contain a stored value.
+    """
     if error is None:
         return "ok"
     if isinstance(error, CoterieError):
@@ -43,9 +46,9 @@ def outcome_of(error: BaseException | None) -> str:
 
 
 class AuditLogger:
-    """Rate-limits the lines of a node, and logs how many it has dropped.
+    """Writes a node's audit lines with a rate limit, and logs how many lines it has dropped.
 
-    Actions and denials have separate limits, so that a stranger cannot hide an action in a flood of denials.
+    Actions and denials have separate limits, so that an attacker cannot hide an action in a flood of denials.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
@@ -67,7 +70,7 @@ class AuditLogger:
             self._drop("actions")
 
     def denial(self, who: str, action: str, target: str, reason: str) -> None:
-        """Log a denial. Its repeats within a minute are only counted."""
+        """Log a denial. Identical denials within a minute are only counted."""
         self.denials.add((action,))
         if self._denial_lines.admit((who, action, target, reason), self._monotonic()):
             log_line(AUDIT_LOGGER, who, action, target, "denied", reason=reason)

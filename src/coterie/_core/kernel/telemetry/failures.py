@@ -1,7 +1,8 @@
-"""`Failures`: which work fails on a node now, and with what error. No I/O.
+"""Tracks which work is currently failing on a node, and with what error. No I/O.
 
-A meter counts since the node started. The doctor needs to know how long the trouble has lasted, and whether
-it is over. So failures are kept in streaks, which successes end, or time.
+A meter counts from the start of the node, but the doctor needs to know how long a problem has lasted and
+whether it is over. So failures are grouped into streaks. A streak ends after enough successes, or after
+enough time without a failure.
 """
 
 from __future__ import annotations
@@ -17,25 +18,25 @@ from .red import Meter
 __all__ = ["RECENT_S", "Failing", "Failures"]
 
 RECENT_S = 300.0
-"""For how long events such as failures, errors and dropped log lines count as a present problem."""
+"""For how long failures, errors and dropped log lines count as a current problem."""
 _ENDS_A_STREAK = 100
-"""This many successes in a row. Work that fails more rarely never has a long streak."""
+"""This many consecutive successes end a streak, so work that fails more rarely never has a long streak."""
 _FEWEST_TO_RECOVER = 10
 
 
 class Failing(msgspec.Struct, frozen=True, kw_only=True):
-    """Work that has failed `failed` times of `count`, counted from its first failure."""
+    """Work that has failed `failed` times out of `count`, counted from the first failure of its streak."""
 
     kind: str
-    """The name of its `WorkKind`, such as `workflow`."""
+    """The name of the `WorkKind`, such as `workflow`."""
     name: str
     failed: int
     count: int
     ago_s: float
-    """Since the last failure."""
+    """Seconds since the last failure."""
     error: str
     outage: bool
-    """Whether that was for lack of an answer, so that the cause may lie elsewhere."""
+    """Whether the last failure was an outage, in which case the cause may lie elsewhere."""
 
 
 @dataclass(slots=True)
@@ -44,7 +45,7 @@ class _Streak:
     failed: int = 0
     count: int = 0
     ended: int = 0
-    """What the meter had timed, up to and with the last failure."""
+    """How many durations the meter had recorded, up to and including the last failure."""
     at: float = 0.0
     error: str = ""
     outage: bool = False
@@ -55,19 +56,19 @@ class _Streak:
 
     @property
     def has_recovered(self) -> bool:
-        """Whether the successes since then would have included five failures at the streak's rate."""
+        """Whether the successes since the last failure would have had five failures at the old rate."""
         return self.successes >= min(_ENDS_A_STREAK, max(_FEWEST_TO_RECOVER, 5 * self.count / self.failed))
 
 
 class Failures:
-    """The latest streak of each piece of work that the app declares. `time` is a monotonic clock."""
+    """The latest failure streak of each piece of work that the app declares. `time` is a monotonic clock."""
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time
         self._streaks: dict[tuple[str, str], _Streak] = {}
 
     def add(self, kind: str, name: str, meter: Meter, error: str, *, outage: bool) -> None:
-        """Note a failure that is not a correct answer. Call it before `meter` times that work."""
+        """Record a failure that is not an expected result. Call this before `meter` records its duration."""
         streak, now = self._streaks.get((kind, name)), self._time()
         if streak is None or streak.successes >= _ENDS_A_STREAK or now - streak.at >= RECENT_S:
             streak = self._streaks[kind, name] = _Streak(meter, ended=sum(meter.counts))

@@ -1,6 +1,7 @@
 """The last hour of a node's metrics, in bounded memory. No I/O: readings and times are inputs.
 
-Questions name a period by its age, and the node uses its monotonic clock. So wall clocks need not agree.
+Queries specify a period by how long ago it ended, and the node uses its monotonic clock, so wall clocks need
+not agree.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ K = TypeVar("K")
 FRAME_S = 5.0
 KEPT_S = 3600.0
 MAX_WINDOW_S = 300.0
-"""The longest period that a node sums up. It does that on its event loop."""
+"""The longest period that a node aggregates. It is limited because that work runs on the event loop."""
 MAX_PERIODS = 720
 _MAX_DETAIL_BYTES = 16 * 2**20
 _FULLEST_QUEUES = 10
@@ -50,7 +51,10 @@ Periods: TypeAlias = Annotated[list[Period], msgspec.Meta(max_length=MAX_PERIODS
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """A node at one moment of its monotonic clock. `readings` and `cpu_s` count from its start."""
+    """A node's metrics at one monotonic time.
+
+    `readings` and `cpu_s` are cumulative since the node started.
+    """
 
     time: float
     readings: Mapping[Key, Reading] = {}
@@ -58,7 +62,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     cpu_s: float = 0.0
     memory_bytes: int = 0
     loop_lag_s: float = 0.0
-    """The worst since the last recorded snapshot."""
+    """The worst event loop lag since the last recorded snapshot."""
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -72,7 +76,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class MetricsDetail(msgspec.Struct, frozen=True, array_like=True):
-    """A summary, the readings that it adds up, and the fullest queues at the end."""
+    """A summary, the readings that it aggregates, and the fullest queues at the end of the period."""
 
     summary: Summary
     readings: list[tuple[Key, Reading]]
@@ -84,15 +88,18 @@ class _Frame(msgspec.Struct, gc=False):
     ended: float
     summary: Summary
     detail: bytes
-    """Encoded, so that it is small and its size is known. Empty once dropped."""
+    """The encoded `MetricsDetail`, which is compact and has a known size. Empty once it has been dropped."""
 
 
 class MetricHistory:
-    """What happened between snapshots. Beyond `max_bytes`, the oldest frames keep only their summary."""
+    """Stores the changes between consecutive snapshots, as frames.
+
+    When the details exceed `max_bytes`, the oldest frames keep only their summary.
+    """
 
     def __init__(self, start: Snapshot, max_bytes: int = _MAX_DETAIL_BYTES) -> None:
         self.size: int = 0
-        """The bytes of all details."""
+        """The total size of all details, in bytes."""
         self.dropped: int = 0
         """How many frames have lost their detail before they were an hour old."""
         self._last = start
@@ -100,7 +107,7 @@ class MetricHistory:
         self._frames: list[_Frame] = []
 
     def record(self, now: Snapshot) -> None:
-        """Keep what has happened since the last call."""
+        """Store a frame with the changes since the previous call."""
         frames = self._frames
         frames.append(self._frame(now))
         self._last = now
@@ -170,7 +177,7 @@ def _summary(frames: Sequence[_Frame]) -> Summary | None:
 
 
 def _over_time(frames: Sequence[Mapping[K, Reading]]) -> dict[K, Reading]:
-    """Add up consecutive readings. What is pending does not add up: the last frame has it."""
+    """Add up consecutive readings. `pending` is a gauge, so it is taken from the last frame."""
     found: defaultdict[K, list[Reading]] = defaultdict(list)
     for frame in frames:
         for key, reading in frame.items():

@@ -22,7 +22,7 @@ _STANDARD = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "a
 _COLOURS = {"debug": "2", "info": "32", "warning": "33", "error": "31", "critical": "1;31"}
 _MAX_MESSAGE = 16_000
 _MAX_COUNTED = 1000
-"""How many different lines are watched for repeats at a time. Further ones are written as they come."""
+"""How many distinct lines are tracked for repeats at a time. Further lines are written every time."""
 _MAX_REQUESTS = 20
 _FLUSH_S = 2.0
 _STDERR = 2
@@ -31,7 +31,7 @@ _STDERR = 2
 class LogFormatter(logging.Formatter):
     """Formats a record with its context and its `extra` fields, and masks secrets.
 
-    `form` is `json`, `text` or `color`. `node` names the node in lines that are logged outside of any.
+    `form` is `json`, `text` or `color`. `node` is the node name for lines that are logged outside any node.
     """
 
     def __init__(self, form: str = "text", *, node: str = "") -> None:
@@ -51,7 +51,7 @@ class LogFormatter(logging.Formatter):
         rest = " ".join(f"{k}={v!r}" if " " in str(v) else f"{k}={v}" for k, v in fields.items())
         parts = (at, "2"), (node, "36"), (level.upper(), _COLOURS.get(level, "")), (f"{logger}:", "2")
         line = " ".join(self._paint(*part) for part in (*parts, (message, ""), (rest, "2")) if part[0])
-        # The margin keeps the text of an exception from passing for a line of its own.
+        # The margin prevents the text of an exception from being mistaken for a log line.
         return line + "".join(f"\n  | {_escaped(each)}" for each in trace.split("\n") if trace)
 
     def _paint(self, text: str, colour: str) -> str:
@@ -85,7 +85,7 @@ def _extra(record: logging.LogRecord) -> dict[str, Any]:
 
 
 def _escaped(text: str, *, json: bool = False) -> str:
-    """Return `text` without what a terminal would obey, or a collector would take for the end of a line."""
+    """Escape characters that a terminal would interpret, or a log collector would treat as a line end."""
     if text.isprintable():
         return text
     if json:
@@ -94,7 +94,7 @@ def _escaped(text: str, *, json: bool = False) -> str:
 
 
 class _Repeated(msgspec.Struct):
-    """A line that was written, and its repeats since."""
+    """A line that was written, and how often it has been repeated since."""
 
     until: float
     fields: dict[str, Any]
@@ -103,16 +103,17 @@ class _Repeated(msgspec.Struct):
 
 
 class LogHandler(logging.Handler):
-    """Writes to `stream`, by default standard error, from a thread of its own.
+    """Writes to `stream`, by default standard error, from a background thread.
 
-    A warning or an error that recurs within `window_s` is counted, and one line then gives the count. While
-    `max_queued` characters wait for the stream, further lines are dropped, and a line says how many.
+    A warning or error that recurs within `window_s` is only counted, and a single line then reports the
+    count. While `max_queued` characters are waiting to be written, further lines are dropped, and a later
+    line reports how many.
     """
 
     dropped: int = 0
     """How many lines all handlers of this process have dropped."""
     dropped_at: float = 0.0
-    """When they last did, in seconds since 1970."""
+    """When a handler last dropped a line, in Unix time."""
 
     def __init__(
         self, stream: TextIO | None = None, *, window_s: float = 10.0, max_queued: int = 2_000_000
@@ -132,7 +133,7 @@ class LogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            if os.getpid() != self._pid:  # A forked child has no writer, and exits without flushing.
+            if os.getpid() != self._pid:  # A forked child has no writer thread, and exits without flushing.
                 self._write(self.format(record) + "\n")
                 return
             with self._changed:
@@ -146,10 +147,10 @@ class LogHandler(logging.Handler):
             with self._changed, suppress(Exception):
                 if self._queued < self._max_queued:
                     where = f"{record.pathname}:{record.lineno}"
-                    self._say(msg=f"the line from {where} cannot be formatted: {type(error).__name__}")
+                    self._log_notice(msg=f"the line from {where} cannot be formatted: {type(error).__name__}")
 
     def flush(self) -> None:
-        """Write the counts so far, and wait for the stream, but for two seconds at most."""
+        """Write the pending repeat counts, and wait up to two seconds for all lines to be written."""
         if os.getpid() == self._pid:
             with self._changed:
                 self._summarize(float("inf"))
@@ -170,16 +171,16 @@ class LogHandler(logging.Handler):
         return False
 
     def _summarize(self, now: float) -> None:
-        """Give the counts that are due. A line that keeps recurring then causes one line in each window."""
+        """Report the repeat counts that are due. A line that keeps recurring is reported once per window."""
         while self._repeated and (first := next(iter(self._repeated.items())))[1].until <= now:
             key, seen = first
             del self._repeated[key]
             if seen.count:
                 requests = {"request_ids": ",".join(seen.requests)} if seen.requests else {}
-                self._say(**seen.fields, repeated=seen.count, **requests)
+                self._log_notice(**seen.fields, repeated=seen.count, **requests)
                 self._repeated[key] = _Repeated(now + self._window_s, seen.fields)
 
-    def _say(self, **fields: Any) -> None:
+    def _log_notice(self, **fields: Any) -> None:
         own = {"name": "coterie.logs", "levelname": "WARNING", "levelno": logging.WARNING}
         self._enqueue(logging.makeLogRecord(own | fields))
 
@@ -218,7 +219,7 @@ class LogHandler(logging.Handler):
                 if text and not written:
                     self._drop(len(lines))
                 elif written and self._unreported:
-                    self._say(msg="the log sink was too slow or failed", dropped=self._unreported)
+                    self._log_notice(msg="the log sink was too slow or failed", dropped=self._unreported)
                     self._unreported = 0
                 self._changed.notify_all()
 
@@ -228,7 +229,8 @@ class LogHandler(logging.Handler):
                 self._stream.write(text)
                 self._stream.flush()
                 return True
-            # Not `sys.stderr`: a thread that is stuck in it holds a lock that Python needs in order to exit.
+            # Avoid `sys.stderr`: a thread that is stuck in it holds a lock that Python needs in order to
+            # exit.
             data = memoryview(text.encode(errors="backslashreplace"))
             while data:
                 try:
@@ -241,7 +243,10 @@ class LogHandler(logging.Handler):
 
 
 def _key(record: logging.LogRecord) -> int:
-    """Return what repeats of a line share. In Coterie's own lines, pauses and attempts do not count."""
+    """Return a hash that is equal for repeats of a line.
+
+    Coterie's own lines count as repeats even if their backoff times and attempt numbers differ.
+    """
     error = exception_of(record)
     said: object = record.getMessage()
     if record.name.startswith("coterie."):
@@ -253,9 +258,10 @@ def _key(record: logging.LogRecord) -> int:
 
 
 def configure(levels: str, form: str, node: str, *, own_process: bool) -> None:
-    """Apply `levels`, and log to standard error unless the program has handlers of its own.
+    """Apply `levels`, and log to standard error unless the application has its own handlers.
 
-    In somebody else's process the handler only becomes `logging.lastResort`, which yields to any later one.
+    Unless `own_process` is true, the handler is only installed as `logging.lastResort`, so that any handler
+    that is added later takes precedence.
     """
     audit = logging.getLogger("coterie.audit")
     if not audit.level:

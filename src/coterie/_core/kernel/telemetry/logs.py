@@ -1,4 +1,4 @@
-"""What Coterie adds to `logging`: context on each record, groups of errors, and levels as text."""
+"""Coterie's additions to `logging`: context on each record, error grouping, redaction and level parsing."""
 
 from __future__ import annotations
 
@@ -41,13 +41,16 @@ MAX_EXAMPLES = 10
 
 _LEVELS = ("debug", "info", "warning", "error", "critical")
 _MIN_SECRET = 6
-"""Shorter texts occur by chance, and masking them would give them away."""
+"""Shorter secrets are not masked: they occur in logs by chance, so masking them would reveal them."""
 _secrets: set[str] = set()
-"""The texts to mask. Global, as `logging` is: any thread may log one."""
+"""The strings to mask. Global, like `logging` itself, because any thread may log a secret."""
 
 
 def parse_levels(text: str) -> dict[str, int]:
-    """Return the levels in a text like `info,coterie.workflows=debug` by logger; the root's name is empty."""
+    """Parse a string like `info,coterie.workflows=debug` into levels by logger name.
+
+    The root's name is "".
+    """
     levels = {}
     for part in filter(None, text.replace(" ", "").split(",")):
         name, _, level = part.rpartition("=")
@@ -68,8 +71,9 @@ def conceal(*values: str) -> None:
 
 
 def redact(text: str, limit: int = 100_000) -> str:
-    """Return about `limit` characters of `text` at most, without secrets, URL passwords and bearer tokens."""
-    for secret in sorted(_secrets.copy(), key=len, reverse=True):  # One may contain another.
+    """Mask secrets, URL passwords and bearer tokens in `text`, and cut it to about `limit` characters."""
+    # Longest first, as one may contain another.
+    for secret in sorted(_secrets.copy(), key=len, reverse=True):
         text = text.replace(secret, "(secret)")
     if len(text) > limit:
         text = f"{text[: limit // 2]} [{len(text) - limit} characters omitted] {text[-limit // 2 :]}"
@@ -80,7 +84,7 @@ def redact(text: str, limit: int = 100_000) -> str:
 
 
 def _masked(url: re.Match[str]) -> str:
-    """Return a URL that was found in a text without its login and options. Punctuation after it stays."""
+    """Mask the credentials and options of a URL that was found in a string. Trailing punctuation is kept."""
     bare = url[0].rstrip("'\"`),.:;>")
     return mask_url(bare) + url[0][len(bare) :] if "@" in bare or "=" in bare else url[0]
 
@@ -101,20 +105,20 @@ def request_id() -> str:
 
 
 def unexpected(error: BaseException) -> BaseException | None:
-    """Return `error` as the `exc_info` of a line, or None if its message says it all.
+    """Return `error` for use as the `exc_info` of a log line, or None if no traceback is needed.
 
-    That is so for Coterie's own errors, and for those that were logged where they happened.
+    None is returned for Coterie's own errors, and for errors that were already logged where they occurred.
     """
     return None if isinstance(error, CoterieError) or logged_as(error) is not None else error
 
 
 def mark_logged(error: BaseException) -> None:
-    """Note that `error` is in the log, for the layers that it passes on its way to the caller."""
+    """Mark `error` as logged, so that the layers between here and the caller do not log it again."""
     vars(error)["_coterie_logged"] = request_id()
 
 
 def logged_as(error: BaseException) -> str | None:
-    """Return the request id, perhaps empty, under which this process has logged `error`, or None."""
+    """Return the request id (possibly empty) under which this process logged `error`. None if it has not."""
     return getattr(error.__cause__ if isinstance(error, RemoteError) else error, "_coterie_logged", None)
 
 
@@ -129,10 +133,10 @@ def traceback_of(error: BaseException) -> str:
 
 
 def origin(record: logging.LogRecord) -> tuple[str, str, str]:
-    """Return the id of a record's group, the type of its exception, and where that was raised.
+    """Return the id of a record's error group, the type of its exception, and where that was raised.
 
-    The place is the innermost frame of the program itself, since many different bugs end in the same line of
-    a library. It names a module and no path, so that all hosts arrive at the same id.
+    The location is the innermost frame of user code, because many different bugs end in the same line of a
+    library. It names a module rather than a path, so that all hosts compute the same id.
     """
     error = exception_of(record)
     where, found_own = f"{record.name}:{record.lineno} in {record.funcName}", False
@@ -156,7 +160,7 @@ class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
     where: str
     logger: str
     message: str
-    """From a recent occurrence, as is `traceback`."""
+    """The message of a recent occurrence. `traceback` is from the same occurrence."""
     traceback: str
     count: int
     nodes: dict[str, int]
@@ -169,12 +173,12 @@ class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ErrorGroups:
-    """The errors that one node has logged. It keeps the `MAX_GROUPS` groups that occurred last."""
+    """The errors that one node has logged. Only the `MAX_GROUPS` most recent groups are retained."""
 
     def __init__(self, node: str, time: Callable[[], float]) -> None:
         self.total: int = 0
         self.dropped: int = 0
-        """How many groups had to make room."""
+        """How many groups were evicted to make room."""
         self._node = node
         self._time = time
         self._groups: dict[str, ErrorGroup] = {}
@@ -224,7 +228,8 @@ class _RecordFactory:
 
     def __call__(self, *arguments: Any, **options: Any) -> logging.LogRecord:
         record = self._inner(*arguments, **options)
-        if hasattr(record, "coterie_node"):  # The program's own factory stands between two of these.
+        # The application's own factory sits between two of these factories.
+        if hasattr(record, "coterie_node"):
             return record
         call = CURRENT.get(None)
         ids, request = trace_ids(), request_id()

@@ -1,8 +1,8 @@
-"""Cheap counters and histograms, read off only when somebody asks for them.
+"""Cheap counters and histograms, which are read only when metrics are requested.
 
-An update is a look-up in a dict and an addition on the event loop's thread: no locks, no label
-objects. What they add up to is handed over as `Family` values, which `render` in
-`coterie._core.kernel.telemetry.prometheus` turns into text at a scrape.
+An update is a dict lookup and an addition on the event loop's thread, with no locks and no label objects. The
+totals are exported as `Family` values, which `render` in `coterie._core.kernel.telemetry.prometheus` turns
+into text at a scrape.
 
 Names, kinds and units follow Prometheus: base units (seconds, bytes) as a suffix, `_total` for counters.
 """
@@ -53,18 +53,18 @@ LATENCY_BUCKETS_S: tuple[float, ...] = (
     10.0,
     60.0,
 )
-"""Upper bounds in seconds, from a local call to one that waited for a deadline."""
+"""Upper bounds in seconds, ranging from a local call to a call that waited until its deadline."""
 
 
 MAX_SERIES = 1000
-"""How many sets of labels a `Counter` or `Histogram` keeps apart. Further ones share the labels `_other`."""
+"""How many label sets a `Counter` or `Histogram` tracks. Further sets share the label value `_other`."""
 _MAX_LABEL_CHARACTERS = 500
 
 
 class Distribution(msgspec.Struct, frozen=True, gc=False):
-    """What a histogram holds for one set of labels.
+    """The contents of a histogram for one set of labels.
 
-    `counts` has one number a bucket, not added up, and one more for what lies above the last bound.
+    `counts` has one non-cumulative count per bucket, plus a final count for values above the last bound.
     """
 
     bounds: tuple[float, ...]
@@ -73,7 +73,7 @@ class Distribution(msgspec.Struct, frozen=True, gc=False):
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
-    """One value. `labels` are in the order of the family's `labels`."""
+    """One value of a metric. `labels` holds the label values, in the order of the family's `labels`."""
 
     labels: tuple[str, ...]
     value: float | Distribution
@@ -92,12 +92,12 @@ class Family(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def gauge(name: str, help_text: str, value: float) -> Family:
-    """Return a metric of one value that may rise and fall."""
+    """Return a gauge without labels: a single value that may rise and fall."""
     return gauges(name, help_text, (), {(): value})
 
 
 def counter(name: str, help_text: str, value: float) -> Family:
-    """Return a metric of one value that only rises."""
+    """Return a counter without labels: a single value that only rises."""
     return counters(name, help_text, (), {(): value})
 
 
@@ -130,7 +130,7 @@ class _Instrument:
         self._overflow = 0
 
     def _admit(self, labels: Labels, series: int) -> Labels:
-        """Return the labels under which a new series is kept, given how many `series` there are already."""
+        """Return the labels under which to store a new series, given the number of existing `series`."""
         if series < MAX_SERIES and sum(map(len, labels)) <= _MAX_LABEL_CHARACTERS:
             return labels
         self._overflow += 1
@@ -138,7 +138,7 @@ class _Instrument:
 
 
 class Counter(_Instrument):
-    """Counts that only rise, one for each set of labels, up to `MAX_SERIES`."""
+    """A monotonic counter with one value for each set of labels, up to `MAX_SERIES`."""
 
     __slots__ = ("_values",)
 
@@ -157,13 +157,13 @@ class Counter(_Instrument):
             self._values[labels] = self._values.get(labels, 0) + amount
 
     def family(self) -> Family:
-        """Return what was counted so far."""
+        """Return the current counts as a metric family."""
         family = counters(self._name, self._help, self._labels, self._values)
         return msgspec.structs.replace(family, overflow=self._overflow)
 
 
 class Histogram(_Instrument):
-    """How values are distributed over fixed buckets, for each set of labels, up to `MAX_SERIES`."""
+    """A histogram with fixed buckets, with one series for each set of labels, up to `MAX_SERIES`."""
 
     __slots__ = ("_bounds", "_series")
 
@@ -191,7 +191,7 @@ class Histogram(_Instrument):
         series.sum += value
 
     def family(self) -> Family:
-        """Return what was observed so far."""
+        """Return the current distributions as a metric family."""
         values = {
             labels: Distribution(self._bounds, tuple(series.counts), series.sum)
             for labels, series in self._series.items()

@@ -35,7 +35,10 @@ def number(name: str, default: float, least: float, most: float) -> float:
 
 
 def wanted() -> bool:
-    """Return whether to export metrics. Logs a warning if the variables ask for what cannot be done."""
+    """Return whether to export metrics.
+
+    Logs a warning if the variables request an export that cannot work.
+    """
     exporters = _variable("METRICS_EXPORTER")
     endpoint = _variable("EXPORTER_OTLP_METRICS_ENDPOINT", "EXPORTER_OTLP_ENDPOINT")
     if _variable("SDK_DISABLED") == "true" or not ("otlp" in exporters if exporters else endpoint):

@@ -1,4 +1,4 @@
-"""Pushes metrics over OTLP. It needs the extra `otel`, and is loaded only if `OTEL_*` asks for it."""
+"""Pushes metrics over OTLP. Needs the `otel` extra, and is imported only if `OTEL_*` variables enable it."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _log = logging.getLogger("coterie.telemetry")
 
 
 class MetricExport:
-    """Sends metrics to the collector from a thread, so that no call waits for it.
+    """Sends metrics to the collector from a background thread, so that no call has to wait for the export.
 
-    Values are cumulative from `started`, so a push makes up for all lost ones. Only the newest waits.
-    Times are in seconds since 1970.
+    Values are cumulative since `started`, so one push makes up for all lost pushes, and only the newest is
+    queued. Times are in Unix time.
     """
 
     def __init__(self, app: str, node: str, started: float) -> None:
@@ -45,7 +45,7 @@ class MetricExport:
         self._thread.start()
 
     def push(self, families: Sequence[Family], now: float) -> None:
-        """Hand metrics to the thread, in place of any that still wait."""
+        """Queue metrics for the thread to send, replacing any that are still queued."""
         with self._changed:
             if self._waiting is not None:
                 self.pushes.add(("dropped",))
@@ -53,7 +53,7 @@ class MetricExport:
             self._changed.notify()
 
     def close(self, timeout_s: float) -> None:
-        """Send what waits. Blocks for at most `timeout_s`."""
+        """Send any queued metrics and stop. Blocks for at most `timeout_s`."""
         with self._changed:
             self._closing = True
             self._changed.notify()
@@ -84,7 +84,7 @@ class MetricExport:
 
 
 def _metric(family: Family, start_ns: int, now_ns: int) -> sdk.Metric:
-    """Convert a family. It keeps its name, so that the same dashboards work whichever way it travels."""
+    """Convert a family to OTLP. The name is unchanged, so the same dashboards work for scrapes and pushes."""
     numbers, histograms = [], []
     unknown: Any = None  # OTLP's minimum and maximum are optional.
     for sample in family.samples:

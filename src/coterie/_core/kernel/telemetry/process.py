@@ -17,13 +17,13 @@ __all__ = ["cpu_s", "memory_bytes", "process_families"]
 
 
 def cpu_s() -> float:
-    """Return the processor time of all threads so far."""
+    """Return the CPU time that all threads of the process have used so far."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return usage.ru_utime + usage.ru_stime
 
 
 def memory_bytes() -> int:
-    """Return the resident memory. Without /proc, return its peak."""
+    """Return the resident memory of the process. Without /proc, return the peak resident memory."""
     try:
         return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
     except OSError:
@@ -31,8 +31,8 @@ def memory_bytes() -> int:
 
 
 def process_families() -> Iterator[Family]:
-    """Yield processor time, memory, files, threads and garbage collections."""
-    yield counter("process_cpu_seconds_total", "Processor time, user and system.", cpu_s())
+    """Yield metrics for CPU time, memory, file descriptors, threads and garbage collections."""
+    yield counter("process_cpu_seconds_total", "CPU time, user and system.", cpu_s())
     yield gauge("process_resident_memory_bytes", "Resident memory.", memory_bytes())
     with suppress(OSError):  # Listing the descriptors needs one, and there may be none left.
         yield gauge("process_open_fds", "Open file descriptors.", len(os.listdir("/dev/fd")))  # noqa: PTH208

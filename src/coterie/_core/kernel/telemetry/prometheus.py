@@ -1,6 +1,6 @@
-"""Families of metrics as the text that Prometheus scrapes.
+"""Renders metric families in the text format that Prometheus scrapes.
 
-prometheus_client is imported at the first scrape, not when a node starts: it costs 20 ms.
+prometheus_client is imported at the first scrape rather than at startup, because importing it takes 20 ms.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def render(families: Iterable[Family], accept: str = "") -> tuple[bytes, str]:
     from prometheus_client import CollectorRegistry
     from prometheus_client.exposition import choose_encoder
 
-    # A registry of our own for each scrape: the global one belongs to the program.
+    # Use a separate registry for each scrape, because the global registry belongs to the application.
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(families))
     encode, content_type = choose_encoder(accept)

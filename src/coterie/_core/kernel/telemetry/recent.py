@@ -1,4 +1,4 @@
-"""`RecentCount`: the recent rate of some event, in constant memory. No I/O: time is an input."""
+"""Estimates the recent rate of an event in constant memory. No I/O: time is an input."""
 
 from __future__ import annotations
 
@@ -22,5 +22,5 @@ class RecentCount:
         self._count, self._at = self._count * math.exp((self._at - now) / self._window_s) + 1, now
 
     def per_s(self, now: float) -> float:
-        """Return the number of events a second."""
+        """Return the recent number of events per second."""
         return self._count * math.exp((self._at - now) / self._window_s) / self._window_s

@@ -31,7 +31,7 @@ class WorkKind:
     errors: tuple[str, str]
     duration: tuple[str, str]
     buckets_s: tuple[float, ...] = LATENCY_BUCKETS_S
-    """The upper bounds of the buckets for durations."""
+    """The upper bounds of the buckets of the duration histogram."""
     title: str = ""
     """What the console calls this work, in the plural: "Runs". Without a title, the overview omits it."""
     pending_title: str = ""
@@ -47,18 +47,18 @@ class WorkKind:
 
 
 class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The work that was done in some time. `count` includes `errors`."""
+    """The measurements of the work done during some period. `count` includes `errors`."""
 
     count: int = 0
     errors: int = 0
     seconds: float = 0.0
     buckets: tuple[int, ...] = ()
-    """As `Distribution.counts`. Their sum can differ from `count`: a batch has only one duration."""
+    """Like `Distribution.counts`. The sum can differ from `count`, because a batch has only one duration."""
     pending: int = 0
-    """The work that was under way or waiting at the end, such as active runs."""
+    """The amount of work that was in progress or waiting at the end of the period, such as active runs."""
 
     def since(self, before: Reading | None) -> Reading:
-        """Return what was added after `before`. If the count has fallen, it has restarted from 0."""
+        """Return the increase since `before`. A count that has fallen is taken to have restarted from 0."""
         if before is None or self.count < before.count:
             return self
         return Reading(
@@ -71,7 +71,7 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def total(cls, readings: Sequence[Reading], pending: int | None = None) -> Reading:
-        """Return the sum of readings of one kind. `pending` replaces the sum of theirs."""
+        """Return the sum of readings of one kind. If given, `pending` replaces their summed `pending`."""
         if not readings:
             return cls()
         count, errors, seconds, buckets, left = zip(*map(msgspec.structs.astuple, readings), strict=True)
@@ -91,7 +91,7 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Meter:
-    """Counts work of one `kind` since the node started. Its owner adds to `count` and `errors`."""
+    """Measures work of one `kind` since the node started. Callers increment `count` and `errors` directly."""
 
     __slots__ = ("_bounds", "count", "counts", "errors", "seconds")
 
@@ -108,5 +108,5 @@ class Meter:
         self.counts[bisect_left(self._bounds, seconds)] += 1
 
     def reading(self, pending: int = 0) -> Reading:
-        """Return what was counted so far."""
+        """Return the totals so far."""
         return Reading(self.count, self.errors, self.seconds, tuple(self.counts), pending)

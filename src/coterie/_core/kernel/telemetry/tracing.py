@@ -1,10 +1,11 @@
 """Spans and trace context, through the public API of OpenTelemetry.
 
-Coterie records and exports nothing itself. If the program has set a `TracerProvider`, Coterie's spans go to
-it, and nest with those of the program's own instrumentation. Otherwise OpenTelemetry is not even imported.
+Coterie records and exports nothing itself. If the application has set a `TracerProvider`, Coterie's spans go
+to it, and nest with the spans of the application's own instrumentation. Otherwise OpenTelemetry is not even
+imported.
 
-Between processes, and in whatever is stored, the context is a `Carrier`: the headers that
-the program's propagator writes. A process without a provider passes on the carrier that it has received.
+Between processes and in stored data, the context travels as a `Carrier`: the headers that the application's
+propagator writes. A process without a provider passes on the carrier that it received.
 """
 
 from __future__ import annotations
@@ -42,12 +43,12 @@ Kind: TypeAlias = Literal["internal", "client", "server", "producer", "consumer"
 
 _W3C_HEADERS = frozenset({"traceparent", "tracestate", "baggage"})
 _MAX_HEADER = 8192
-"""The most characters of one header that are passed on. W3C Baggage asks for this many."""
+"""The maximum length of a header that is propagated. W3C Baggage requires this many characters."""
 _TRACEPARENT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]{2}")
 
 
 def is_tracing() -> bool:
-    """Return whether the program has set a `TracerProvider`. It may do so at any time."""
+    """Return whether the application has set a `TracerProvider`, which it may do at any time."""
     if "opentelemetry.trace" not in sys.modules:
         return False
     from opentelemetry import trace
@@ -58,7 +59,7 @@ def is_tracing() -> bool:
 def carrier_in(headers: Iterable[tuple[str, str]]) -> Carrier | None:
     """Return the trace context in the headers of a request or an event, or None if they have none.
 
-    Anybody may have written the headers, so those that are oversized or not printable ASCII are left out.
+    The headers are untrusted, so those that are oversized or not printable ASCII are left out.
     """
     names = _W3C_HEADERS
     if is_tracing():
@@ -77,7 +78,7 @@ def carrier_in(headers: Iterable[tuple[str, str]]) -> Carrier | None:
 
 
 def forwarded_metadata() -> Metadata:
-    """Return what work that continues elsewhere inherits: the trace, the principal and the request id."""
+    """Return the metadata that work on another node inherits: the trace, the principal and the request id."""
     here = CURRENT.get(None)
     given = (here and here.metadata) or Metadata()
     return Metadata(given.context).with_trace(current_carrier())
@@ -132,20 +133,20 @@ class Span:
 
     def __init__(self, carrier: Carrier | None) -> None:
         self.carrier: Carrier | None = carrier
-        """The context with which other work continues the trace below this span."""
+        """The trace context with which other work can continue the trace as a child of this span."""
 
     def set(self, attributes: Attributes) -> None:
         """Add attributes."""
 
     def fail(self, error_type: str) -> None:
-        """Mark the span as failed. It gets no message, since that may contain the program's data."""
+        """Mark the span as failed. No error message is recorded, since it may contain application data."""
 
     def end(self, error: BaseException | None = None) -> None:
         """End the span, for a caller that does not use it in a `with` block."""
 
     @contextmanager
     def current(self) -> Generator[None, None, None]:
-        """Make this the current span for a block, without ending it."""
+        """Make this the current span inside a `with` block, without ending it."""
         yield
 
     def __enter__(self) -> Self:
@@ -201,7 +202,7 @@ class _RecordedSpan(Span):
         try:
             yield
         finally:
-            self._context = context.get_current()  # A stream may yield within a span of the program.
+            self._context = context.get_current()  # A stream may yield inside one of the application's spans.
             context.detach(token)
 
     def __enter__(self) -> Self:
@@ -218,7 +219,7 @@ class _RecordedSpan(Span):
 
 
 def _extracted(carrier: Carrier | None) -> Context:
-    """Return the context that a carrier describes, without anything of the current one."""
+    """Return the context that a carrier describes, inheriting nothing from the current context."""
     from opentelemetry import context, propagate
 
     return propagate.extract(trace_in(carrier) or {}, context.Context())
@@ -226,7 +227,7 @@ def _extracted(carrier: Carrier | None) -> Context:
 
 @contextmanager
 def resumed(carrier: Carrier | None) -> Generator[None, None, None]:
-    """Run a block in the trace context that `carrier` describes, without starting a span."""
+    """Run a `with` block in the trace context that `carrier` describes, without starting a span."""
     if not is_tracing():
         yield
         return
@@ -240,7 +241,7 @@ def resumed(carrier: Carrier | None) -> Generator[None, None, None]:
 
 
 def child_span(name: str, kind: Kind, attributes: Attributes) -> Span:
-    """Start a span below the current one, or in a new trace if there is none."""
+    """Start a child of the current span, or a new trace if there is no current span."""
     if not is_tracing():
         return Span(current_carrier())
     return _RecordedSpan(name, kind, attributes, parent=None, links=(), expected=())
@@ -255,10 +256,10 @@ def resumed_span(
     links: Iterable[Carrier] = (),
     expected: tuple[type[Exception], ...] = (),
 ) -> Span:
-    """Start a span below the one that `parent` describes, or in a new trace if that is None.
+    """Start a child of the span that `parent` describes, or a new trace if `parent` is None.
 
-    The current span is ignored: the task that does the work may have inherited it from unrelated work.
-    The `expected` exceptions only direct the flow of control, and do not mark the span as failed.
+    The current span is ignored, because the task that does the work may have inherited it from unrelated
+    work. The `expected` exceptions are used only for control flow, and do not mark the span as failed.
     """
     if not is_tracing():
         return Span(trace_in(parent))

@@ -1,4 +1,12 @@
-"""Typed values to bytes and back, and the frames that carry them."""
+"""Serialization of typed values, and the frames that carry them.
+
+Values are encoded with msgspec: as MessagePack on the wire and in stores, and as JSON for humans and HTTP.
+The declared type drives decoding. Most modules here close a gap between msgspec and the needs of stored data:
+pydantic models, unions of dataclasses, values that would silently lose fields, hostile input, and data that
+two versions of an application share.
+
+Read `values.py` first. It defines `Codec`, which ties most of the other modules together.
+"""
 
 from .defaults import written_out
 from .descriptions import Portable, decodable, fields_of, fingerprint, parts, portable_type

@@ -1,7 +1,8 @@
-"""Writes out the defaults that msgspec would leave out, since the code that reads a value may have others.
+"""Encodes the default values that msgspec would omit, because the reader may have different defaults.
 
-It leaves them out of a Struct with `omit_defaults`, and of a dataclass that it has decoded from data without
-them: such an object shows the attribute of its class. Pydantic writes all fields.
+msgspec omits defaults from a Struct with `omit_defaults`. It also omits them from a dataclass instance that
+it decoded from data without those fields, because such an instance falls back on the class attributes.
+Pydantic writes all fields.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ PLAIN = frozenset({int, str, bool, float, bytes, type(None)})
 
 
 def may_omit(info: inspect.Type | None) -> bool:
-    """Return whether values of a type need `written_out`. None stands for a type that is not known."""
+    """Return whether values of a type must go through `written_out`. `info` is None for an unknown type."""
     return info is None or any(isinstance(part, inspect.AnyType) or _omits(part) for part in parts(info))
 
 
@@ -36,40 +37,41 @@ def _omits(info: Any) -> bool:
 
 
 def written_out(value: Any, may_be_plain: bool = True) -> Any:
-    """Return what to encode in place of `value`. It has the same form, with all fields."""
+    """Return a substitute for `value` that encodes to the same shape, but with all fields present."""
     cls: Any = type(value)
     if cls in PLAIN:
         return value
-    if (found := _twin(cls)) is not None:
+    if (found := _struct_without_defaults(cls)) is not None:
         twin, names, nested, never_none = found
         if not nested and getattr(value, "__dict__", {}).keys() >= names:
             return value
         held = [getattr(value, name, msgspec.UNSET) for name in twin.__struct_fields__]
         for at in nested:
             held[at] = written_out(held[at])
-        for at in never_none:  # With `note: str = None`, a reader would refuse the default.
+        for at in never_none:  # With `note: str = None`, a reader would reject the default, so leave it out.
             held[at] = msgspec.UNSET if held[at] is None else held[at]
         return twin(*held)
     if isinstance(value, dict):
-        # This is much quicker than looking inside.
+        # Fast path: a round trip shows that the dict holds only plain data much sooner than walking it.
         with suppress(OverflowError, TypeError, ValueError, msgspec.DecodeError):
             if may_be_plain and msgspec.msgpack.decode(msgspec.msgpack.encode(value)) == value:
                 return value
-        return dict(zip(_each(value, False), _each(value.values(), False), strict=True))
-    return _each(value, may_be_plain) if isinstance(value, list | tuple | set | frozenset) else value
+        return dict(zip(_write_each(value, False), _write_each(value.values(), False), strict=True))
+    return _write_each(value, may_be_plain) if isinstance(value, list | tuple | set | frozenset) else value
 
 
-def _each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:
+def _write_each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:
     is_flat = PLAIN.issuperset(map(type, values))
     return tuple(values if is_flat else map(written_out, values, repeat(may_be_plain)))
 
 
 @lru_cache(maxsize=1024)
-def _twin(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int], list[int]] | None:
-    """Return a Struct without defaults that is encoded as `cls` is; None if `cls` has no such fields.
+def _struct_without_defaults(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int], list[int]] | None:
+    """Return a Struct type that encodes like `cls` but has no defaults. None if `cls` is not a record.
 
-    With it come the names of the fields, the indexes of those whose values may omit defaults, and the indexes
-    of those whose default None is not of their type.
+    `cls` must be a Struct or a dataclass. The result also has the field names, the indexes of the fields
+    whose values may themselves omit defaults, and the indexes of the fields that default to None although
+    their type does not allow None.
     """
     form: dict[str, Any] = {}
     if issubclass(cls, msgspec.Struct):
@@ -81,7 +83,8 @@ def _twin(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int], list[in
     else:
         return None
     fields = {field.name: field for field in fields_of(described(cls))}
-    twin = msgspec.defstruct(cls.__name__, names, eq=False, **form)  # Without `eq`, it can be a key.
+    # With `eq=False`, instances are hashable and can be dict keys.
+    twin = msgspec.defstruct(cls.__name__, names, eq=False, **form)
     nested = [at for at, name in enumerate(names) if name not in fields or may_omit(fields[name].type)]
     never_none = [at for at, name in enumerate(names) if name in fields and _has_wrong_none(fields[name])]
     return twin, set(names), nested, [] if form.get("array_like") else never_none

@@ -1,4 +1,4 @@
-"""What is known of types: msgspec's descriptions of them, and the fields of pydantic models."""
+"""Type introspection: msgspec's descriptions of types, extended with the fields of pydantic models."""
 
 from __future__ import annotations
 
@@ -43,41 +43,44 @@ LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTu
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
 _DESCRIPTIONS = (inspect.Type, inspect.Field)
 _NO_TYPES = {"cls", "default", "default_factory"}
-"""The attributes of a description that hold the program's own objects."""
+"""The attributes of a type description that hold application objects rather than nested descriptions."""
 
 
 class Portable:
-    """A class of Coterie's own whose objects are sent and stored as values of a standard type."""
+    """Base for Coterie's own classes whose instances are sent and stored as values of a standard type."""
 
     __slots__ = ()
 
     def __portable__(self) -> Any:
-        """Return the value that stands for this object."""
+        """Return the standard value that represents this object."""
         raise NotImplementedError
 
     @classmethod
     def __portable_type__(cls) -> Any:
-        """Return the type of that value."""
+        """Return the type of the value that `__portable__` returns."""
         raise NotImplementedError
 
     @classmethod
     def __from_portable__(cls, plain: Any) -> Any:
-        """Reverse `__portable__`."""
+        """Rebuild an instance from a value that `__portable__` returned."""
         raise NotImplementedError
 
 
 class Choice(type):
-    """The class that stands for a union of dataclasses or models when msgspec decodes. See `unions.py`."""
+    """A placeholder class that msgspec decodes instead of a union of dataclasses or models.
+
+    See `unions.py`.
+    """
 
     __value__: object
-    """The union, as in a type alias."""
+    """The original union, under the attribute name that type aliases use."""
     objects: dict[str, object]
-    """Its dataclasses and models, by name."""
+    """The union's dataclasses and models, by class name."""
     others: object
-    """The union of its other members, or None."""
+    """The union of the remaining members, or None if there are none."""
 
     def __instancecheck__(cls, instance: object) -> bool:
-        return True  # msgspec checks what the hook returns, which is a member of the union.
+        return True  # msgspec type-checks the result of the decode hook, which is a member of the union.
 
 
 class ChoiceType(inspect.UnionType):
@@ -85,10 +88,10 @@ class ChoiceType(inspect.UnionType):
 
 
 def decodable(tp: Any) -> Any:
-    """Return `tp` with a `Choice` for each union of dataclasses or models, except in fields of classes."""
+    """Replace each union of dataclasses or models in `tp` by a `Choice`, except inside fields of classes."""
     try:
         return _decodable(tp)
-    except RecursionError:  # An alias contains itself, which `type_info` reports.
+    except RecursionError:  # A recursive alias. `type_info` reports the error.
         return tp
 
 
@@ -100,7 +103,8 @@ def _decodable(tp: Any) -> Any:
         objects = [each for each in members if is_model(each) or dataclasses.is_dataclass(_class_of(each))]
         if len(objects) > 1 or (len(members) > 1 and any(map(is_model, objects))):
             names = {_class_of(each).__name__: each for each in objects}
-            if len(names) == len(objects):  # Otherwise they cannot be told apart, and msgspec refuses them.
+            # Classes with the same name cannot be told apart. Such a union is left for msgspec to reject.
+            if len(names) == len(objects):
                 others = tuple(_decodable(each) for each in _members(plain) if each not in objects)
                 rest = Union[others] if others else None  # noqa: UP007 - the members are in a tuple
                 return Choice("Choice", (), {"__value__": plain, "objects": names, "others": rest})
@@ -124,7 +128,7 @@ def _class_of(tp: Any) -> Any:
 
 
 def _with_choices(info: inspect.Type) -> inspect.Type:
-    """Replace the description of each `Choice` in `info` by those of its members."""
+    """Replace the description of each `Choice` in `info` by a `ChoiceType` that lists its members."""
     if isinstance(choice := getattr(info, "cls", None), Choice):
         members = [type_info(each) for each in choice.objects.values()]
         if choice.others is not None:
@@ -145,21 +149,21 @@ def _is_choice(info: object) -> bool:
 
 
 def portable_type(tp: Any) -> Any:
-    """Return the standard type that stands for `tp`, or None if `tp` is not `Portable`."""
+    """Return the standard type that represents `tp`, or None if `tp` is not `Portable`."""
     return tp.__portable_type__() if isinstance(tp, type) and issubclass(tp, Portable) else None
 
 
 def is_model(cls: object) -> bool:
     """Return whether `cls` is a pydantic model."""
-    # pydantic is looked up and never imported: a program that has a model has imported it.
+    # Do not import pydantic: an application that has a model has already imported it.
     pydantic = sys.modules.get("pydantic")
     return pydantic is not None and isinstance(cls, type) and issubclass(cls, pydantic.BaseModel)
 
 
 def parts(info: Any, *, in_models: bool = False) -> Iterator[Any]:
-    """Yield `info`, msgspec's description of a type, and every type that stands anywhere inside of it.
+    """Yield `info`, msgspec's description of a type, and every description nested inside it.
 
-    Only with `in_models` that includes the fields of pydantic models.
+    The fields of pydantic models are included only if `in_models` is true.
     """
     pending, seen = [info], set[int]()
     while pending:
@@ -175,7 +179,7 @@ def parts(info: Any, *, in_models: bool = False) -> Iterator[Any]:
 
 
 def nests_freely(info: Any) -> bool:
-    """Return whether a type sets no limit to the depth of its values: it holds `Any`, a model, or itself."""
+    """Return whether values of a type can nest to any depth: it contains `Any`, a model, or itself."""
     return any(
         isinstance(part, inspect.AnyType)
         or is_model(getattr(part, "cls", None))
@@ -198,7 +202,7 @@ def fingerprint(info: Any) -> int:
 
 
 def fields_of(info: Any) -> tuple[inspect.Field, ...]:
-    """Return the fields of a type of objects, and nothing for other types."""
+    """Return the fields of a class-like type, or an empty tuple for any other type."""
     if isinstance(info, inspect.CustomType):
         return _model_fields(info.cls) if is_model(info.cls) else ()
     return getattr(info, "fields", ())
@@ -217,7 +221,7 @@ def _model_fields(cls: Any) -> tuple[inspect.Field, ...]:
 
 
 def names_in_data(cls: Any, name: str) -> tuple[list[Any], str]:
-    """Return the names, or `AliasPath`s, that a pydantic model reads a field from, and the one it writes."""
+    """Return the names or `AliasPath`s that a pydantic model reads a field from, and the name it writes."""
     field, config = cls.model_fields[name], cls.model_config
     alias = field.validation_alias or field.alias or name
     by_name = config.get("populate_by_name") or config.get("validate_by_name")
@@ -226,10 +230,10 @@ def names_in_data(cls: Any, name: str) -> tuple[list[Any], str]:
 
 
 def type_info(tp: Any) -> inspect.Type:
-    """Return msgspec's description of a type. Raises `TypeError` or `NameError` if it has none.
+    """Return msgspec's description of a type. Raises `TypeError` or `NameError` if it is unsupported.
 
-    That includes a union of a tuple of fixed length and a type with limits: msgspec 0.22 and 0.23 crash the
-    process when they see one.
+    A union of a fixed-length tuple and a constrained type is rejected here, because msgspec 0.22 and 0.23
+    crash the process on such a union.
     """
     pending, seen = [tp], dict[int, object]()
     while pending:
@@ -264,7 +268,7 @@ def _choices(tp: Any) -> Iterator[Any]:
 
 @functools.lru_cache(maxsize=1024)
 def _field_types(cls: type) -> tuple[Any, ...]:
-    with suppress(NameError, TypeError):  # msgspec reports these.
+    with suppress(NameError, TypeError):  # msgspec reports these errors later.
         if not is_model(cls) and not issubclass(cls, Portable):
             return tuple(get_type_hints(cls, include_extras=True).values())
     return ()
@@ -290,9 +294,9 @@ def hashed_types(tp: Any) -> list[Any]:
 
 
 def described(tp: Any) -> inspect.Type | None:
-    """Return msgspec's description of a type, or None if it has none."""
+    """Return msgspec's description of a type, or None if msgspec cannot describe it."""
     try:
         return type_info(tp)
-    except (TypeError, NameError):  # A union of models, for instance, which msgspec cannot tell apart.
+    except (TypeError, NameError):  # For instance a union of models, which msgspec cannot tell apart.
         types = tuple(info for part in get_args(tp) if (info := described(part)) is not None)
         return inspect.UnionType(types) if types else None

@@ -15,11 +15,11 @@ _COPY_BELOW = 16 * 1024
 
 
 class FrameSplitter:
-    """Cuts a stream of bytes into frames.
+    """Splits a stream of bytes into frames.
 
-    `max_bytes` bounds a frame and may change at any time, also between two frames of one chunk: a peer
-    that has not said who it is gets a small one. Small frames are copied out of what was received,
-    large ones are views of it.
+    `max_bytes` limits the size of a frame. The limit may change at any time, even between two frames of one
+    chunk, so that a peer can be held to a small limit until it has identified itself. Small frames are copied
+    out of the received data, and large frames are memoryviews of it.
     """
 
     __slots__ = ("_missing", "_partial", "max_bytes")
@@ -31,10 +31,10 @@ class FrameSplitter:
         """How many bytes the partial frame lacks, or 0 while its length is not known."""
 
     def feed(self, data: bytes | bytearray) -> Iterator[bytes | bytearray | memoryview]:
-        """Yield the frames that `data` completes. Raises `ProtocolError` for one that is too large.
+        """Yield the frames that `data` completes. Raises `ProtocolError` for a frame that is too large.
 
-        Each frame is cut when it is asked for, and the iterator must be used up before the next
-        `feed`. After an error the stream is out of step and nothing more may be fed.
+        Frames are split lazily, and the iterator must be exhausted before the next call of `feed`. After an
+        error the stream is out of sync, and `feed` must not be called again.
         """
         if self._partial:
             self._partial += data
@@ -60,5 +60,5 @@ class FrameSplitter:
 
     @property
     def partial(self) -> int:
-        """How many bytes of an incomplete frame are held."""
+        """The number of buffered bytes that belong to an incomplete frame."""
         return len(self._partial)

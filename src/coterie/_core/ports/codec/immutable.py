@@ -1,4 +1,4 @@
-"""Whether a value can change, so that whoever shares it needs a copy."""
+"""Detects immutable values, which can be shared without being copied."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds what would get lost on the way, such as the fields of a subclass in the place of its base class."""
+"""Detects data that a round trip would lose, such as the fields that a subclass adds to a declared class."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ def _is_object(info: Any) -> bool:
 
 
 def loss_check(info: Any) -> Callable[[], Any] | None:
-    """Return what says whether values of a type may hold something that `find_loss` finds.
+    """Return a cheap test of whether values of a type need to be checked with `find_loss`.
 
-    That is so if one of its classes has subclasses, and always for a TypedDict and a time. None if there are
-    no such types. Each remote call runs it, so for a single class it is that class's own method.
+    The test is true if a class in the type has subclasses, and always true if the type contains a TypedDict
+    or a `time`. Returns None if the type contains none of these kinds of types. Every remote call runs the
+    test, so for a single class it is simply that class's `__subclasses__` method.
     """
     if any(
         isinstance(each, inspect.TypedDictType | inspect.TimeType) for each in parts(info, in_models=True)
@@ -45,10 +46,10 @@ def loss_check(info: Any) -> Callable[[], Any] | None:
 
 
 def find_loss(value: Any, info: Any) -> str | None:
-    """Return what of `value` would not arrive where `info` is declared, as a sentence, or None."""
+    """Return a sentence that says what `value` would lose if it were sent as the type `info`, or None."""
     if isinstance(info, inspect.UnionType):
         return _find_in_union(value, info)
-    if lost := _lost(value, info):
+    if lost := _find_shallow_loss(value, info):
         return lost
     inside: Iterable[tuple[Any, Any]] = ()
     if _is_object(info) and isinstance(value, _origin(info.cls)):
@@ -66,8 +67,8 @@ def find_loss(value: Any, info: Any) -> str | None:
     return next((found for part, tp in inside if (found := find_loss(part, tp)) is not None), None)
 
 
-def _lost(value: Any, info: Any) -> str | None:
-    """Do what `find_loss` does, but do not look at what is inside of `value`."""
+def _find_shallow_loss(value: Any, info: Any) -> str | None:
+    """Like `find_loss`, but check only `value` itself and not its contents."""
     declared: Any = _origin(getattr(info, "cls", None))
     if _is_object(info) and isinstance(value, declared) and type(value) is not declared:
         given = type(value).__qualname__

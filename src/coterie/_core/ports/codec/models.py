@@ -1,6 +1,7 @@
-"""Sends a pydantic model so that it arrives as it was sent, with its `model_fields_set`.
+"""Encodes pydantic models so that they survive a round trip, including their `model_fields_set`.
 
-All fields are written, since the reader may have other defaults. One more key lists those that were not set.
+All fields are written, because the reader may have different defaults. An extra key lists the fields that
+were not set.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["dump_model", "load_model"]
 
 _ROOT_KEY = "__root__"
-"""Holds the data of a model that is not written as a mapping, such as a `RootModel` of a list."""
+"""The key for the data of a model that is not dumped as a mapping, such as a `RootModel` of a list."""
 _decode_unset = msgspec.json.Decoder(dict[str, list[str]]).decode
 
 
@@ -35,7 +36,8 @@ def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
         if _is_instance(part) and (names := sorted(type(part).model_fields.keys() - part.model_fields_set))
     }
     changed = None
-    # A model may reject its own defaults as input, as with `name: str = None`. Then they are left out.
+    # A model may reject its own defaults as input, as with `name: str = None`. In that case, try again
+    # without the unset fields.
     for exclude_unset in (False, True):
         data: object = model.model_dump(by_alias=True, round_trip=True, exclude_unset=exclude_unset)
         if unset:
@@ -55,11 +57,12 @@ def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
             f"`{type(model).__name__}{changed}` would not arrive as it was sent: it may be private, excluded,"
             " changed by a validator, or of a type that its annotation does not identify"
         )
-    return model.model_dump(by_alias=True, round_trip=True)  # It is invalid, and the reader will say why.
+    # The model is invalid. Send it anyway, so that the reader reports the validation error.
+    return model.model_dump(by_alias=True, round_trip=True)
 
 
 def load_model(cls: type[BaseModel], data: object) -> BaseModel:
-    """Reverse `dump_model`. Validation is not strict, because strings stand for some types on the wire."""
+    """Reverse `dump_model`. Validation is not strict, because some types are sent as strings."""
     if not isinstance(data, dict) or UNSET_KEY not in data:
         return cls.model_validate(data, strict=False)
     fields = dict(data)
@@ -76,7 +79,7 @@ def _is_instance(value: object) -> TypeGuard[BaseModel]:
 
 
 def _walk(value: object, path: str = "") -> Iterator[tuple[str, object]]:
-    """Yield the models and the plain values in `value` with their paths, and the classes of dataclasses."""
+    """Yield each model and plain value in `value` with its path. For a dataclass, yield its class."""
     if _is_instance(value):
         yield path, value
         fields = {name: getattr(value, name, None) for name in type(value).model_fields}
@@ -101,5 +104,6 @@ def _same(sent: object, arrived: object) -> bool:
     if _is_instance(sent) and _is_instance(arrived):
         return type(sent) is type(arrived) and sent.model_fields_set == arrived.model_fields_set
     if isinstance(sent, datetime) and isinstance(arrived, datetime) and sent.tzinfo and arrived.tzinfo:
-        return sent.timestamp() == arrived.timestamp()  # `==` is false in the hour that a zone repeats.
+        # `==` is false during the hour that repeats when daylight saving time ends.
+        return sent.timestamp() == arrived.timestamp()
     return sent == arrived or (sent != sent and arrived != arrived)  # noqa: PLR0124 - NaN is unequal to itself

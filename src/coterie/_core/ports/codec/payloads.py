@@ -1,4 +1,4 @@
-"""`PayloadCodec`: the one hook with which a program transforms its data before Coterie stores it."""
+"""The hook with which an application transforms its data, usually to encrypt it, before it is stored."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from ...errors import CorruptData, InvalidConfiguration, Unavailable
 __all__ = ["PLAIN_PAYLOADS", "PayloadCodec", "PayloadHook", "UndecodablePayload"]
 
 _ENCODED = b"\xc1e"
-"""Marks what a codec has encoded. No value in MessagePack or JSON begins like this."""
+"""The prefix of a payload that a `PayloadCodec` has encoded. No MessagePack or JSON value starts with it."""
 
 
 class PayloadCodec(Protocol):
     """Transforms the payloads that an app stores, usually to encrypt them: `App("shop", payload_codec=...)`.
 
-    Payloads are arguments, results, signals, the values of maps, and the like of extensions, also in the
-    rows that Coterie writes to your own database. Keys, ids, headers and errors are not payloads.
+    Payloads are arguments, results, signals, map values, and similar data of extensions, including those in
+    the rows that Coterie writes to your own database. Keys, ids, headers and errors are not payloads.
 
-    Both methods are called on the event loop and on other threads, so they must be quick and thread-safe.
+    Both methods are called on the event loop and on other threads, so they must be fast and thread-safe.
     """
 
     def encode(self, payload: bytes, /) -> bytes:
-        """Return what to store in place of `payload`. It may differ from call to call."""
+        """Return the bytes to store in place of `payload`. The result may differ from call to call."""
         ...
 
     def decode(self, stored: bytes, /) -> bytes:
@@ -31,7 +31,7 @@ class PayloadCodec(Protocol):
 
 
 class UndecodablePayload(CorruptData):
-    """The payload may be intact, but this process cannot decode it. Work that needs it is not given up."""
+    """The payload may be intact, but this process cannot decode it. Work that needs it is not abandoned."""
 
 
 class PayloadHook:
@@ -54,7 +54,7 @@ class PayloadHook:
         return self._codec is not None
 
     def encode(self, payload: bytes) -> bytes:
-        """Return a payload as it is stored. An empty one stays empty. Raises what the codec raises."""
+        """Return the stored form of `payload`. An empty payload stays empty. Codec errors propagate."""
         if self._codec is None or not payload:
             return payload
         return _ENCODED + self._codec.encode(payload)
@@ -77,7 +77,7 @@ class PayloadHook:
             ) from error
 
     def decode_result(self, stored: bytes) -> bytes:
-        """Like `decode`, for the result of work that is done. Raises `Unavailable` in its place."""
+        """Like `decode`, for the result of finished work. Raises `Unavailable` if it cannot be decoded."""
         try:
             return self.decode(stored)
         except UndecodablePayload as error:

@@ -1,4 +1,4 @@
-"""The small records that Coterie itself keeps in a store."""
+"""Decoding of the small internal records that Coterie keeps in a Store."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ T = TypeVar("T")
 
 
 def record_decoder(kind: type[T], what: str) -> Callable[[bytes], T]:
-    """Return the decoder of records of type `kind`, in MessagePack.
+    """Return a decoder for MessagePack records of type `kind`.
 
-    It raises `CorruptData` for other bytes. The message calls them "the record of `what`".
+    The decoder raises `CorruptData` for invalid bytes, with a message about "the record of `what`".
     """
     decode = msgspec.msgpack.Decoder(kind).decode
 

@@ -1,8 +1,8 @@
-"""Refuses data that is valid for its type, but would still do harm.
+"""Rejects data that is valid for its type but could still do harm.
 
-A value that is nested deeply can be read where the stack is shallow, and not where it is deep. And the hashes
-of numbers, UUIDs and tuples are no secret: a set of n members with one hash takes n * n steps to build
-(Crosby and Wallach, "Denial of Service via Algorithmic Complexity Attacks", 2003).
+A deeply nested value may decode where the call stack is shallow, and then fail where the stack is deep. Also,
+the hashes of numbers, UUIDs and tuples are predictable, and a set of n members with the same hash takes n * n
+steps to build (Crosby and Wallach, "Denial of Service via Algorithmic Complexity Attacks", 2003).
 """
 
 from __future__ import annotations
@@ -24,15 +24,19 @@ _Container = list[object] | dict[object, object]
 
 _MAX_DEPTH = 100
 _MAX_OWN_DEPTH = 200
-"""For what the program sends or stores, which may wrap a value from outside."""
-_OPEN_NOTHING = bytes(each for each in range(256) if not (0x80 <= each <= 0x9F or 0xDC <= each <= 0xDF))
-"""The bytes that begin no array and no map in msgpack."""
+"""The depth limit for values that the application sends or stores, which may wrap a value from outside."""
+_SCALAR_BYTES = bytes(each for each in range(256) if not (0x80 <= each <= 0x9F or 0xDC <= each <= 0xDF))
+"""All byte values that do not start an array or a map in msgpack."""
 _MAX_SAME_HASH = 64
-_untyped_json = msgspec.json.Decoder(float_hook=str).decode  # A `Decimal` needs all digits.
+# Floats stay strings, because a `Decimal` needs all of its digits.
+_untyped_json = msgspec.json.Decoder(float_hook=str).decode
 
 
 class Screen:
-    """Checks data before it is decoded as the type `tp`, with `hook`. Raises what decoders raise."""
+    """Checks untrusted data before it is decoded as the type `tp`. Raises the same errors as a decoder.
+
+    `hook` is the msgspec `dec_hook` for the type.
+    """
 
     def __init__(self, tp: object, hook: Callable[[Any, Any], Any]) -> None:
         self._type = tp
@@ -40,22 +44,26 @@ class Screen:
 
     @cached_property
     def _hashed(self) -> list[Any]:
-        """The types of members and keys whose hashes a sender can know. A model may name later types."""
+        """The types of set members and dict keys whose hashes a sender can predict.
+
+        Computed on first use, because a model may refer to types that are defined later.
+        """
         return [decodable(each) for each in hashed_types(self._type) if each is not str]
 
     def json(self, data: bytes) -> None:
-        """Check JSON. Most is too short to be harmful."""
+        """Check JSON data. Most documents are too short to be harmful, and are not parsed."""
         may_be_deep = data.count(b"[") + data.count(b"{") > _MAX_DEPTH
         if may_be_deep or (self._hashed and data.count(b",") >= _MAX_SAME_HASH):
             self._check(_untyped_json(data))
 
     def msgpack(self, data: bytes) -> None:
-        """Check msgpack."""
+        """Check msgpack data."""
         self._check(_untyped_msgpack(data))
 
     def _check(self, value: object) -> None:
         large = [each for each in _containers(value, _MAX_DEPTH) if len(each) > _MAX_SAME_HASH]
-        for members in reversed(large):  # The innermost first, since those of a set may be sets.
+        # Innermost first, because the members of a set may themselves be sets.
+        for members in reversed(large):
             if any(self._collide(members, each) for each in self._hashed):
                 raise msgspec.DecodeError(f"more than {_MAX_SAME_HASH} members or keys have the same hash")
 
@@ -64,7 +72,8 @@ class Screen:
         by_hash = defaultdict[int, list[object]](list)
         for each in members:
             with suppress(TypeError, ValueError, msgspec.ValidationError):
-                is_uuid = tp is UUID and isinstance(each, str)  # A model reads more forms than msgspec.
+                # Pydantic accepts more UUID formats than msgspec does.
+                is_uuid = tp is UUID and isinstance(each, str)
                 value = (
                     UUID(str(each))
                     if is_uuid
@@ -76,11 +85,11 @@ class Screen:
 
 
 def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
-    """Return an encoder of msgpack that raises `ValueError` for a value that some reader could not decode."""
+    """Wrap a msgpack encoder so that it raises `ValueError` for values too deeply nested for some readers."""
 
     def encode_shallow(value: object) -> bytes:
         data = encode(value)
-        if len(data) > _MAX_OWN_DEPTH and len(data.translate(None, _OPEN_NOTHING)) > _MAX_OWN_DEPTH:
+        if len(data) > _MAX_OWN_DEPTH and len(data.translate(None, _SCALAR_BYTES)) > _MAX_OWN_DEPTH:
             _containers(_untyped_msgpack(data), _MAX_OWN_DEPTH)
         return data
 
@@ -93,7 +102,7 @@ def _untyped_msgpack(data: bytes) -> object:
     except msgspec.DecodeError as error:
         if "hashable" not in str(error):
             raise
-        return None  # An object is a key, which only its type can read.
+        return None  # A map has an object as a key, so the data cannot be decoded without its type.
 
 
 def _containers(value: object, max_depth: int) -> list[_Container]:

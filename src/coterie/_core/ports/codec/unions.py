@@ -1,7 +1,8 @@
 """Unions of dataclasses or pydantic models, which msgspec cannot decode by itself.
 
-`decodable` replaces such a union by a `Choice`, for which msgspec calls a hook. The writer adds the name of
-the class to each object. Without that name, as in JSON that a person wrote, the fields must identify it.
+`decodable` replaces such a union by a `Choice`, for which msgspec calls a hook. The writer adds the class
+name to each object. If the name is missing, as in handwritten JSON, the object's fields must identify the
+class.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = ["choose", "tagged", "tagged_classes"]
 
 
 def tagged_classes(info: inspect.Type) -> set[type]:
-    """Return the classes that `tagged` needs for the values of a type."""
+    """Return the `classes` argument that `tagged` needs for values of the type `info`."""
     found: set[type] = set()
     for part in parts(info):
         if isinstance(part, ChoiceType):
@@ -38,9 +39,10 @@ def tagged_classes(info: inspect.Type) -> set[type]:
 
 
 def tagged(value: object, classes: Collection[type], dump: Callable[[object], object]) -> object:
-    """Return `value` with each object of `classes` as a dict that names its class. `dump` converts models.
+    """Return `value` with each instance of `classes` replaced by a dict that includes its class name.
 
-    A Struct among `classes` has fields with such objects, as the arguments of a task do.
+    `dump` converts pydantic models. A Struct among `classes` is not tagged itself, but has fields that hold
+    such instances, like the Struct for a task's arguments.
     """
     if isinstance(value, msgspec.Struct) and type(value) in classes:
         inside = {name: tagged(held, classes, dump) for name, held in msgspec.structs.asdict(value).items()}
@@ -61,7 +63,7 @@ def tagged(value: object, classes: Collection[type], dump: Callable[[object], ob
 
 
 def choose(choice: Choice, data: object, read: Callable[[object, object], object]) -> object:
-    """Return the member of a union that `data` holds. `read` converts data to one type."""
+    """Decode `data` as the matching member of a union. `read` converts data to a single given type."""
     if isinstance(data, dict) and TYPE_KEY in data:
         fields = dict(data)
         if (name := str(fields.pop(TYPE_KEY))) not in choice.objects:

@@ -1,4 +1,4 @@
-"""Finds fields that a type does not know in data of its form: decoding would ignore them."""
+"""Finds fields in data that the declared type does not have, and that decoding would silently ignore."""
 
 from __future__ import annotations
 
@@ -13,24 +13,28 @@ from .descriptions import LISTS, TYPE_KEY, UNSET_KEY, described, is_model, names
 __all__ = ["Find", "field_finder", "field_place"]
 
 Find: TypeAlias = Callable[[Any], tuple[str, str] | None]
-"""Returns the first unknown field in data that was decoded without a type: where its object is, as msgspec
-writes it, such as `.lines[0]`, and its name. None for data of another form, which validators may take."""
+"""A function that finds the first unknown field in data that was decoded without a type.
+
+It returns the path of the containing object in msgspec's notation, such as `.lines[0]`, and the field's name.
+It returns None if there is no unknown field, or if the data has a different shape, which a validator may
+accept.
+"""
 
 _ANY = inspect.AnyType()
 _OBJECTS = (inspect.DataclassType, inspect.StructType, inspect.TypedDictType)
 
 
 def field_finder(info: Any, *, trust_validators: bool = True, ignored: Iterable[str] = ()) -> Find | None:
-    """Return what finds unknown fields in data of the type that `info` describes; None if it has none.
+    """Return a function that finds unknown fields in data of the type `info`, or None if there can be none.
 
-    With `trust_validators`, a pydantic model knows all fields if a validator sees them before it does.
-    Fields whose names are `ignored` are not found.
+    With `trust_validators`, a pydantic model is assumed to accept any field if it has a validator that sees
+    the raw data first. Field names in `ignored` are never reported.
     """
     return _finder(info, _Finders(trust_validators, frozenset({*ignored, TYPE_KEY, UNSET_KEY})))
 
 
 class _Finders(dict[int, Find | None]):
-    """What was made for the parts of a type, by their identities. None while it is being made."""
+    """The finders built for the parts of a type, by the `id` of each part. None while one is being built."""
 
     def __init__(self, trust_validators: bool, ignored: frozenset[str]) -> None:
         super().__init__()
@@ -62,16 +66,16 @@ def _new_finder(info: Any, begun: _Finders) -> Find | None:
     cls: Any = getattr(info, "cls", None)
     if is_model(cls) and cls.__pydantic_root_model__:
         return _finder(_root(cls), begun)
-    types = _types(info)
+    types = _element_types(info)
     if types is not None:
         inside: Any = [(at, find) for at, tp in enumerate(types) if (find := _finder(tp, begun))]
         bounded = getattr(info, "array_like", False) and field_place(len(types)) not in begun.ignored
         return _in_tuple(inside, len(types) if bounded else None)
-    known = _known(info)
+    known = _known_fields(info)
     if known is None:
         return None
     inside = [(name, find) for name, tp in known.items() if (find := _finder(tp, begun))]
-    takes_all = _takes_all(info) or (begun.trust_validators and _has_early_validator(cls))
+    takes_all = _handles_extra_fields(info) or (begun.trust_validators and _has_early_validator(cls))
     return _in_object(inside, None if takes_all else known.keys() | begun.ignored)
 
 
@@ -137,24 +141,24 @@ def _in_object(inside: list[tuple[str, Find]], known: Set[str] | None) -> Find |
 
 
 def field_place(index: int) -> str:
-    """Return what stands for the name of a field that travels by its position."""
+    """Return the name to report for a field that is encoded by position, such as `number 3`."""
     return f"number {index + 1}"
 
 
 def _may_be(data: Any, info: Any) -> bool:
-    """Return whether a part of a union may be the type of `data`, by its form and its tag."""
+    """Return whether `data` could be of the union member `info`, judging by its shape and tag."""
     if isinstance(data, dict):
         tag_field = getattr(info, "tag_field", None)
         if tag_field is not None:
             return bool(data.get(tag_field) == info.tag)
         return isinstance(info, (*_OBJECTS, inspect.DictType, inspect.CustomType, inspect.AnyType))
     return isinstance(data, list) and (
-        isinstance(info, (*LISTS, inspect.CustomType)) or _types(info) is not None
+        isinstance(info, (*LISTS, inspect.CustomType)) or _element_types(info) is not None
     )
 
 
-def _types(info: Any) -> tuple[Any, ...] | None:
-    """Return the types of the elements of a type whose values are lists of a certain length, or None."""
+def _element_types(info: Any) -> tuple[Any, ...] | None:
+    """Return the element types of a type that is encoded as a fixed-length list, or None for other types."""
     if isinstance(info, inspect.TupleType):
         return info.item_types
     if isinstance(info, inspect.NamedTupleType) or getattr(info, "array_like", False):
@@ -163,10 +167,10 @@ def _types(info: Any) -> tuple[Any, ...] | None:
     return None
 
 
-def _known(info: Any) -> Mapping[str, Any] | None:
-    """Return the types of the fields that a type of objects reads, by their names; None for other types."""
+def _known_fields(info: Any) -> Mapping[str, Any] | None:
+    """Return the field types of a class-like type, by encoded field name. None for other types."""
     if isinstance(info, inspect.CustomType):
-        return _known_by_model(info.cls) if is_model(info.cls) else None
+        return _known_model_fields(info.cls) if is_model(info.cls) else None
     if not isinstance(info, _OBJECTS):
         return None
     tag_field = getattr(info, "tag_field", None)
@@ -175,9 +179,9 @@ def _known(info: Any) -> Mapping[str, Any] | None:
 
 
 @functools.lru_cache(maxsize=1024)
-def _known_by_model(cls: Any) -> Mapping[str, Any]:
-    """Do what `_known` does, for a pydantic model."""
-    # JSON for people has the computed fields as well, which they may send back.
+def _known_model_fields(cls: Any) -> Mapping[str, Any]:
+    """Like `_known_fields`, for a pydantic model."""
+    # JSON output includes the computed fields, so a client may send them back.
     computed = cls.model_computed_fields
     known: dict[str, Any] = dict.fromkeys([*computed, *(each.alias for each in computed.values())], _ANY)
     for name, field in cls.model_fields.items():
@@ -186,8 +190,8 @@ def _known_by_model(cls: Any) -> Mapping[str, Any]:
     return known
 
 
-def _takes_all(info: Any) -> bool:
-    """Return whether a type keeps further fields, or forbids them itself."""
+def _handles_extra_fields(info: Any) -> bool:
+    """Return whether a type handles extra fields itself, by either keeping or forbidding them."""
     config = getattr(getattr(info, "cls", None), "model_config", {})
     return getattr(info, "forbid_unknown_fields", False) or config.get("extra") in {"allow", "forbid"}
 

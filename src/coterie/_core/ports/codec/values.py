@@ -1,8 +1,8 @@
-"""Typed values to bytes and back: msgpack on the wire and in stores, JSON for people.
+"""Converts typed values to bytes and back: msgpack on the wire and in stores, JSON for humans.
 
-Dataclasses, msgspec Structs, the standard types that msgspec knows (numbers, text, bytes, dates,
-UUID, Decimal, enums, collections, unions, TypedDict, NamedTuple) and, when it is installed, pydantic
-models, which may stand anywhere inside the others.
+The supported types are dataclasses, msgspec Structs, the standard types that msgspec knows (numbers, strings,
+bytes, dates, UUID, Decimal, enums, collections, unions, TypedDict, NamedTuple) and, if pydantic is installed,
+pydantic models. Models may be nested anywhere inside the other types.
 """
 
 from __future__ import annotations
@@ -56,20 +56,23 @@ __all__ = [
 T = TypeVar("T")
 
 UNENCODABLE = (TypeError, ValueError, OverflowError, RecursionError)
-"""What `Codec.encode` raises for a value that is of the type and cannot be encoded, such as 2**70."""
+"""The errors that `Codec.encode` raises for a well-typed value that cannot be encoded, such as 2**70."""
 
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""What `Codec.read` raises for bytes that are not a value of the type."""
+"""The errors that `Codec.read` raises for bytes that are not a value of the codec's type."""
 
 Buffer = bytes | bytearray | memoryview | msgspec.Raw
 
 
-_PRINTED = ("ipaddress", "pathlib", "pydantic", "pydantic_core", "re")
-"""Modules whose objects travel as the text, or the list, that pydantic makes of them and reads again."""
+_DUMPED_BY_PYDANTIC = ("ipaddress", "pathlib", "pydantic", "pydantic_core", "re")
+"""Modules whose objects are sent as the string or list that pydantic dumps them to and can parse again."""
 
 
 def encode_hook(value: Any) -> Any:
-    """Turn a pydantic model, or a value of its fields, into what msgspec encodes; else raise `TypeError`."""
+    """Convert a pydantic model, or a field value that msgspec does not know, into encodable data.
+
+    Raises `TypeError` for a value of an unsupported type.
+    """
     cls = type(value)
     if is_model(cls):
         return value.model_dump(by_alias=True, round_trip=True)
@@ -77,10 +80,10 @@ def encode_hook(value: Any) -> Any:
         return str.__str__(value)
     if isinstance(value, Portable):
         return value.__portable__()
-    if hasattr(cls, "get_secret_value"):  # Of the class, since a mock has any attribute.
+    if hasattr(cls, "get_secret_value"):  # Look on the class, because a mock instance has every attribute.
         return value.get_secret_value()
     core = sys.modules.get("pydantic_core")
-    if core is not None and cls.__module__.partition(".")[0] in _PRINTED:
+    if core is not None and cls.__module__.partition(".")[0] in _DUMPED_BY_PYDANTIC:
         return core.to_jsonable_python(value)
     if cls is deque:
         return list(value)
@@ -88,24 +91,24 @@ def encode_hook(value: Any) -> Any:
 
 
 def _declared_hook(value: Any) -> Any:
-    # For a reader that builds the model again. One that expects `Any` gets only the fields.
+    # Used when the reader rebuilds the model. A reader that expects `Any` gets only the fields.
     return dump_model(value, ENCODER.encode) if is_model(type(value)) else encode_hook(value)
 
 
 def _json_hook(value: Any) -> Any:
-    # For people and for HTTP, where the computed fields of a model count as well.
+    # Used for display and for HTTP, where a model's computed fields are included too.
     return value.model_dump(by_alias=True) if is_model(type(value)) else encode_hook(value)
 
 
 def decode_hook(cls: Any, value: Any) -> Any:
-    """Build a pydantic model from decoded data; errors become msgspec's, with the path."""
+    """Build a pydantic model from decoded data. Validation errors become msgspec errors, with the path."""
     if isinstance(cls, Choice):
         return choose(cls, value, _read_json)
     return _build(cls, value, received=False)
 
 
 def received_hook(cls: Any, value: Any) -> Any:
-    """Do as `decode_hook`, for data that a codec has written."""
+    """Like `decode_hook`, for data that a `Codec` has written."""
     if isinstance(cls, Choice):
         return choose(cls, value, _read_msgpack)
     return _build(cls, value, received=True)
@@ -140,7 +143,7 @@ def _build(cls: type[Any], value: Any, *, received: bool) -> Any:
 
 
 def type_name(tp: object) -> str:
-    """Return `tp` as a reader would write it."""
+    """Return the name of `tp` as it would be written in an annotation."""
     if isinstance(tp, type) and not getattr(tp, "__args__", None):
         return tp.__qualname__
     return str(tp).replace("typing.", "")
@@ -163,50 +166,54 @@ class Codec(Generic[T]):
     )
 
     encode: Callable[[T], bytes]
-    """Return the msgpack encoding of a value; it is not checked against the type, except that an object of a
-    subclass is refused (`TypeError`), since what the subclass adds would get lost."""
+    """Return the msgpack encoding of a value.
+
+    The value is not validated against the type, except that an instance of a subclass raises `TypeError`,
+    because the fields that the subclass adds would be lost.
+    """
     read: Callable[[Buffer], T]
-    """As `decode`, for hot paths: it raises one of `UNREADABLE` for a value of another type."""
+    """Like `decode`, for hot paths: raises one of `UNREADABLE` for a value of another type."""
 
     def __init__(self, tp: Any) -> None:
         self.type: Any = tp
         self.info: msgspec.inspect.Type = _described(tp)
         self.has_objects: bool = any(isinstance(part, _OBJECTS) for part in parts(self.info))
-        """Whether values may hold objects with fields, to which a later version may add some."""
-        self._unknown_field: Find | EllipsisType | None = ...  # A model may name types that come later.
+        """Whether values may contain objects with fields, to which a later version may add more fields."""
+        # Built on first use, because a model may refer to types that are defined later.
+        self._unknown_field: Find | EllipsisType | None = ...
         self._may_omit = may_omit(self.info)
         self._tag = _tagger(self.info, _json_hook)
-        self.encode = _guarded(self.info)
+        self.encode = _lossless_encoder(self.info)
         if nests_freely(self.info):
             self.encode = shallow(self.encode)
         self.read = msgspec.msgpack.Decoder(decodable(tp), dec_hook=received_hook).decode
         self.screen: Screen = Screen(tp, received_hook)
-        """For data from outside the app. `decode_json` uses it by itself."""
+        """Checks untrusted data from outside the app. `decode_json` applies it automatically."""
         self._from_json = msgspec.json.Decoder(decodable(tp), dec_hook=decode_hook).decode
 
     def decode(self, data: Buffer) -> T:
-        """Return the value that msgpack `data` holds; raise `InvalidArgument` when it is of another type."""
+        """Decode msgpack `data`. Raises `InvalidArgument` if it is not a value of the codec's type."""
         try:
             return self.read(data)
         except UNREADABLE as error:
             raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
 
     def encode_json(self, value: T) -> bytes:
-        """Return all fields of a value in JSON; raise `ValueError` for `nan` and `inf`, which JSON lacks."""
+        """Encode a value as JSON, with all its fields. Raises `ValueError` for `nan` and `inf`."""
         if self._tag is not None:
             value = self._tag(value)
         if self._may_omit:
             value = written_out(value)
         encoded = _JSON_ENCODER.encode(value)
-        if b"null" in encoded:  # msgspec writes null for such numbers, too.
+        if b"null" in encoded:  # msgspec also writes null for `nan` and `inf`, which JSON lacks.
             plain = msgspec.to_builtins(value, str_keys=True, enc_hook=encode_hook)
             json.dumps(plain, allow_nan=False)
         return encoded
 
     def decode_json(self, data: Buffer | str, *, strict: bool = True) -> T:
-        """Return the value that JSON `data` holds; raise `InvalidArgument` when it is of another type.
+        """Decode JSON `data`. Raises `InvalidArgument` if it is not a value of the codec's type.
 
-        If `strict`, it must not have unknown fields either: a person may have misspelled the name of one.
+        If `strict` is true, unknown fields are rejected too, because they may be misspelled field names.
         """
         try:
             self.screen.json(data.encode() if isinstance(data, str) else bytes(data))
@@ -238,11 +245,11 @@ class Codec(Generic[T]):
         return encoded
 
     def validate(self, value: object) -> T:
-        """Return `value` as the codec's type; raise `InvalidArgument` unless `decode` would return it.
+        """Return `value` as the codec's type. Raises `InvalidArgument` if `decode` would reject it.
 
-        What cannot be encoded at all is left to `encode`.
+        A value that cannot be encoded at all is returned unchanged, for `encode` to reject.
         """
-        if self._tag is not None:  # `convert` does not know such unions.
+        if self._tag is not None:  # `msgspec.convert` does not support unions of dataclasses or models.
             try:
                 return self.decode(self.encode(cast("T", value)))
             except UNENCODABLE:
@@ -250,12 +257,13 @@ class Codec(Generic[T]):
         try:
             checked = cast("T", msgspec.convert(value, self.type, dec_hook=decode_hook))
         except msgspec.ValidationError as error:
-            with suppress(*UNENCODABLE, InvalidArgument):  # `convert` refuses some enums within collections.
+            # `msgspec.convert` rejects some enums inside collections, so try a round trip.
+            with suppress(*UNENCODABLE, InvalidArgument):
                 if (decoded := self.decode(self.encode(cast("T", value)))) == value:
                     return decoded
             raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
         if self.has_objects:
-            # An instance of a class was taken as it is, whatever its fields hold.
+            # `msgspec.convert` accepts an instance without checking its fields, so do a round trip.
             try:
                 encoded = self.encode(cast("T", value))
             except UNENCODABLE:
@@ -270,17 +278,17 @@ _JSON_ENCODER = msgspec.json.Encoder(enc_hook=_json_hook)
 
 
 def codec_for(tp: Any) -> Codec[Any]:
-    """Return a codec of type `tp`; raise `InvalidConfiguration` when values of it cannot be encoded."""
+    """Return a codec for the type `tp`. Raises `InvalidConfiguration` if the type cannot be encoded."""
     return Codec(tp)
 
 
 def result_codec(function: Callable[..., Any]) -> Codec[Any]:
-    """Return a codec of what `function` returns, by its annotation; raise as `codec_for` does."""
+    """Return a codec for the annotated return type of `function`. Raises the same errors as `codec_for`."""
     return codec_for(type_of(function, "return"))
 
 
 def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
-    """Return an encoder that writes all fields of the values of a type, also those with their default."""
+    """Return an encoder for a type that writes all fields, including fields that equal their default."""
     has_models = any(is_model(getattr(part, "cls", None)) for part in parts(info))
     encode = (_MODEL_ENCODER if has_models else ENCODER).encode
     if (tag := _tagger(info, _declared_hook)) is not None:
@@ -289,13 +297,13 @@ def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
 
 
 def _tagger(info: msgspec.inspect.Type, dump: Callable[[object], object]) -> Callable[[Any], Any] | None:
-    """Return what names the class of each object in the unions of a type, or None if that is not needed."""
+    """Return a function that tags each object in a type's unions with its class name. None if not needed."""
     classes = tagged_classes(info)
     return functools.partial(tagged, classes=classes, dump=dump) if classes else None
 
 
-def _guarded(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
-    """Return the encoder of a type, which refuses values of which something would get lost."""
+def _lossless_encoder(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
+    """Return an encoder for a type that rejects values which would lose data in a round trip."""
     encode, may_lose = encoder_for(info), loss_check(info)
     if may_lose is None:
         return encode
@@ -309,13 +317,13 @@ def _guarded(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
 
 
 def refuse_loss(value: object, info: msgspec.inspect.Type) -> None:
-    """Raise `TypeError` if a part of `value` would get lost: `info` declares less in its place."""
+    """Raise `TypeError` if `value` would lose data because `info` declares a type that holds less."""
     if found := find_loss(value, info):
         raise TypeError(found)
 
 
 def _described(tp: Any) -> msgspec.inspect.Type:
-    """Return msgspec's description of `tp`; raise if values of it cannot be encoded."""
+    """Return msgspec's description of `tp`. Raises `InvalidConfiguration` if it cannot be encoded."""
     try:
         info = type_info(decodable(tp))
     except (TypeError, NameError) as error:
@@ -348,7 +356,7 @@ def _check_model(cls: Any) -> None:
         cls.model_json_schema(mode="serialization")
     except pydantic.errors.PydanticUserError as error:
         if not isinstance(error, pydantic.errors.PydanticInvalidForJsonSchema):
-            return  # The model is not complete yet: it names a type that comes later.
+            return  # The model is not fully defined yet: it refers to a type that is defined later.
         raise InvalidConfiguration(
             f"values of type {type_name(cls)} cannot be sent or stored: {str(error).splitlines()[0]}",
             hint="give its fields standard types",

@@ -1,4 +1,4 @@
-"""Values that programs of two versions share: a later version may have added fields with defaults."""
+"""Lets two versions of an application share values when the later one has added fields with defaults."""
 
 from __future__ import annotations
 
@@ -23,23 +23,24 @@ from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 __all__ = ["UnknownFields", "canonical", "canonical_digest", "fields_with_defaults"]
 
 _NEAR = 8
-"""Among how many neighbours the former state of a changed element of a list is looked for."""
-_MAX_PLACES = 10_000
-"""For how many entries a map remembers that they may have unknown fields."""
+"""How many neighbouring list elements are searched for the previous state of a changed element."""
+_MAX_TRACKED_KEYS = 10_000
+"""The maximum number of keys that a map remembers as possibly having unknown fields."""
 _decode = msgspec.msgpack.Decoder().decode
 _encode = msgspec.msgpack.Encoder().encode
 _canonical = msgspec.msgpack.Encoder(enc_hook=encode_hook, order="deterministic").encode
 
 
 class UnknownFields:
-    """Keeps the fields that this version does not know when it writes a value of one type back."""
+    """Preserves the fields that this version does not know when a stored value of one type is rewritten."""
 
     def __init__(self, codec: Codec[Any]) -> None:
         self._codec = codec
-        self._constants = frozenset(_constants(codec))
+        self._tags = frozenset(_tags(codec))
         self.places: dict[str, None] = {}
-        """The keys of the entries that were read last and have unknown fields."""
-        self._find: Find | EllipsisType | None = ...  # A model may name types that come later.
+        """The keys of the most recently read entries that have unknown fields."""
+        # Built on first use, because a model may refer to types that are defined later.
+        self._find: Find | EllipsisType | None = ...
 
     def note(self, key: str, stored: bytes, value: Any) -> None:
         """Remember whether the entry `key`, which was read as `value`, has unknown fields."""
@@ -52,18 +53,20 @@ class UnknownFields:
             if self._find is ...:
                 self._find = field_finder(self._codec.info, trust_validators=False)
             if self._find is None or not self._find(_decode(stored)):
-                return  # It lacks fields that this version has, or a set is in another order.
+                # The stored value only lacks fields of this version, or has a set in a different order.
+                return
         except (*UNREADABLE, *UNENCODABLE):
-            pass  # It can be read only by its type.
+            pass  # The data cannot be inspected without its type, so assume that it has unknown fields.
         places[key] = None
-        if len(places) > _MAX_PLACES:
+        if len(places) > _MAX_TRACKED_KEYS:
             del places[next(iter(places))]
 
     def keep(self, stored: bytes, written: bytes) -> bytes:
-        """Return `written`, the new encoding of a value, with the unknown fields of `stored`, its former one.
+        """Return `written`, a value's new encoding, plus the unknown fields of its old encoding `stored`.
 
-        An object is the same as before if it stands in the same field or under the same key. In a list it is
-        the one that is equal or, if none is, the most similar one near the same place.
+        An old and a new object are matched if they are in the same field or under the same key. In a list, an
+        element is matched with an equal old element or, failing that, with the most similar old element near
+        the same position.
         """
         if not self._codec.has_objects:
             return written
@@ -73,15 +76,18 @@ class UnknownFields:
                 return written
             return _encode(self._merge(_decode(stored), _decode(known), _decode(written)))
         except (*UNREADABLE, *UNENCODABLE):
-            return written  # This version cannot read the former value, so it replaces it.
+            return written  # This version cannot read the old value, so the new value replaces it.
 
     def _merge(self, old: Any, known: Any, new: Any) -> Any:
-        """Return `new` with what `old` has and `known` lacks. `known` is `old` as this version writes it."""
+        """Return `new` plus the fields that `old` has and `known` lacks.
+
+        `known` is `old` after a round trip through this version's type.
+        """
         if isinstance(old, dict) and isinstance(known, dict) and isinstance(new, dict):
             if any(
-                new.get(name) != value for name, value in known.items() if _is(self._constants, name, value)
+                new.get(name) != value for name, value in known.items() if _is_tag(self._tags, name, value)
             ):
-                return new  # It is of another class now.
+                return new  # The object is now of a different class, so the old fields do not apply.
             merged = {name: value for name, value in old.items() if name not in known}
             for name, value in new.items():
                 same = name in old and name in known
@@ -97,7 +103,7 @@ class UnknownFields:
     def _merge_list(self, old: list[Any], known: list[Any], new: list[Any]) -> list[Any]:
         if old == known:
             return new
-        former = _former(known, new)
+        former = _match_elements(known, new)
         merged = []
         for item, at in zip(new, former, strict=True):
             # The elements of a set may be in another order.
@@ -106,8 +112,8 @@ class UnknownFields:
         return merged
 
 
-def _constants(codec: Codec[Any]) -> list[tuple[str, Any]]:
-    """Return the fields, with their values, by which objects of different classes differ."""
+def _tags(codec: Codec[Any]) -> list[tuple[str, Any]]:
+    """Return the tags of a type: the (field, value) pairs that tell its classes apart."""
     found: list[tuple[str, Any]] = []
     for part in parts(codec.info, in_models=True):
         if isinstance(part, msgspec.inspect.StructType) and part.tag_field is not None:
@@ -117,12 +123,12 @@ def _constants(codec: Codec[Any]) -> list[tuple[str, Any]]:
     return found
 
 
-def _is(constants: frozenset[tuple[str, Any]], name: Any, value: Any) -> bool:
+def _is_tag(constants: frozenset[tuple[str, Any]], name: Any, value: Any) -> bool:
     return isinstance(value, str | int) and (name, value) in constants
 
 
-def _former(known: Sequence[Any], new: Sequence[Any]) -> list[int | None]:
-    """Return for each element of `new` which one of `known` it was, or None for one that was added."""
+def _match_elements(known: Sequence[Any], new: Sequence[Any]) -> list[int | None]:
+    """Return, for each element of `new`, the index of its match in `known`, or None if it was added."""
     places: defaultdict[bytes, list[int]] = defaultdict(list)
     for place, item in enumerate(known):
         places[_canonical(item)].append(place)
@@ -133,7 +139,7 @@ def _former(known: Sequence[Any], new: Sequence[Any]) -> list[int | None]:
         if not same:
             former.append(None)
             continue
-        # Of several that are equal, it is the next one after its predecessor, if there is any.
+        # Among equal elements, prefer the first that comes after the previous element's match.
         behind = bisect_left(same, follows)
         place = same.pop(behind if behind < len(same) else 0)
         former.append(place)
@@ -144,9 +150,9 @@ def _former(known: Sequence[Any], new: Sequence[Any]) -> list[int | None]:
         if (at := former[index]) is None:
             near = range(follows, min(follows + _NEAR, len(known)))
             free = list(takewhile(lambda at: at not in taken, near))
-            best = max(free, key=partial(_shared, known, item), default=None)
+            best = max(free, key=partial(_count_equal_fields, known, item), default=None)
             in_place = best == index and len(known) == len(new)
-            if best is not None and (in_place or _shared(known, item, best)):
+            if best is not None and (in_place or _count_equal_fields(known, item, best)):
                 former[index] = at = best
                 taken.add(at)
         if at is not None:
@@ -154,7 +160,7 @@ def _former(known: Sequence[Any], new: Sequence[Any]) -> list[int | None]:
     return former
 
 
-def _shared(known: Sequence[Any], other: Any, at: int) -> int:
+def _count_equal_fields(known: Sequence[Any], other: Any, at: int) -> int:
     """Return how many fields of the object `known[at]` are equal in `other`."""
     one = known[at]
     if not isinstance(one, dict) or not isinstance(other, dict):
@@ -172,20 +178,20 @@ def _covers(old: Any, known: Any) -> bool:
 
 
 def canonical(value: Any) -> bytes:
-    """Return an encoding that is the same for equal values, and in versions whose objects have more fields.
+    """Return an encoding that is the same for equal values, even in versions with additional fields.
 
-    It leaves out what is equal to the default of a field.
+    Fields that equal their default are omitted.
     """
     return _canonical(_without_defaults(value))
 
 
 def canonical_digest(value: Any, size: int = 8) -> bytes:
-    """Return a digest of `size` bytes that is the same wherever `canonical` is."""
+    """Return a `size`-byte digest of `canonical(value)`."""
     return hashlib.blake2b(canonical(value), digest_size=size).digest()
 
 
 def _without_defaults(value: Any) -> Any:
-    """Return a value to encode, without the fields that have their default: other versions may lack them."""
+    """Return encodable data without the fields that equal their default, which other versions may lack."""
     if type(value) in PLAIN:
         return value
     if type(value) is tuple:
@@ -219,7 +225,7 @@ def _without_defaults(value: Any) -> Any:
     if isinstance(value, dict):
         if all(type(key) is str for key in value):
             return {key: _without_defaults(held) for key, held in value.items()}
-        keys = sorted(value, key=canonical)  # The encoder sorts only text.
+        keys = sorted(value, key=canonical)  # The encoder sorts only string keys.
         return msgspec.Raw(ENCODER.encode({key: msgspec.Raw(canonical(value[key])) for key in keys}))
     if isinstance(value, list | tuple):
         return [_without_defaults(held) for held in value]
@@ -229,7 +235,7 @@ def _without_defaults(value: Any) -> Any:
 
 
 def _note_defaults(value: Any, names: dict[str, bool]) -> None:
-    """Note for the name of each field inside of `value` whether it has had its default so far."""
+    """Record in `names`, for each field name in `value`, whether the field has always had its default."""
     inside: Iterable[Any] = ()
     found: list[tuple[str, bool]] = []
     if is_model(type(value)) and value.__pydantic_root_model__:
@@ -260,8 +266,9 @@ def _note_defaults(value: Any, names: dict[str, bool]) -> None:
 
 @lru_cache(maxsize=1024)
 def _varies(factory: object) -> bool:
-    """Return whether a default factory may give another value each time, as `date.today` does."""
-    if isinstance(factory, FunctionType):  # It does not if it uses nothing but constants and classes.
+    """Return whether a default factory may return a different value each time, as `date.today` does."""
+    # A function is assumed not to vary if it uses only constants and classes.
+    if isinstance(factory, FunctionType):
         used = inspect.getclosurevars(factory)
         values = (*used.nonlocals.values(), *used.globals.values(), *used.builtins.values())
         return bool(used.unbound) or not all(isinstance(each, type) for each in values)
@@ -284,9 +291,9 @@ def _described(cls: type) -> Any:
 
 
 def fields_with_defaults(value: Any) -> list[str]:
-    """Return the names of the fields that have their default in each object inside of `value`.
+    """Return the names of the fields that equal their default in every object inside `value`.
 
-    Another version that lacks such a field may ignore it.
+    A version of the application that lacks such a field may safely ignore it.
     """
     names: dict[str, bool] = {}
     _note_defaults(value, names)

@@ -1,4 +1,8 @@
-"""The machine's own clocks and randomness."""
+"""The `Clock` and `Entropy` ports, implemented with the operating system's clocks and randomness.
+
+The rest of Coterie gets time and randomness through these ports, so that tests and the simulator can
+substitute their own. `clock.py` and `entropy.py` are independent of each other.
+"""
 
 from .clock import SystemClock
 from .entropy import SystemEntropy

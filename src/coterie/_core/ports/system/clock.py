@@ -8,19 +8,20 @@ from collections.abc import Callable
 
 __all__ = ["SystemClock"]
 
-# macOS has no CLOCK_BOOTTIME; its CLOCK_MONOTONIC, unlike `time.monotonic`, continues while it sleeps.
+# macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC, unlike `time.monotonic`, advances during suspend.
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class SystemClock:
-    """`Clock` on the clocks of the operating system."""
+    """A `Clock` that reads the operating system's clocks."""
 
     __slots__ = ("monotonic",)
 
     monotonic: Callable[[], float]
 
     def __init__(self) -> None:
-        # The function itself is quicker than a method. Simulated hosts have one of their own at this point.
+        # Calling the function directly is faster than a method. It is looked up here, not at import, because
+        # a simulated host has substituted its own by now.
         self.monotonic = time.monotonic
 
     def boottime(self) -> float:

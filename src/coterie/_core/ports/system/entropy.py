@@ -14,7 +14,7 @@ _SHIFTS = range(120, -1, -10)
 
 
 class SystemEntropy:
-    """`Entropy` from the operating system; `random` and `randbelow` from a generator that it seeds."""
+    """`Entropy` from the operating system. `random` and `randbelow` use a generator seeded by the system."""
 
     __slots__ = ("_random",)
 

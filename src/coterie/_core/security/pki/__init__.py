@@ -1,5 +1,10 @@
-"""Certificates for mutual TLS between nodes; see docs/tls.md.
+"""Certificates for mutual TLS between nodes.
 
-* `credentials`: what a node presents and whom it accepts, from files or from the cluster key.
-* `certificates`: X.509, on the library `cryptography`.
+A node either reads its certificate from files, or issues one to itself under a root that is derived from the
+cluster key. Peers are checked by the identity in their certificate and not by host name, because addresses
+prove nothing.
+
+Read `credentials.py` first: it decides which certificate a node presents and which peers it accepts.
+`certificates.py` reads and signs X.509 certificates. It is imported only on demand, because it needs the
+optional library `cryptography`.
 """

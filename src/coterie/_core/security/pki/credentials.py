@@ -1,4 +1,4 @@
-"""What a node presents and whom it accepts: certificates from files, or derived from the cluster key."""
+"""A node's TLS certificate, from files or derived from the cluster key, and the peers that it accepts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _KUBERNETES_FILES = "tls.crt", "tls.key", "ca.crt"
 _SPIFFE_FILES = "svid.pem", "svid_key.pem", "svid_bundle.pem"
 _NODE = re.compile(r"(spiffe://[^/]+/app/[^/]+/node/)[^/]+")
 _SLOW_KEY_SHARES = bytes.fromhex("0033 0067 0065 0018"), bytes.fromhex("0033 008b 0089 0019")
-"""How the extension `key_share` begins if it holds only P-384, or only P-521 (RFC 8446, section 4.2.8)."""
+"""The first bytes of a `key_share` extension with only P-384, or only P-521 (RFC 8446, section 4.2.8)."""
 
 Directory = Callable[[str], Collection[str]]
 """Returns the identities that are registered at an address, or patterns for them."""
@@ -37,7 +37,7 @@ def _node_identity(app: str, name: str) -> str:
 
 
 def utc(seconds: float) -> str:
-    """Return a time, in seconds since 1970, for messages."""
+    """Format a time, given in seconds since 1970, for use in messages."""
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
@@ -55,13 +55,13 @@ class NodeCredentials:
         self.watchers: dict[Callable[[], None], None] = {}
         self._directories: dict[str, Directory] = {}
         self.current: Contexts | None = None
-        """None until TLS is first used."""
+        """The TLS contexts in use. None until TLS is first used."""
         self._clock = clock
         same_app = _NODE.fullmatch(identity)
         own = f"{glob.escape(same_app[1])}*" if same_app else glob.escape(identity)
         self.members: Sequence[str] = (own, *members)
         self.peers: Sequence[str] = ()
-        """Patterns of identities outside the app. Only a block that guards the wire may add any."""
+        """Patterns of accepted identities outside the app. Only a block that guards the Wire may add any."""
 
     def contexts(self) -> Contexts:
         if self.current is None:
@@ -90,11 +90,11 @@ class NodeCredentials:
             raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
 
     def expect(self, kind: str, directory: Directory) -> None:
-        """Look up in `directory` who may answer at an address. It replaces an earlier one of that `kind`."""
+        """Register a lookup of the identities allowed at an address, replacing any of the same `kind`."""
         self._directories[kind] = directory
 
     def registered_at(self, address: str) -> Collection[str]:
-        """Return who may answer at an address, by the first directory that knows it; empty if none does."""
+        """Return the identities allowed at an address, from the first directory that has any."""
         return next(filter(None, (directory(address) for directory in self._directories.values())), ())
 
     def out_of_date(self, certificate: Certificate) -> str:
@@ -109,7 +109,7 @@ class NodeCredentials:
         return f"the certificate of {certificate.identity} {what}, and the clock says {utc(now)}"
 
     def notify(self) -> None:
-        """Have all open connections checked again."""
+        """Notify the watchers, so that all open connections are checked again."""
         for watcher in tuple(self.watchers):
             watcher()
 
@@ -127,7 +127,8 @@ class NodeCredentials:
                 context.verify_mode = ssl.CERT_REQUIRED
                 context.verify_flags |= self.verify_flags
                 context.load_verify_locations(cadata=roots.decode("ascii", "ignore"))
-                context.load_cert_chain(path, password="")  # Without one, OpenSSL may ask on the terminal.
+                # Without a password, OpenSSL may prompt on the terminal.
+                context.load_cert_chain(path, password="")
         if resuming is not None and not _accepts(server, resuming):
             resuming = None  # The machine's configuration forbids X25519.
         return Contexts(server, client, certificate, trusted, resuming)
@@ -142,7 +143,7 @@ class KeyCredentials(NodeCredentials):
         super().__init__(_node_identity(app, name), clock)
         self.peers = ("*",)
         self.keys: Sequence[str] = cluster_key.splitlines()
-        """The first signs this node's certificate. Peers may use any of them."""
+        """The cluster keys. The first signs this node's certificate, and peers may use any of them."""
         self._entropy = entropy
 
     def _load(self) -> Contexts:
@@ -155,7 +156,10 @@ class KeyCredentials(NodeCredentials):
 
 
 class FileCredentials(NodeCredentials):
-    """A chain, its key and the trusted roots, in a directory. Raises `InvalidConfiguration`."""
+    """A certificate chain, its private key and the trusted roots, read from a directory.
+
+    The constructor raises `InvalidConfiguration` if the files cannot be used.
+    """
 
     chain: bytes
     roots: bytes
@@ -165,18 +169,19 @@ class FileCredentials(NodeCredentials):
         from .certificates import parse_pem
 
         self.directory = directory
-        with self._explained():
+        with self._as_configuration_error():
             self.chain, self._key, self.roots = self._read()
             super().__init__(parse_pem(self.chain).identity, clock, members)
-            if not self.out_of_date(self.contexts().certificate):  # The node decides about an expired one.
+            # Leave it to the node to decide about an expired certificate.
+            if not self.out_of_date(self.contexts().certificate):
                 _self_test(self.contexts())
 
     def _load(self) -> Contexts:
         return self._build(self.chain, self._key, self.roots)
 
     def reload(self) -> None:
-        """Rotate if the files have changed. If they are unusable, raise and keep the old certificate."""
-        with self._explained():
+        """Rotate the certificate if the files changed. If they are unusable, raise and keep the old one."""
+        with self._as_configuration_error():
             files = self._read()
             if files == (self.chain, self._key, self.roots):
                 return
@@ -194,7 +199,7 @@ class FileCredentials(NodeCredentials):
         return tuple((self.directory / name).read_bytes() for name in names)
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _as_configuration_error(self) -> Iterator[None]:
         try:
             yield
         except (OSError, ValueError) as error:
@@ -209,7 +214,7 @@ class FileCredentials(NodeCredentials):
 
 
 def _with_x25519() -> ssl.SSLContext | None:
-    """Return a client's context that offers only X25519, if OpenSSL has that group."""
+    """Return a client context that offers only X25519, or None if OpenSSL lacks that group."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.set_ecdh_curve("X25519")
@@ -252,7 +257,7 @@ def _self_test(contexts: Contexts) -> None:
 
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
-    """Yield a path to `content`, since `ssl` loads keys only from files. On Linux it stays in memory."""
+    """Yield a path to `content`, since `ssl` loads keys only from files. On Linux the file is in memory."""
     if hasattr(os, "memfd_create"):
         descriptor = os.memfd_create("coterie-tls")
         try:

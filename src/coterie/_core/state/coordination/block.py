@@ -1,4 +1,4 @@
-"""How a node runs the functions of leaders."""
+"""The block that provides locks on a node, and runs the app's leader functions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["CoordinationBlock"]
 
 
 def _coordination_of(runtime: Runtime) -> Coordination:
-    """Return what locks need, on the Store of `runtime`."""
+    """Create the `Coordination` for the Store of `runtime`."""
     ports = runtime.ports
     return Coordination(
         ports.store,
@@ -30,7 +30,7 @@ def _coordination_of(runtime: Runtime) -> Coordination:
 
 
 class CoordinationBlock(Block):
-    """Runs the functions of leaders."""
+    """Binds the node's `Coordination`, and runs the functions declared with `@app.leader`."""
 
     name = "coordination"
     order = 20
@@ -66,5 +66,6 @@ class CoordinationBlock(Block):
         await self.coordination.release()
 
     async def close(self) -> None:
-        await self.coordination.close()  # First, so that functions that end now do not write to the Store.
+        # Close first, so that the leader functions do not write to the Store when they are stopped.
+        await self.coordination.close()
         await self._functions.stop()

@@ -1,4 +1,4 @@
-"""`Coordination`: the locks, elections and the like of one node, and which of its tasks holds which."""
+"""The per-node state of locks and elections, including which task holds which lock."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from .sections import begin_section
 __all__ = ["DEFAULT_WAIT_S", "NEEDS", "Coordination", "bound"]
 
 NEEDS = Requirement(what="coordination (locks, elections, schedules)", several_keys=True)
-"""What every part of this block needs of the engine."""
+"""The guarantees that all coordination features require of the engine."""
 
 DEFAULT_WAIT_S = 30.0
-"""How long to wait for a lock, in seconds, unless the program says otherwise."""
+"""The default time to wait for a lock, in seconds."""
 
 
 class Coordination:
-    """What every handle of this block finds on the node that it is used on.
+    """The per-node object through which the handles of locks and elections do their work.
 
-    What a node held is free `lease_s` seconds after its death.
+    The locks that a node holds become free `lease_s` seconds after the node dies.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Coordination:
     async def acquire(self, spec: QueueSpec, wait_s: float | None = DEFAULT_WAIT_S) -> Lease:
         """Wait for a lock, within the call's deadline and `wait_s`, and return the lease.
 
-        Raises `InvalidArgument` if this task holds the lock already: it would wait for itself.
+        Raises `InvalidArgument` if this task already holds the lock, because the task would wait for itself.
         """
         owner = self._owner()
         owner.leases = [(other, lease) for other, lease in owner.leases if not lease.over]
@@ -100,7 +100,7 @@ class Coordination:
 
         taken: list[Lease] = []
         if (execution := recording()) is None:
-            check_attempt()  # The next attempt would take it for another holder.
+            check_attempt()  # The next attempt would mistake this attempt for another holder.
             lease = await take()
         else:
             mark = self.entropy.identifier().encode() if spec.places == 1 else b""
@@ -114,7 +114,7 @@ class Coordination:
         return lease
 
     async def enter(self, spec: QueueSpec, wait_s: float | None) -> Lease:
-        """Wait for a lock for the body of an `async with` in this task; `leave` ends the body."""
+        """Acquire a lock for an `async with` block in this task. Use `leave` to exit the block."""
         lease = await self.acquire(spec, wait_s)
         body = AsyncExitStack()
         await body.enter_async_context(held(self.queues, spec, lease))
@@ -122,7 +122,7 @@ class Coordination:
         return lease
 
     def leave(self, spec: QueueSpec) -> AsyncExitStack:
-        """Return the innermost body of this task that holds the lock."""
+        """Remove and return the exit stack of this task's innermost `async with` block on the lock."""
         bodies = self._owner().bodies
         for index in range(len(bodies) - 1, -1, -1):
             if bodies[index][0] == spec:
@@ -130,11 +130,11 @@ class Coordination:
         raise InvalidArgument(f"this task does not hold {spec}")
 
     async def release(self) -> None:
-        """Give back everything that this node holds, so that nobody has to wait for a lease to expire."""
+        """Release all locks of this node, so that other nodes need not wait for a lease to expire."""
         await self.queues.node_leases.release()
 
     async def close(self) -> None:
-        """Stop without telling the Store, as a crash would. Idempotent."""
+        """Stop without releasing anything in the Store, as a crash would. Idempotent."""
         await self.queues.node_leases.close()
 
     def _owner(self) -> _Owner:
@@ -148,7 +148,7 @@ class Coordination:
 
 
 class _Owner:
-    """A task, and what it holds."""
+    """An asyncio task's identity as a lock owner, and the locks that the task holds."""
 
     __slots__ = ("bodies", "leases", "name")
 
@@ -159,9 +159,9 @@ class _Owner:
 
 
 def bound() -> Coordination:
-    """Return the `Coordination` of the node on which the running code runs.
+    """Return the `Coordination` of the current node.
 
-    Raises `Unsupported` if the engine's reads may be stale, or its commits torn.
+    Raises `Unsupported` if the engine's reads may be stale, or its commits may be applied partially.
     """
     found = current().bindings[Coordination]
     NEEDS.check(found.store.guarantees)
@@ -169,9 +169,9 @@ def bound() -> Coordination:
 
 
 def _wait_until(wait_s: float | None) -> float | None:
-    """Return until when the running call may wait, as a time of the loop's clock: None for no limit.
+    """Return the event loop time until which the current call may wait, or None for no limit.
 
-    That is its deadline, or `wait_s` from now if that is sooner.
+    This is the call's deadline, or `wait_s` from now if that is sooner.
     """
     deadline = current().deadline
     if wait_s is None:

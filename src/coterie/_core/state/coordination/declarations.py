@@ -1,4 +1,4 @@
-"""How an app declares locks and leaders."""
+"""The methods of `App` that declare locks and leaders."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ D = TypeVar("D", bound="Callable[[Lease], Awaitable[object]]")
 L = TypeVar("L", bound="Lockable | ReadWriteLock")
 
 _MAX_LOCKS = 1000
-"""A program may make up names of locks while it runs."""
+"""The size limit of `NamedLocks`, needed because an application may generate lock names at run time."""
 
 
 class NamedLocks(dict[str, Lockable | ReadWriteLock]):
-    """The first locks that the program has named, by kind and name."""
+    """The first `_MAX_LOCKS` locks that the application has created, by kind and name."""
 
 
 class CoordinationDeclarations(Declarations):
-    """The methods of an app for work that nodes must not do at the same time."""
+    """The part of `App` for work that nodes must not do at the same time."""
 
     def lock(self, name: str, *, wait_s: float | None = 30.0) -> Lock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
         return self._named("lock", Lock(name, wait_s=wait_s))
 
     def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> ReadWriteLock:
-        """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
+        """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
         lock = ReadWriteLock(name, wait_s=wait_s)
         lock.read.presence = lock.write.presence = self.presence
         return self._named("read-write lock", lock)
 
     def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> Semaphore:
-        """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
+        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
         return self._named("semaphore", Semaphore(name, places, wait_s=wait_s))
 
     def election(self, name: str, *, wait_s: float | None = None) -> Election:
@@ -51,10 +51,10 @@ class CoordinationDeclarations(Declarations):
         return self.presence.adopt(lock)
 
     def leader(self, name: str) -> Callable[[D], D]:
-        """Declare an `async def f(lease)` that runs on one node only: the one that leads the election `name`.
+        """Declare an `async def f(lease)` that runs only on the node that leads the election `name`.
 
-        The function is cancelled when the lease is lost or the node drains. When it returns, the node keeps
-        leading and does not run it again. When it raises, another node may lead.
+        The function is cancelled when the lease is lost or the node drains. If the function returns, the node
+        keeps leading and does not run it again. If the function raises, another node may become the leader.
         """
         checked_name("a leader", name)
 

@@ -1,4 +1,4 @@
-"""Elections: one leader at a time, each with a later token than the one before."""
+"""Leader elections: one leader at a time, each with a higher fencing token than its predecessor."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ class Leader(msgspec.Struct, frozen=True):
 
     node: str
     token: int
-    """Its fencing token."""
+    """The leader's fencing token."""
     since: float
-    """When it became a candidate, in seconds since 1970 by its own clock."""
+    """When the leader became a candidate, in seconds since 1970 by its own clock."""
 
 
 class Election(Lockable):
-    """A lock whose holder is the leader, which everybody can look up. By default, candidates never time out.
+    """A lock whose holder is the leader, which any node can look up. By default, candidates never time out.
 
         async with app.election("billing") as lease:    # the body begins when this task leads
             ...
 
-    Candidates lead in the order in which they came. When a leader leaves, the next one leads at once; when it
-    dies, as soon as its lease has expired.
+    Candidates become the leader in order of arrival. When a leader steps down, the next candidate takes over
+    immediately. When a leader dies, the next candidate takes over as soon as the leader's lease has expired.
     """
 
     def __init__(self, name: str, *, wait_s: float | None = None) -> None:
@@ -47,16 +47,16 @@ class Election(Lockable):
         def sync(self) -> forms.BlockingElection: ...
 
     async def leader(self) -> Leader | None:
-        """Return the present leader, or None."""
+        """Return the current leader, or None."""
         return _first(await bound().queues.requests(self._spec))
 
     async def candidates(self) -> list[str]:
-        """Return the names of all candidates, the leader first and then in their order."""
+        """Return the node names of all candidates in queue order, starting with the leader."""
         requests = await bound().queues.requests(self._spec)
         return [each.request.node for each in sorted(requests, key=lambda each: each.version)]
 
     async def watch(self) -> AsyncGenerator[Leader | None, None]:
-        """Yield the present leader, then each change. Endless; raises `Unavailable` when the Store does."""
+        """Yield the current leader, then every change, forever. Raises `Unavailable` if the Store does."""
         queues = bound().queues
         prefix = queues.entries(self._spec)
         queue: dict[str, Queued] = {}

@@ -1,9 +1,9 @@
-"""All locks of an app: who holds them, who waits for whom, and which tasks wait for each other forever.
+"""Inspection of an app's locks: their holders, their waiters, and deadlocks.
 
-Deadlocks are found by reducing the graph of who waits for whom (Holt, "Some Deadlock Properties of Computer
-Systems", 1972): a task that waits for nobody will end some day, and so will those that wait only for such
-tasks. The tasks that are left wait forever. The owner in each entry tells which requests are of one task.
-What a task waits for on behalf of another one (a call, a child task) is not seen.
+Deadlocks are found by reducing the wait-for graph (Holt, "Some Deadlock Properties of Computer Systems",
+1972). A task that waits for no lock will eventually finish, and so will the tasks that wait only for such
+tasks. The remaining tasks are deadlocked. The `owner` of each queue entry shows which requests belong to the
+same task. Indirect waits, through a call or a child task, are not detected.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ KINDS: tuple[str, ...] = ("lock", "election", "rwlock", "semaphore")
 
 
 class LockQueueState(msgspec.Struct, frozen=True):
-    """The queue of one lock as it was found."""
+    """A snapshot of one lock's queue."""
 
     kind: str
     name: str
     requests: tuple[Queued, ...]
-    """In their order."""
+    """The requests, in queue order."""
 
     @property
     def holders(self) -> list[Queued]:
@@ -38,7 +38,7 @@ class LockQueueState(msgspec.Struct, frozen=True):
         return holders(self.requests)
 
     def ahead(self, queued: Queued) -> list[Queued]:
-        """Return the requests that `queued` waits for; none if it holds the lock."""
+        """Return the requests that `queued` waits for, or an empty list if it holds the lock."""
         if queued in self.holders:
             return []
         before = [other for other in self.requests if other.version < queued.version]
@@ -51,10 +51,10 @@ class LockQueueState(msgspec.Struct, frozen=True):
 
 
 class LockCycle(msgspec.Struct, frozen=True):
-    """Tasks that wait for each other forever: each holds what the one before it waits for."""
+    """A deadlock: a cycle of tasks in which each task holds the lock that the previous task waits for."""
 
     cycle: tuple[tuple[Queued, LockQueueState], ...]
-    """The request of each task that waits, and the queue that it waits in."""
+    """For each task, its waiting request and the queue that the request is in."""
 
     def __str__(self) -> str:
         first, *rest = self.cycle
@@ -65,11 +65,11 @@ class LockCycle(msgspec.Struct, frozen=True):
 
 
 def read_queues(entries: Iterable[Entry], prefix: str) -> list[LockQueueState]:
-    """Return the queues among `entries`, by kind and name, without entries that cannot be read."""
+    """Group Store entries into queues, sorted by kind and name. Unreadable entries are skipped."""
     found: dict[tuple[str, str], list[Queued]] = {}
     for entry in entries:
         parts = entry.key[len(prefix) :].split("/")
-        if len(parts) != 4 or parts[2] != "q":  # The tail of a queue, for instance.
+        if len(parts) != 4 or parts[2] != "q":  # Not a request: for example, the tail of a queue.
             continue
         try:
             request = read_request(parts[3], entry.version, entry.value)
@@ -83,7 +83,7 @@ def read_queues(entries: Iterable[Entry], prefix: str) -> list[LockQueueState]:
 
 
 def deadlocks(queues: Sequence[LockQueueState]) -> list[LockCycle]:
-    """Return the cycles of tasks that wait for each other forever."""
+    """Return the cycles of deadlocked tasks."""
     waits: dict[str, list[tuple[Queued, LockQueueState]]] = {}
     for queue in queues:
         for queued in queue.requests:
@@ -109,7 +109,7 @@ def _cycles(stuck: set[str], waits: Mapping[str, list[tuple[Queued, LockQueueSta
         while owner not in seen and owner not in path:
             queued, queue = next(wait for wait in waits[owner] if not _will_be_granted(*wait, stuck))
             path[owner] = (queued, queue)
-            # Of those ahead, name one that holds the lock if there is one: people look for the holder.
+            # Prefer a request that holds the lock, because operators look for the holder.
             held = {other.id for other in queue.holders}
             ahead = [other for other in queue.ahead(queued) if other.request.owner in stuck]
             owner = min(ahead, key=lambda other: (other.id not in held, other.version)).request.owner
@@ -121,7 +121,7 @@ def _cycles(stuck: set[str], waits: Mapping[str, list[tuple[Queued, LockQueueSta
 
 
 async def scan_queues(store: Store, app: str) -> list[LockQueueState]:
-    """Read all queues of an app. Those of many locks need not be of one moment."""
+    """Read all lock queues of an app. With many locks, the result may not be a single snapshot."""
     prefix = f"{app}/lock/"
     return read_queues(await read_all(store, prefix), prefix)
 
@@ -129,9 +129,9 @@ async def scan_queues(store: Store, app: str) -> list[LockQueueState]:
 async def force_release(
     store: Store, app: str, kind: str, name: str, token: int | None = None
 ) -> list[Queued]:
-    """Take a lock from its holders, or remove the request with this `token`; return what was removed.
+    """Take a lock away from its holders, or remove the request with `token`. Return the removed requests.
 
-    Raises `NotFound` when nobody holds the lock, `Conflict` when it has just changed hands.
+    Raises `NotFound` if nobody holds the lock, and `Conflict` if the lock has just changed hands.
     """
     if kind not in KINDS:
         raise InvalidArgument(f"a kind is one of {', '.join(KINDS)}, not {kind!r}")

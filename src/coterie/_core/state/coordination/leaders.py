@@ -1,4 +1,4 @@
-"""`@app.leader`: functions that run on the node that leads an election, and on no other."""
+"""Functions declared with `@app.leader`, which run only on the node that leads an election."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ _log = logging.getLogger("coterie.coordination")
 
 
 class LeaderFunction(msgspec.Struct, frozen=True, eq=False):
-    """A coroutine function for the leader of the election `name`."""
+    """A coroutine function that runs on the leader of the election `name`."""
 
     name: str
     function: Callable[[Lease], Awaitable[object]]
 
     async def run(self, operations: Operations) -> None:
-        """Become a candidate, and call the function when this node leads. It never returns."""
+        """Become a candidate, call the function once this node leads, and keep leading until cancelled."""
         async with Election(self.name) as lease:
             _log.info("this node leads %r with the token %d", self.name, lease.token)
             with operations.begin("lead", self.name, lease):
                 await self.function(lease)
-            # The work is done. The node keeps leading, so that no other one does it again.
+            # The work is done. Keep leading, so that no other node repeats it.
             await lease.wait_lost()

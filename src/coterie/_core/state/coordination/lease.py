@@ -1,4 +1,4 @@
-"""`Lease`: what the holder of a lock is given."""
+"""The lease that the holder of a lock receives."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ __all__ = ["Lease"]
 
 
 class Lease:
-    """The right to a lock, for as long as `lost` is false.
+    """The right to hold a lock, valid for as long as `lost` is false.
 
-    Checking `lost` does not make an action safe: the process may be paused right after it. So let the Store
-    decide: `put(..., fence=lease)` is refused as soon as the lease is over.
+    Checking `lost` does not make an action safe, because the process may be paused right after the check. Let
+    the Store decide instead: `put(..., fence=lease)` is refused as soon as the lease has ended.
     """
 
     def __init__(
@@ -32,24 +32,24 @@ class Lease:
     ) -> None:
         self.name: str = name
         self.token: int = token
-        """The fencing token. Of two leases of one name, the later one has the greater token."""
+        """The fencing token. Of two leases on the same lock, the later lease has the greater token."""
         self.version: int = token
-        """The version of its entry. It is the token, except in the replay of a section that is over."""
+        """The version of the queue entry. Equals `token`, except while a finished section is replayed."""
         self.behind: int = behind
-        """How many waited for the lock when it was taken."""
+        """How many requests were waiting for the lock when it was acquired."""
         self.reason: str = ""
         """Why the lease was lost."""
         self.over: bool = False
-        """Whether the lease was given back."""
+        """Whether the lease has been released."""
         self.mark: bytes = b""
-        """What an execution has written to the tail of the queue. The tail stays while this is not empty."""
+        """The mark that an execution wrote to the queue's tail. While it is set, a release keeps the tail."""
         self.bookmark: str = ""
-        """The key that has the mark of a reader, in place of the tail."""
+        """The key that holds a reader's mark. Readers use such a key instead of the tail."""
         self.section: tuple[Execution, Section] | None = None
         self.node_lease: NodeLease | StoreLease | None = node_lease
-        """What it ends with at the latest."""
+        """The node's lease. This lease ends when the node's lease does, at the latest."""
         self.key: str = key
-        """The key of the entry that stands for this lease."""
+        """The key of the Store entry that represents this lease."""
         self._fence = fence
         self._ended = asyncio.Event()
         self._on_lost: list[Callable[[], None]] = []
@@ -60,12 +60,12 @@ class Lease:
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may hold the lock by now: the lease was lost, or given back."""
+        """Whether the lock may have another holder by now, because the lease was lost or released."""
         return self._ended.is_set() or not (self.node_lease is None or self.node_lease.valid)
 
     @property
     def checks(self) -> tuple[Check, ...]:
-        """The check that only the holder's commits pass: its entry in the queue is still there."""
+        """The check that only the holder's commits pass: the holder's queue entry must still exist."""
         return (Check(self.key, self.version),)
 
     @property
@@ -74,18 +74,18 @@ class Lease:
         return (Fence(self._fence, self.version),) if self._fence is not None else ()
 
     async def wait_lost(self) -> str:
-        """Wait until the lease is lost or given back, and return `reason`."""
+        """Wait until the lease is lost or released, and return `reason`."""
         await self._ended.wait()
         return self.reason
 
     def when_lost(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the lease is lost, but not when it is given back."""
+        """Call `callback` when the lease is lost. It is not called when the lease is released."""
         self._on_lost.append(callback)
 
-    # What follows is for the code that has made this lease.
+    # The remaining methods are for the code that created this lease.
 
     def lose(self, reason: str) -> None:
-        """Note that somebody else may hold the lock now."""
+        """Mark the lease as lost: the lock may have another holder now."""
         if not self._ended.is_set():
             self.reason = reason
             self._ended.set()
@@ -93,7 +93,7 @@ class Lease:
                 callback()
 
     def end(self) -> None:
-        """Note that the lease is being given back."""
+        """Mark the lease as released."""
         self.over = True
         self._on_lost.clear()
         self._ended.set()

@@ -1,15 +1,16 @@
-"""Who holds a lock: the decision, without I/O.
+"""The logic that decides who holds a lock, without I/O.
 
-Each lock has a queue in the Store: one entry for each request, of a holder or a waiter, written once under
-the lease of its node. The version of an entry is its place in the queue and, once the request is granted, its
-fencing token, so tokens rise in the order in which the lock is held. When a node dies its entries vanish.
+Each lock has a queue in the Store, with one entry for each request, whether it holds the lock or waits. An
+entry is written once, under the lease of its node, so the entries of a node vanish when the node dies. The
+version of an entry is its position in the queue. Once the request is granted, the version is also its fencing
+token, so tokens increase in the order in which the lock is held.
 
-    exclusive   granted if no request is ahead             else it waits for the one before it
+    exclusive   granted if no request is ahead             else it waits for the request before it
     shared      granted if no exclusive request is ahead   else it waits for the last exclusive one ahead
-    semaphore   granted if fewer than `places` are ahead   else it waits until any of them is gone
+    semaphore   granted if fewer than `places` are ahead   else it waits until any request ahead is gone
 
 The first two rows are the lock recipes of Hunt et al., "ZooKeeper: Wait-free coordination for Internet-scale
-systems" (2010): each waiter watches one entry, so a release wakes only those that can continue.
+systems" (2010): each waiter watches one entry, so a release wakes only the waiters that can continue.
 """
 
 from __future__ import annotations
@@ -37,26 +38,26 @@ __all__ = [
 
 
 class Mode(enum.StrEnum):
-    """Whether others may hold the lock at the same time."""
+    """Whether a request excludes all other holders, or can share the lock."""
 
     EXCLUSIVE = "exclusive"
     SHARED = "shared"
 
 
 class LockRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """What an entry of a queue says: how many may hold the lock together, and which task wants it."""
+    """The value of an entry in a lock's queue: which task wants the lock, and in which mode."""
 
     mode: Mode = Mode.EXCLUSIVE
     places: int = 1
-    """How many may hold at once; more than one for a semaphore."""
+    """How many requests may hold the lock concurrently. Greater than 1 for a semaphore."""
     node: str = ""
     owner: str = ""
-    """The same for all requests of one task."""
+    """Identifies the requesting asyncio task. All requests of one task have the same owner."""
     task: str = ""
     since: float = 0.0
-    """Seconds since 1970, by the clock of the node."""
+    """When the request was made, in seconds since 1970 by the node's clock."""
     work: bytes = b""
-    """The same for all attempts at the execution that asks."""
+    """Identifies the requesting execution. All attempts of one execution have the same value."""
 
 
 class Queued(msgspec.Struct, frozen=True):
@@ -71,19 +72,19 @@ class Queued(msgspec.Struct, frozen=True):
 
 
 class Granted(msgspec.Struct, frozen=True):
-    """The request holds the lock. `behind` is how many come after it."""
+    """The request holds the lock. `behind` is the number of requests after it in the queue."""
 
     behind: int
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """The request waits until the request `ahead` is gone, or any of those ahead of it if that is None."""
+    """The request must wait until the request `ahead` is gone or, if that is None, any request ahead."""
 
     ahead: str | None
 
 
 class Removed(msgspec.Struct, frozen=True):
-    """The request is not in the queue any more."""
+    """The request is no longer in the queue."""
 
 
 def decide(queue: Iterable[Queued], id_: str) -> Granted | Waiting | Removed:
@@ -102,7 +103,7 @@ def decide(queue: Iterable[Queued], id_: str) -> Granted | Waiting | Removed:
 
 
 def holders(queue: Iterable[Queued]) -> list[Queued]:
-    """Return the requests that hold the lock, in their order."""
+    """Return the requests that hold the lock, in queue order."""
     ordered = _ordered(queue)
     return [each for each in ordered if isinstance(decide(ordered, each.id), Granted)]
 
@@ -115,7 +116,7 @@ _decode = msgspec.msgpack.Decoder(LockRequest).decode
 
 
 def read_request(id_: str, version: int, value: bytes) -> Queued:
-    """Return the request in an entry of the Store; raise `CorruptData` if there is none."""
+    """Decode a queue entry from the Store. Raises `CorruptData` if it is not a valid request."""
     try:
         return Queued(id_, version, _decode(value))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -123,7 +124,7 @@ def read_request(id_: str, version: int, value: bytes) -> Queued:
 
 
 def apply_batch(queue: dict[str, Queued], batch: ChangeBatch, prefix: str) -> None:
-    """Bring `queue`, requests by id, up to date with a batch from a watch of `prefix`."""
+    """Update `queue`, which maps ids to requests, with a batch of changes from a watch of `prefix`."""
     if batch.snapshot:
         queue.clear()
     for change in batch.changes:

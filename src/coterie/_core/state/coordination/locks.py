@@ -21,7 +21,7 @@ _MAX_PLACES = 500
 
 
 class Lockable(Synchronous):
-    """A lock that is held by `async with`, whose body is cancelled when the lease is lost."""
+    """Base class for locks held with `async with`. The `with` block is cancelled if the lease is lost."""
 
     def __init__(self, spec: QueueSpec, wait_s: float | None) -> None:
         if wait_s is not None and not wait_s >= 0:
@@ -50,14 +50,15 @@ class Lockable(Synchronous):
         await bound().leave(self._spec).__aexit__(exc_type, exc, tb)
 
     async def acquire(self) -> Lease:
-        """Wait for the lock and return the lease, to be given back with `release(lease)`.
+        """Wait for the lock and return the lease. Release it with `release(lease)`.
 
-        Raises as `async with` does. Nothing is cancelled when the lease is lost: look at `lease.lost`.
+        Raises the same errors as `async with`. Nothing is cancelled if the lease is lost, so check
+        `lease.lost`.
         """
         return await bound().acquire(self._spec, self._wait_s)
 
     async def release(self, lease: Lease) -> None:
-        """Give back what `acquire` returned. Does nothing if the lease is over."""
+        """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
         try:
             await end_section(lease, well=sys.exception() is None)
         finally:
@@ -65,17 +66,18 @@ class Lockable(Synchronous):
 
 
 class Lock(Lockable):
-    """A lock that one task in the cluster holds at a time. Waiters get it in the order of their requests.
+    """A lock that one task in the cluster holds at a time. Waiters acquire it in the order of their requests.
 
         async with app.lock("restock") as lease:
             await stock.put("tea", 10, fence=lease)
 
     Raises `DeadlineExceeded` if the lock is not free before the call's deadline, or within `wait_s` seconds
-    (None: no limit; 0: only if it is free now). If the lease is lost, the body is cancelled and `LeaseLost`
-    raised after it. A task that holds the lock and asks for it again gets `InvalidArgument`.
+    (None means no limit, and 0 means only if the lock is free now). If the lease is lost, the `with` block is
+    cancelled and `LeaseLost` is raised. The lock is not reentrant: a task that requests a lock it already
+    holds gets `InvalidArgument`.
 
-    Not promised: that nobody else holds the lock while the body runs. A process can be paused until its lease
-    has expired; only `fence=lease` keeps it from writing after that.
+    The lock does not guarantee that nobody else holds it while the `with` block runs. A process can be paused
+    until its lease has expired, and only `fence=lease` prevents it from writing after that.
     """
 
     def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
@@ -83,18 +85,19 @@ class Lock(Lockable):
 
 
 class ReadWriteLock(Synchronous):
-    """A lock that many hold for reading, or one for writing.
+    """A lock that can be held by many readers or by one writer.
 
-    A reader waits for the writers that asked before it, a writer for everybody who did. So a steady stream of
-    readers does not keep a writer away. A reader cannot become a writer without giving the lock back.
+    A reader waits for the writers that requested the lock before it, and a writer waits for all earlier
+    requests. A steady stream of readers therefore cannot starve a writer. A reader cannot upgrade to a writer
+    without releasing the lock.
     """
 
     def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
         self.name: str = checked_name("a read-write lock", name)
         self.read: Lockable = Lockable(QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s)
-        """`async with lock.read as lease:`, together with other readers."""
+        """The lock for readers, which other readers can share: `async with lock.read as lease:`."""
         self.write: Lockable = Lockable(QueueSpec("rwlock", name, Mode.EXCLUSIVE, mixed=True), wait_s)
-        """`async with lock.write as lease:`, alone."""
+        """The exclusive lock for writers: `async with lock.write as lease:`."""
 
     if TYPE_CHECKING:
 
@@ -106,10 +109,10 @@ class ReadWriteLock(Synchronous):
 
 
 class Semaphore(Lockable):
-    """A lock that up to `places` tasks in the cluster hold at once.
+    """A lock that up to `places` tasks in the cluster can hold concurrently.
 
-    Its leases have no fence, since a later holder does not end the right of an earlier one: a write with
-    `fence=lease` is refused only once that lease itself is over.
+    A semaphore's leases have no `Fence`, because a later holder does not displace an earlier one. A write
+    with `fence=lease` is refused only once that lease itself has ended.
     """
 
     def __init__(self, name: str, places: int, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:

@@ -1,6 +1,6 @@
-"""The queues of locks in the Store: entering one, waiting for the lock, and giving it back.
+"""Lock queues in the Store: joining a queue, waiting for the lock, and releasing it.
 
-`lock_machine.decide` says who holds a lock; this module reads and writes the queue.
+`lock_machine.decide` determines who holds a lock. This module reads and writes the queue.
 """
 
 from __future__ import annotations
@@ -42,30 +42,30 @@ from .sections import break_section, end_section, send_request
 __all__ = ["QueueSpec", "Queues", "held"]
 
 MAX_WAITING = 1000
-"""How many requests may hold one lock and wait for it."""
+"""The maximum number of requests in one lock's queue, counting both holders and waiters."""
 _log = logging.getLogger("coterie.coordination")
 _encode = msgspec.msgpack.Encoder().encode
 _PAGE = 10_000
-"""The largest page of a scan. No queue is meant to be as long."""
-_AT_ONCE = 8
-"""How many requests a node writes to one queue at a time, and how many scans of it are under way."""
+"""The page size for scanning a queue. No queue should ever be this long."""
+_MAX_CONCURRENT = 8
+"""The limit on a node's concurrent writes to one queue, and on its concurrent scans of that queue."""
 
 
 class QueueSpec(msgspec.Struct, frozen=True):
-    """Which lock is wanted, and how."""
+    """Identifies a lock, and the mode in which it is requested."""
 
     kind: str
     name: str
     mode: Mode = Mode.EXCLUSIVE
     places: int = 1
     mixed: bool = False
-    """Whether requests for this lock may differ in their mode, so that several may hold it at once."""
+    """Whether requests for this lock may differ in mode, so that the lock can have several holders."""
     waits: bool = True
-    """Whether the request waits for those ahead of it. Otherwise it takes only a free lock."""
+    """Whether the request waits for the requests ahead of it. If false, it only takes a free lock."""
 
     @property
     def path(self) -> str:
-        """What the keys of the queue begin with, after the prefix of all queues."""
+        """The key prefix of this queue, relative to the common prefix of all queues."""
         return f"{self.kind}/{quoted(self.name)}"
 
     @property
@@ -75,38 +75,42 @@ class QueueSpec(msgspec.Struct, frozen=True):
 
     @property
     def fenced(self) -> bool:
-        """Whether a later holder ends the right of an earlier one."""
+        """Whether a later holder fences off the writes of an earlier holder."""
         return self.places == 1 and self.mode is Mode.EXCLUSIVE
 
     @property
     def reads(self) -> bool:
-        """Whether the request is that of a reader."""
+        """Whether this is a reader's request for a read-write lock."""
         return self.mode is Mode.SHARED
 
     def __str__(self) -> str:
         return f"the {self.kind} {self.name!r}"
 
 
-class _Askers:
-    """The tasks of a node that ask for one lock.
+class _Requesters:
+    """Throttles the tasks of one node that request the same lock.
 
-    They enter its queue a few at a time, and share scans of it. If hundreds wrote and scanned at once, the
-    node's lease would run out behind them.
+    The tasks join the queue a few at a time, and share their scans of it. If hundreds wrote and scanned
+    concurrently, the renewal of the node's lease would wait behind them until the lease expired.
     """
 
     def __init__(self, scan: Callable[[], Awaitable[list[Queued]]]) -> None:
         self.count = 0
-        self._entering = asyncio.Semaphore(_AT_ONCE)
+        self._entering = asyncio.Semaphore(_MAX_CONCURRENT)
         self._outage: Unavailable | None = None
-        self._scanning = asyncio.Semaphore(_AT_ONCE)
+        self._scanning = asyncio.Semaphore(_MAX_CONCURRENT)
         self._scan = scan
         self._begun = 0
         self._latest: tuple[int, list[Queued]] = 0, []
-        """The number and the result of the scan that has ended last."""
+        """The sequence number and the result of the scan that finished last."""
 
     @asynccontextmanager
     async def entering(self) -> AsyncIterator[None]:
-        """Wait for room. Raises `Unavailable` if a task ahead has met an outage: all would, one by one."""
+        """Wait for a slot in which to write to the queue.
+
+        Raises `Unavailable` if another task hit an outage during the wait. Otherwise every waiting task would
+        run into the same outage, one after another.
+        """
         earlier = self._outage
         async with self._entering:
             if (outage := self._outage) is not None and outage is not earlier:
@@ -118,7 +122,7 @@ class _Askers:
                 raise
 
     async def queue(self) -> list[Queued]:
-        """Return the result of a scan that has begun after this call."""
+        """Return the result of a scan that started after this call."""
         too_early = self._begun
         async with self._scanning:
             if self._latest[0] <= too_early:
@@ -128,12 +132,14 @@ class _Askers:
 
 
 class Queues:
-    """All queues as one node sees them.
+    """One node's access to all lock queues.
 
-    Each entry is written together with a key called `tail`. The Store orders commits that share a key, so the
-    versions of the entries are the order of the queue. A holder that finds nobody behind it deletes the tail.
-    So if a lock never has two holders, no tail means that the queue is empty, and one commit takes the lock.
-    A holder that dies leaves the tail behind, which costs the next one a scan.
+    Each queue entry is written in the same commit as the queue's `tail` key. The Store orders commits that
+    share a key, so the versions of the entries give the order of the queue.
+
+    A holder that finds no request behind it deletes the tail when it releases the lock. For a lock that never
+    has two holders, a missing tail therefore means an empty queue, and a single commit acquires the lock. A
+    holder that dies leaves the tail behind, which costs the next request a scan.
     """
 
     def __init__(
@@ -153,27 +159,32 @@ class Queues:
         self._entropy = entropy
         self._node = node
         self._behind_own: set[str] = set()
-        """The tasks that have found a request of an earlier attempt at their own work in a queue."""
-        self._askers: dict[str, _Askers] = {}
-        """By the path of the queue. A lock that the node itself wants is not free."""
+        """The tasks that have found a request from an earlier attempt of their own execution in a queue."""
+        self._askers: dict[str, _Requesters] = {}
+        """This node's pending requests, by queue path.
+
+        If there are several, the lock is known not to be free.
+        """
 
     async def acquire(
         self, spec: QueueSpec, *, until: float | None, owner: str = "", mark: bytes | None = b""
     ) -> Lease:
-        """Wait for the lock and return the lease. The tail gets the value `mark`; with None it keeps its own.
+        """Wait for the lock and return the lease.
 
-        Raises `DeadlineExceeded` at `until`, a time of the loop's clock, and `Unavailable` if the Store does
-        not answer at first. Once the request is in the queue, failures of the Store are waited out.
+        `mark` is written to the queue's tail. If it is None, the tail keeps its current value.
+
+        Raises `DeadlineExceeded` at `until`, a time on the event loop's clock, and `Unavailable` if the Store
+        fails before the request is queued. Once the request is queued, Store outages are waited out.
         """
         if (askers := self._askers.get(spec.path)) is None:
-            askers = self._askers[spec.path] = _Askers(partial(self.requests, spec))
+            askers = self._askers[spec.path] = _Requesters(partial(self.requests, spec))
         askers.count += 1
         try:
             return await within(self._acquire(spec, owner, mark), until, lambda: _not_free(spec))
         except DeadlineExceeded as error:
             if owner not in self._behind_own:
                 raise
-            # Code may take "not free" to mean that somebody else does its work.
+            # User code could take "not free" to mean that another process is doing its work.
             raise Unavailable(
                 f"an earlier attempt still holds {spec}", outcome=Outcome.NOT_APPLIED
             ) from error
@@ -184,7 +195,10 @@ class Queues:
                 del self._askers[spec.path]
 
     async def release(self, spec: QueueSpec, lease: Lease) -> None:
-        """Give the lease back, later if the Store does not answer now. Does nothing if it is over."""
+        """Release a lease, in the background if the Store is unavailable.
+
+        Does nothing if already released.
+        """
         if lease.over:
             return
         node_lease, key, lost = lease.node_lease, lease.key, bool(lease.reason)
@@ -192,11 +206,11 @@ class Queues:
         lease.end()
         node_lease.detach(key)
         if lost or node_lease.ended:
-            return  # The entry is gone, or vanishes with the node's lease.
+            return  # The entry is already gone, or will vanish with the node's lease.
         try:
             if lease.bookmark and not lease.mark:
                 await self.store.commit(Commit((), (lease.bookmark,), relaxed=True))
-            if lease.behind or lease.mark or not await self._leave_empty(spec, lease):
+            if lease.behind or lease.mark or not await self._delete_if_last(spec, lease):
                 await self.store.commit(Commit((), (key,)))
                 await self._delete_lone_tail(spec)
         except Unavailable:
@@ -206,8 +220,11 @@ class Queues:
             raise
 
     async def bookmark(self, spec: QueueSpec, lease: Lease, mark: bytes, *, again: bool) -> None:
-        """Leave a reader's `mark` where only a writer removes it; or, `again`, look whether it is there."""
-        key = lease.bookmark = f"{self._bookmarks(spec)}{_work().hex()}-{mark.decode()}"
+        """Write a reader's `mark` to a key of its own, which is safe from other readers.
+
+        If `again` is true, check instead whether the mark is still there, or a writer has removed it.
+        """
+        key = lease.bookmark = f"{self._bookmarks(spec)}{_execution_id().hex()}-{mark.decode()}"
         if not again:
             try:
                 await self.store.commit(Commit((Put(key, b""),), (), lease.checks, relaxed=True))
@@ -216,8 +233,11 @@ class Queues:
         if not again or await self.store.get(key) is not None:
             lease.mark = mark
 
-    async def _leave_empty(self, spec: QueueSpec, lease: Lease) -> bool:
-        """Delete the entry and the tail, if nobody is behind."""
+    async def _delete_if_last(self, spec: QueueSpec, lease: Lease) -> bool:
+        """Delete the entry and the tail if no request came after the holder.
+
+        Return whether that succeeded.
+        """
         tail = self._tail(spec)
         checks = (Check(tail, lease.version), Check(lease.key, lease.version))
         try:
@@ -227,15 +247,15 @@ class Queues:
         return True
 
     async def _delete_lone_tail(self, spec: QueueSpec) -> None:
-        """Delete the tail if all who came after the holder have given up, unless it has a mark."""
-        page = await self.store.scan(f"{self.prefix}{spec.path}/", limit=1)  # The tail is the last key.
+        """Delete the tail if all later requests have been withdrawn, unless the tail has a mark."""
+        page = await self.store.scan(f"{self.prefix}{spec.path}/", limit=1)  # The tail sorts last.
         for first in page.entries:
             if first.key == self._tail(spec) and not first.value:
                 with suppress(Conflict):
                     await self.store.commit(Commit((), (first.key,), (Check(first.key, first.version),)))
 
     async def requests(self, spec: QueueSpec) -> list[Queued]:
-        """Return the queue as it is now. Raises `Overloaded` when it is far longer than allowed."""
+        """Return the current queue. Raises `Overloaded` if it is far longer than allowed."""
         prefix = self.entries(spec)
         page = await self.store.scan(prefix, limit=_PAGE)
         if page.more:
@@ -249,7 +269,7 @@ class Queues:
                 return lease
 
     async def _attempt(self, spec: QueueSpec, owner: str, mark: bytes | None) -> Lease | None:
-        """Enter the queue and wait for the lock. Return None if it has to be tried again."""
+        """Join the queue and wait for the lock. Return None if the caller must try again."""
         async with self._askers[spec.path].entering():
             node_lease = await self.node_leases.current()
             id_ = self._entropy.identifier()
@@ -269,9 +289,9 @@ class Queues:
             granted = (
                 Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_, node_lease))
             )
-            if spec.mixed and spec.fenced:  # A writer: no interrupted reader may go on after it.
+            if spec.mixed and spec.fenced:  # A writer invalidates the marks of interrupted readers.
                 marks = await read_all(self.store, prefix := self._bookmarks(spec))
-                own = f"{prefix}{_work().hex()}-"
+                own = f"{prefix}{_execution_id().hex()}-"
                 await erase(self.store, [each.key for each in marks if not each.key.startswith(own)])
         except BaseException as error:
             node_lease.delete(key)
@@ -297,7 +317,7 @@ class Queues:
         mark: bytes,
         unchanged: tuple[Check, ...],
     ) -> tuple[int, bool]:
-        """Write the entry; return its version, and whether the queue was certainly empty."""
+        """Write the queue entry. Return its version, and whether the queue was certainly empty."""
         task = asyncio.current_task()
         request = LockRequest(
             mode=spec.mode,
@@ -306,7 +326,7 @@ class Queues:
             owner=owner,
             task="" if task is None else task.get_name(),
             since=self._clock.time(),
-            work=_work(),
+            work=_execution_id(),
         )
         tail = self._tail(spec)
         puts = (Put(key, _encode(request), node_lease.id), Put(tail, mark))
@@ -318,7 +338,7 @@ class Queues:
         return await send_request(Commit(puts, (), unchanged), partial(node_lease.commit, key)), False
 
     async def _wait_granted(self, spec: QueueSpec, id_: str, node_lease: NodeLease) -> Granted:
-        """Return when the request holds the lock; raise `LeaseLost` if it is not in the queue any more."""
+        """Wait until the request holds the lock. Raises `LeaseLost` if it was removed from the queue."""
         failures = 0
         while True:
             try:
@@ -349,9 +369,9 @@ class Queues:
         )
 
     async def _checked_requests(self, spec: QueueSpec, id_: str) -> list[Queued]:
-        """Return the queue; raise `Overloaded` if the request `id_` is too far behind in it."""
+        """Return the queue. Raises `Overloaded` if the request `id_` is beyond the length limit."""
         requests = await self._askers[spec.path].queue()
-        # Those in front stay, however many come after them.
+        # Only the excess requests fail, so new arrivals never displace those at the front.
         too_late = sorted(requests, key=lambda each: each.version)[MAX_WAITING:]
         if any(each.id == id_ for each in too_late):
             raise self._overloaded(spec)
@@ -364,7 +384,7 @@ class Queues:
         return requests
 
     async def _wait_change(self, spec: QueueSpec, ahead: str | None, id_: str) -> None:
-        """Return when the request `ahead` is gone or, if it is None, when `id_` need not wait any more."""
+        """Wait until the request `ahead` is gone or, if `ahead` is None, until `id_` can stop waiting."""
         prefix = self.entries(spec)
         queue: dict[str, Queued] = {}
 
@@ -380,7 +400,7 @@ class Queues:
                     return
 
     def entries(self, spec: QueueSpec) -> str:
-        """Return what the keys of a queue's entries begin with."""
+        """Return the key prefix of a queue's entries."""
         return f"{self.prefix}{spec.path}/q/"
 
     def _bookmarks(self, spec: QueueSpec) -> str:
@@ -390,24 +410,24 @@ class Queues:
         return f"{self.prefix}{spec.path}/tail"
 
 
-def _work() -> bytes:
-    """Return what all attempts at the running execution have in common. Empty outside of one."""
+def _execution_id() -> bytes:
+    """Return an id shared by all attempts of the current execution, or empty bytes outside an execution."""
     return digest_of(scope.pages.prefix) if isinstance(scope := current_scope(), Execution) else b""
 
 
 def _not_free(spec: QueueSpec) -> DeadlineExceeded:
     return DeadlineExceeded(
         f"{spec} was not free in time",
-        hint="allow more time with wait_s=, or look who holds it: coterie locks",
+        hint="allow more time with wait_s=, or see who holds it: coterie locks",
         outcome=Outcome.NOT_APPLIED,
     )
 
 
 @asynccontextmanager
 async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[Lease]:
-    """Run the body under `lease`, cancel it when the lease is lost, and give the lease back at the end.
+    """Run the `with` block under `lease`, cancel it if the lease is lost, and release the lease at the end.
 
-    Raises `LeaseLost` (outcome unknown) if the lease was lost before the body ended.
+    Raises `LeaseLost`, with an unknown outcome, if the lease was lost before the block finished.
     """
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - an asynchronous context runs in a task
@@ -417,7 +437,8 @@ async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[L
     def cancel() -> None:
         nonlocal cancelled
         cancelled = True
-        break_section(section, _lost(spec, lease))  # Or the cancelled step would be the code's own failure.
+        # Abort the attempt first, or the cancelled step would count as a failure of the user's code.
+        break_section(section, _lost(spec, lease))
         task.cancel(f"{spec} was lost")
 
     lease.when_lost(cancel)
@@ -428,11 +449,11 @@ async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[L
                 await end_section(lease, well=True)
         except asyncio.CancelledError as error:
             if not cancelled or task.cancelling() > before + 1:
-                raise  # Somebody else cancels the task as well.
+                raise  # The task was also cancelled for another reason.
             raise _lost(spec, lease) from error
         if lease.lost and not lease.over:
             if cancelled:
-                # The body ended before the cancellation reached it. Take it here, before it hits later code.
+                # The block finished before the cancellation arrived. Absorb it before it hits later code.
                 try:
                     await asyncio.sleep(0)
                 except asyncio.CancelledError:
@@ -452,6 +473,6 @@ async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[L
 def _lost(spec: QueueSpec, lease: Lease) -> LeaseLost:
     return LeaseLost(
         f"{spec} was lost while its body ran: {lease.reason or 'its lease is not certain any more'}",
-        hint="what it wrote with fence=lease is safe; look what was done, and take the lock again",
+        hint="what it wrote with fence=lease is safe; check what was done, and take the lock again",
         outcome=Outcome.UNKNOWN,
     )

@@ -1,4 +1,4 @@
-"""Reads and commits many keys in batches."""
+"""Helpers that read and commit many keys in batches."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ _READS_AT_ONCE = 128
 
 
 async def read_many(store: Store, keys: Sequence[V], read: Callable[[V], Awaitable[T]]) -> list[T]:
-    """Return `read(key)` for each key. A server answers concurrent reads in one request."""
+    """Return `read(key)` for each key.
+
+    On a networked engine the reads run concurrently, so that the server can answer them in one request.
+    """
     if len(keys) > 1 and store.guarantees.scope is SharingScope.NETWORK:
         return await concurrently(read, keys)
-    return [await unapplied(read(key)) for key in keys]  # A task would cost more than the read.
+    return [await unapplied(read(key)) for key in keys]  # Creating a task would cost more than the read.
 
 
 async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> list[T]:
-    """Return `read(key)` for each key, with a bounded number under way."""
+    """Return `read(key)` for each key, with a bounded number of reads in flight."""
     found: list[T] = []
     for start in range(0, len(keys), _READS_AT_ONCE):
         found += await unapplied(asyncio.gather(*map(read, keys[start : start + _READS_AT_ONCE])))
@@ -37,7 +40,7 @@ async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> 
 async def in_batches(
     items: Sequence[T], size: int, commit: Callable[[Sequence[T]], Awaitable[object]]
 ) -> None:
-    """Pass up to `size` items at a time to `commit`, and fewer once the engine has refused that many."""
+    """Pass up to `size` items at a time to `commit`. Halve the batch size whenever it raises `TooLarge`."""
     done = 0
     while batch := items[done : done + size]:
         try:
@@ -48,4 +51,4 @@ async def in_batches(
             size = len(batch) // 2
         else:
             done += len(batch)
-        await asyncio.sleep(0)  # An embedded engine may answer without letting other tasks run.
+        await asyncio.sleep(0)  # An embedded engine may respond without yielding to other tasks.

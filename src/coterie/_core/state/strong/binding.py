@@ -1,7 +1,7 @@
-"""`MapBinding`: how one process reads and writes a strong map.
+"""The implementation of a strong map's reads and writes in one process.
 
-There is one way to write: `draft_put` adds an entry to a `Draft`, with its expiry timer. A transaction
-commits the draft itself; a write by itself goes through `transact`.
+Every put goes through `draft_put`, which adds the entry and its expiry timer to a `Draft`. A transaction
+commits its draft itself. A write outside a transaction is committed by `transact`.
 """
 
 from __future__ import annotations
@@ -31,29 +31,33 @@ __all__ = ["MapBinding", "binding_of"]
 V = TypeVar("V")
 
 Drafting: TypeAlias = Callable[[Draft], Awaitable[None]]
-"""Drafts one attempt of a write."""
+"""A function that adds one attempt of a write to a draft."""
 
 
 @dataclass(frozen=True, eq=False)
 class MapBinding(Generic[V]):
-    """A strong map in one process. A `key` is the program's; `stored` is that key as the Store has it."""
+    """A strong map, bound to the Store of one process.
+
+    In the methods, `key` is the application's key, and `stored` is the full key in the Store.
+    """
 
     values: MapValues[V]
     store: Store
     prefix: str
-    """What all keys of the map begin with in the Store."""
+    """The prefix of all of the map's keys in the Store."""
     entropy: Entropy
     operations: Operations = field(default_factory=Operations)
     expiry: Expiry | None = None
-    """None where the Store is only a view of another one, which deletes the expired entries."""
+    """None if the Store is only a view of another Store, which deletes the expired entries."""
     lines: HotKeyQueues | None = None
 
     # Finding keys
 
     def locate(self, key: str, action: Literal["read", "write"] = "read") -> str:
-        """Return `key` as it is stored. Raises `PermissionDenied` if the map's rule forbids the `action`."""
+        """Return the Store key for `key`. Raises `PermissionDenied` if the map's rule forbids `action`."""
         given: object = key
-        if not isinstance(given, str) or not given:  # With the prefix, the Store would accept an empty one.
+        # The Store would accept an empty key, since the prefix is added to it.
+        if not isinstance(given, str) or not given:
             raise InvalidArgument(
                 f"a key of the map {self.values.name!r} must be a non-empty str, not {key!r}"
             )
@@ -69,7 +73,7 @@ class MapBinding(Generic[V]):
         return stored
 
     def named(self, verb: str, stored: str) -> str:
-        """Return what the journal of an execution calls an operation: `put stock/tea`."""
+        """Return the name of an operation in an execution's journal, such as `put stock/tea`."""
         return f"{verb} {self.values.name}/{stored[len(self.prefix) :]}"
 
     # Reading
@@ -108,7 +112,7 @@ class MapBinding(Generic[V]):
         return [each for each in entries if each is not None]
 
     async def page(self, start: str, after: str, limit: int) -> tuple[list[Entry], str]:
-        """Return a page of the entries below `start`, and the key after which the next begins, if any."""
+        """Return a page of entries with the prefix `start`, and the next page's cursor (empty at the end)."""
 
         async def read() -> tuple[list[Entry], str]:
             page = await self.store.scan(start, after=after, limit=limit)
@@ -117,7 +121,7 @@ class MapBinding(Generic[V]):
         return await recorded(self.named("scan", start), read, tuple[list[Entry], str], after, limit)
 
     async def unexpired(self, entry: Entry | None) -> Entry | None:
-        """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
+        """Return `entry` unless it has expired. Otherwise delete it, and return the key's current entry."""
         return await self._expiry().unexpired(entry) if deadline_of(entry) else entry
 
     async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
@@ -135,18 +139,18 @@ class MapBinding(Generic[V]):
     # Drafting
 
     async def read(self, draft: Draft, stored: str) -> Entry | None:
-        """Return an entry as `draft` has first read it, and let the commit check it."""
+        """Return an entry as `draft` first read it, and make the commit check its version."""
         if stored not in draft.reads:
             entry = await draft.fetch(stored)
             if deadline_of(entry) and await self._expiry().remaining_s(entry) <= 0:
-                draft.require_own_commit()  # In a group, the entry may be one that is not committed yet.
+                draft.require_own_commit()  # In a group, the entry may not be committed yet.
                 entry = await self.unexpired(entry)
-            # Of several concurrent reads of a key the first counts: the commit checks one version.
+            # If a key is read concurrently, the first result wins, because the commit checks one version.
             draft.reads.setdefault(stored, entry)
         return draft.reads[stored]
 
     def draft_put(self, draft: Draft, stored: str, value: V, ttl_s: Ttl = None) -> None:
-        """Add a put to `draft`. It keeps the fields that only a later version of the program knows."""
+        """Add a put to `draft`, preserving fields that only a later version of the application knows."""
         former = None if stored in draft.deletes else draft.reads.get(stored)
         chores: list[Chore] = []
         if (
@@ -184,7 +188,7 @@ class MapBinding(Generic[V]):
             if expectation is not None:
                 await expectation.add_to(draft)
             if expect and self.values.codec.has_objects:
-                await self.read(draft, stored)  # For the fields that this version does not know.
+                await self.read(draft, stored)  # To preserve fields that this version does not know.
             self.draft_put(draft, stored, value, ttl_s)
 
         return await self.transact(self._step("put", stored, value, expect, ttl_s), fence, change)
@@ -253,14 +257,15 @@ class MapBinding(Generic[V]):
     async def transact(
         self, step: Step, fence: Fencing | None, change: Drafting, *, by_writes: bool = False
     ) -> int:
-        """Draft `change` until it commits as `step`, and return the revision.
+        """Apply `change` to a new draft until one commits as `step`, and return the revision.
 
-        `by_writes` says that `change` runs the program's own code, so that the step's name says too little.
+        `by_writes` means that `change` runs user code. The step's name and arguments then do not determine
+        the write, so a replay must rehearse `change` and compare its writes.
         """
         async with step:
             if step.record is not None and (not by_writes or await rehearse(step, self.store, change)):
                 return step.record.version
-            # Only the program's own code waits in line. The others return a version, or expect one.
+            # Only user code queues for hot keys. Other writes return a version or expect one.
             with Contender(self.store, self.entropy, self.lines if by_writes else None, step) as contender:
                 return await self._commit(contender, fence, change, None if by_writes else b"")
 
@@ -287,7 +292,7 @@ class MapBinding(Generic[V]):
                 return await draft.commit(step, result)
             except Conflict as error:
                 if error.code != Conflict.code:
-                    raise  # Such as `Fenced`: no later attempt can succeed.
+                    raise  # For example `Fenced`, which no retry can fix.
         raise Conflict(
             f"entries of the map {self.values.name!r} changed during each of {Attempts.MAX} attempts",
             hint="spread the writes over several keys",
@@ -295,14 +300,17 @@ class MapBinding(Generic[V]):
 
 
 def binding_of(mapping: MapValues[V]) -> MapBinding[V]:
-    """Return the map as the running node has it. Raises `NotRunning` if that does not declare it."""
+    """Return the running node's binding of a map.
+
+    Raises `NotRunning` if that node does not declare the map.
+    """
     binding: MapBinding[V] = bound(MapBinding, mapping)
     return binding
 
 
 @dataclass
 class _Expectation(Generic[V]):
-    """The `expect=` of a write. Where it can, it leaves the comparison to the commit, which spares a read."""
+    """The `expect=` condition of a write. Where possible, the commit checks it, which saves a read."""
 
     binding: MapBinding[V]
     key: str
@@ -312,11 +320,11 @@ class _Expectation(Generic[V]):
     _sent: bool = False
 
     async def add_to(self, draft: Draft) -> None:
-        """Make an attempt depend on the version. Raises `Conflict` if the entry is known to have another."""
+        """Make `draft` conditional on the version. Raises `Conflict` if the version is known to differ."""
         binding = self.binding
         if self._sent and (self.version != ABSENT or binding.expiry is None):
-            raise self._conflict()  # The Store has refused the last attempt, and no version comes back.
-        # The Store cannot tell that an entry has expired. If one is in the way, reading it deletes it.
+            raise self._conflict()  # The Store refused the last attempt, and an old version never returns.
+        # The Store does not know that an entry has expired. Reading an expired entry deletes it.
         if self._sent or self.ttl_s or (binding.expiry and binding.expiry.in_use):
             if version_of(await binding.read(draft, self.stored)) != self.version:
                 raise self._conflict()

@@ -1,4 +1,4 @@
-"""How a node runs strong maps and transactions."""
+"""The block that provides strong maps and transactions on a node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["StateBlock"]
 
 
 class StateBlock(Block):
-    """Keeps each map under a prefix of its own in the Store."""
+    """Binds each declared strong map to its own key prefix in the Store."""
 
     name = "state"
     order = 20

@@ -1,4 +1,4 @@
-"""`MapCatalog`: the strong maps of one process, and the background tasks that expire their entries."""
+"""The strong maps of one process, and the background tasks that expire their entries."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class MapCatalog:
         operations = runtime.operations
         self.runtime = runtime
         self.observed: Store = runtime.ports.store
-        """The Store for what the program itself reads and writes: observers see that."""
+        """The Store for the application's own reads and writes, which observers can see."""
         if operations.observed("read") or operations.observed("commit"):
             self.observed = ObservedStore(runtime.ports.store, maps_prefix(runtime.app.name), operations)
         self.lines: HotKeyQueues = HotKeyQueues(runtime, self.observed)
@@ -42,7 +42,7 @@ class MapCatalog:
         self._closed = False
 
     def bind(self, mapping: MapValues[V]) -> Expiry:
-        """Make the handle of a map work in this process, and return what expires its entries."""
+        """Bind a map's handle in this process, and return the map's `Expiry`."""
         runtime = self.runtime
         expiry = Expiry(runtime, mapping.name, self._spawn)
         root = entries_prefix(runtime.app.name, mapping.name)
@@ -52,7 +52,7 @@ class MapCatalog:
         return expiry
 
     def start_probing(self, expiries: list[Expiry]) -> None:
-        """Look regularly for expiring entries that no living process knows of."""
+        """Check periodically for expiring entries that no running process knows about."""
 
         async def probe() -> None:
             while True:

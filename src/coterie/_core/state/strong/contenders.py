@@ -1,10 +1,11 @@
-"""`Contender`: the attempts of one transaction, or of one `update`, until it commits.
+"""The retry loop of one transaction, or of one `update`, until it commits.
 
     with Contender(store, entropy, lines, step) as contender:
         while draft := await contender.next_draft():
-            ...  # Run the program's code on the draft, and commit it. Return if that succeeds.
+            ...  # Run the user's code on the draft, and commit it. Return if that succeeds.
 
-An attempt runs freely until it reads a hot key. From there on it has a turn in the line for that key.
+An attempt runs without waiting until it reads a hot key. From then on it takes a turn in the wait queue for
+that key. See `hot_keys.py`.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ __all__ = ["Contender"]
 
 
 class Contender:
-    """Makes the drafts for the attempts at `step`. Without `lines`, each of them only races."""
+    """Creates a draft for each attempt at `step`. If `lines` is None, attempts never queue for hot keys."""
 
     def __init__(self, store: Store, entropy: Entropy, lines: HotKeyQueues | None, step: Step) -> None:
         self.step: Step = step
         self._store = store
-        # Code without effects may be part of the very transaction whose turn it is.
+        # Code in a `NoEffects` scope must not queue: it may be part of the transaction that has the turn.
         self._lines = None if isinstance(step, NoEffects) else lines
-        self._pauses = Attempts(entropy)
+        self._backoff = Attempts(entropy)
         self._made = 0
         self._last: _Attempt | None = None
 
@@ -52,17 +53,20 @@ class Contender:
             self._last.leave()
 
     async def next_draft(self) -> Draft | None:
-        """Return the draft for the next attempt, when it is time for that. None after too many."""
+        """Wait until the next attempt may start, and return its draft.
+
+        Return None after too many attempts.
+        """
         lines, last, step = self._lines, self._last, self.step
         self._made += 1
         if self._made > Attempts.MAX:
             return None
         if lines is None:
-            await anext(self._pauses)
+            await anext(self._backoff)
             return Draft(self._store)
         lines.count_attempt()
         if last is None:
-            await anext(self._pauses)
+            await anext(self._backoff)
             execution = step.execution if isinstance(step, RecordedStep) else None
             self._last = _Attempt(lines, TransactionAttempts(lines.time(), execution))
             return self._last
@@ -70,8 +74,9 @@ class Contender:
         if last.is_slow_reader and not step.is_final:
             self._last = _Attempt(lines, last.standing, waits=False)
             return self._last
-        if not hot or last.standing.alone:  # It may have lost a race for a range, or in another database.
-            await anext(self._pauses)
+        # The conflict may have been on a key range, or in another database.
+        if not hot or last.standing.alone:
+            await anext(self._backoff)
         self._last = _Attempt(lines, last.standing)
         if hot:
             await self._last.wait_for_turn(hot)
@@ -79,7 +84,7 @@ class Contender:
 
 
 class _Attempt(MemberDraft):
-    """A draft that becomes a member of a round when it reads a hot key, if it `waits` for those."""
+    """The draft of one attempt. If `waits` is true, reading a hot key makes it join that key's next round."""
 
     def __init__(self, lines: HotKeyQueues, standing: TransactionAttempts, *, waits: bool = True) -> None:
         super().__init__(lines.store, {})
@@ -89,18 +94,18 @@ class _Attempt(MemberDraft):
         self._turn: QueuedAttempt | None = None
         self._began = lines.time()
         self._has_run = False
-        """Whether the program's code has ended. A task that it has left behind joins no round."""
-        self._share: QueuedAttempt | None = None
-        """Its turn, if it reads what others have not committed, and so has to share their commit."""
+        """Whether the user's code has finished. A task that outlives that code must not join a round."""
+        self._shared_turn: QueuedAttempt | None = None
+        """The attempt's turn, if it reads the group's uncommitted writes and so must share the commit."""
 
     @property
     def is_slow_reader(self) -> bool:
-        """Whether it has taken long for a single read. Outside of the line, that cannot lose a race."""
+        """Whether the attempt was slow and only read one key. Outside the queue, it could not conflict."""
         writes = self.puts or self.deletes or self.outgoing
         return self.standing.is_slow and len(self.reads) == 1 and not (writes or self.standing.alone)
 
     async def wait_for_turn(self, keys: Collection[str]) -> None:
-        """Join the line for `keys` unless it is in one, and return when it may go on."""
+        """Join the wait queue for `keys`, unless already in a queue, and wait for this attempt's turn."""
         turn = self._turn = self._turn or self._lines.join(self.standing, keys)
         if not turn.began.is_set():
             time = self._lines.time
@@ -117,25 +122,25 @@ class _Attempt(MemberDraft):
                 ) from None
             self._began = time() - ran_s
         if turn.round is not None and not (self.standing.alone or self._has_run):
-            self._share, self.entries = turn, turn.round.group.entries
+            self._shared_turn, self.entries = turn, turn.round.group.entries
 
     def leave(self) -> None:
-        """Let the next in the line go on."""
+        """End this attempt's turn, so that the next attempt in the wait queue can run."""
         self._has_run = True
         if self._turn is not None:
             self._turn.ended.set()
 
     async def hot_keys(self) -> list[str]:
-        """End an attempt that has failed, and return the keys for whose line the next one is to wait."""
+        """End a failed attempt, and return the keys for which the next attempt must queue."""
         self._stop_clock()
         self.leave()
         self.standing.keys = keys = list(self.reads)
         lost_for: Collection[str] = ()
-        if self._share is not None and self._share.round is not None:
-            lost_for = self._share.round.hot
+        if self._shared_turn is not None and self._shared_turn.round is not None:
+            lost_for = self._shared_turn.round.hot
         else:
             self.standing.lost += 1
-            if self.standing.lost > 1:  # Most conflicts are over at once, and not worth a line.
+            if self.standing.lost > 1:  # Most conflicts do not recur, and are not worth a wait queue.
                 now = await read_many(self.store, keys, partial(Draft.fetch, self))
                 lost_for = changed(self.reads, dict(zip(keys, now, strict=True)))
         return [key for key in keys if key in lost_for or self._lines.is_hot(key)]
@@ -147,31 +152,31 @@ class _Attempt(MemberDraft):
     async def fetch(self, stored: str) -> Entry | None:
         if self._turn is not None or (self._waits and self._lines.is_hot(stored) and not self._has_run):
             await self.wait_for_turn((stored,))
-        return await (super().fetch(stored) if self._share else unapplied(self.store.get(stored)))
+        return await (super().fetch(stored) if self._shared_turn else unapplied(self.store.get(stored)))
 
     def require_own_commit(self) -> None:
         self.standing.alone = True
-        if self._share is not None:
+        if self._shared_turn is not None:
             super().require_own_commit()
 
     def versions(self) -> dict[str, int]:
         versions = super().versions()
-        if self._share is None or self._share.round is None:
+        if self._shared_turn is None or self._shared_turn.round is None:
             return versions
-        shared = self._share.round.group.draft
+        shared = self._shared_turn.round.group.draft
         return {
             key: versions[key] for key in versions if key not in shared.puts and key not in shared.deletes
         }
 
     async def saw_one_state(self) -> bool:
         self._stop_clock()
-        if self._share is None:
+        if self._shared_turn is None:
             return await super().saw_one_state()
         reader = MemberDraft(self.store, self.entries)
         reader.reads = self.reads
         if not self.refused:
             with suppress(Overtaken):
-                await unapplied(self._share.commit(reader, Commit()))
+                await unapplied(self._shared_turn.commit(reader, Commit()))
                 return True
         return False
 
@@ -184,7 +189,7 @@ class _Attempt(MemberDraft):
         always: bool = False,
     ) -> int:
         self._stop_clock()
-        if (turn := self._share) is None:
+        if (turn := self._shared_turn) is None:
             return await super().commit(step, result, pending, always=always)
         if (self.puts or self.deletes or self.outgoing or step.is_final) and not self.refused:
             return await self.commit_as(step, result, Commit(), lambda part: acting(turn.commit(self, part)))
@@ -194,5 +199,5 @@ class _Attempt(MemberDraft):
         return 0
 
     def notify(self) -> None:
-        if self._share is None:  # Otherwise its group has done so.
+        if self._shared_turn is None:  # Otherwise the group has already run the callbacks.
             super().notify()

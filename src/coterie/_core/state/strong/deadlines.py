@@ -1,4 +1,7 @@
-"""How a stored value says when it expires: `EXPIRING`, 8 bytes of milliseconds since 1970, the value."""
+"""The encoding of an entry's expiry time in its stored value.
+
+An expiring value consists of `EXPIRING`, the deadline as 8 bytes of milliseconds since 1970, and the value.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,10 @@ __all__ = ["KEEP", "Ttl", "check_ttl", "deadline_of", "expires_at", "with_deadli
 
 Ttl: TypeAlias = float | Literal["keep"] | None
 KEEP: Final = "keep"
-"""The time to live of a write that leaves the deadline of the entry as it is."""
+"""The `ttl_s` with which a write keeps the entry's existing deadline."""
 
 EXPIRING = b"\xc1t"
-"""No value in MessagePack begins like this."""
+"""The prefix of an expiring value. No MessagePack value starts with these bytes."""
 _HEADER = len(EXPIRING) + 8
 _MAX_TTL_S = 100 * 365 * 86_400
 
@@ -29,19 +32,19 @@ def check_ttl(ttl_s: object) -> None:
 
 
 def deadline_of(entry: Entry | None) -> int:
-    """Return when an entry expires, or 0 if it never does."""
+    """Return when an entry expires, in milliseconds since 1970, or 0 if it never does."""
     if entry is None or not entry.value.startswith(EXPIRING):
         return 0
     return int.from_bytes(entry.value[len(EXPIRING) : _HEADER])
 
 
 def expires_at(entry: Entry) -> float | None:
-    """Return `deadline_of` as an `Item` has it."""
+    """Return when an entry expires, in seconds since 1970, or None if it never does."""
     return deadline_of(entry) / 1000 or None
 
 
 def with_deadline(value: bytes, deadline_ms: int) -> bytes:
-    """Return `value` with a deadline, unless that is 0."""
+    """Prefix `value` with a deadline, unless `deadline_ms` is 0."""
     return EXPIRING + deadline_ms.to_bytes(8) + value if deadline_ms else value
 
 

@@ -1,6 +1,7 @@
-"""`Draft`: a commit in the making. Every write to a strong map is drafted in one, alone or in a transaction.
+"""Drafts, which collect the reads and writes of a commit before it is sent.
 
-It knows keys and bytes as the Store has them. What they mean is up to `MapBinding`.
+Every write to a strong map goes through a draft, whether alone or in a transaction. A draft deals only in
+Store keys and bytes, and `MapBinding` gives them their meaning.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(tuple[dict[str, tuple[bytes, int] | None], list[str]]).decode
 
 Chore: TypeAlias = Callable[["Draft"], Awaitable[object]]
-"""Work that a write needs before its commit, but that cannot be done when the write is drafted."""
+"""Deferred work that a write needs before the commit, but that cannot be done when the write is drafted."""
 
 
 class Draft:
-    """What one attempt has read and wants to write. It commits only if what it has read is unchanged."""
+    """The reads and the buffered writes of one attempt. It commits only if the entries read are unchanged."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -47,72 +48,75 @@ class Draft:
         self.puts: dict[str, bytes] = {}
         self.deletes: set[str] = set()
         self.ttls: dict[str, Ttl] = {}
-        """The time to live that each entry was last put with."""
+        """The time to live of the last put of each key."""
         self.leases: dict[str, tuple[int, Retention]] = {}
-        """For the puts that expire: their lease, and where it came from."""
+        """For each put that expires with a lease: the lease, and the `Retention` that provided it."""
         self.callbacks: list[Callable[[], None]] = []
-        """What to call when it is committed."""
+        """The functions to call after a successful commit."""
         self.outgoing: list[tuple[Put, Callable[[], None]]] = []
-        """The writes that send `Staged` messages, each with what to call when it is committed."""
+        """The writes that send `Staged` messages, each with a function to call after the commit."""
         self.asked: list[object] = []
-        """What the program has asked it to write, without ids and times. A replay knows it by this."""
+        """The writes as user code requested them, without generated ids and times.
+
+        A replay compares these with the journal to recognize the draft.
+        """
         self.ended = False
-        """Whether the function of its transaction has ended."""
+        """Whether the transaction's function has finished."""
         self._ids: list[str] = []
-        self._chores: dict[object, tuple[Chore, ...]] = {}
+        self._deferred: dict[object, tuple[Chore, ...]] = {}
 
     async def fetch(self, stored: str) -> Entry | None:
         """Return an entry, without adding it to `reads`."""
         return await unapplied(self.store.get(stored))
 
     async def scan(self, prefix: str, limit: int) -> Page:
-        """Return the first entries below `prefix`, without adding them to `reads`."""
+        """Return the first `limit` entries with `prefix`, without adding them to `reads`."""
         return await unapplied(self.store.scan(prefix, limit=limit))
 
     def new_id(self, entropy: Entropy) -> str:
-        """Return a random id that the program may see. A rehearsal gets the same one."""
+        """Return a random id that user code may see. A rehearsal of this draft gets the same id."""
         self._ids.append(entropy.identifier())
         return self._ids[-1]
 
     def ask(self, *what: object) -> None:
-        """Note a write as the program has asked for it."""
+        """Add a write to `asked`, in the form in which user code requested it."""
         self.asked.append(what)
 
     async def read_all(self, keys: Iterable[str]) -> None:
-        """Add keys to `reads`, so that the commit checks them."""
+        """Read `keys` into `reads`, so that the commit checks their versions."""
         unread = [key for key in keys if key not in self.reads]
         self.reads.update(zip(unread, await read_many(self.store, unread, self.fetch), strict=True))
 
     async def read(self, stored: str) -> bytes | None:
-        """Return the value that a key has after the writes so far. The commit checks what was read."""
+        """Return a key's value, taking this draft's writes into account. The commit checks what was read."""
         if stored in self.puts or stored in self.deletes:
             return self.puts.get(stored)
         await self.read_all([stored])
         return None if (entry := self.reads[stored]) is None else entry.value
 
     async def retain(self, stored: str, value: bytes, retention: Retention) -> None:
-        """Write a key that expires."""
+        """Write a key that expires with a lease from `retention`."""
         self.leases[stored] = await retention.lease(), retention
         self.put(stored, value)
 
     def put(self, stored: str, value: bytes) -> None:
-        """Write a key, in place of an earlier write and its chores."""
+        """Write a key, replacing any earlier write of that key and its deferred work."""
         self.puts[stored] = value
         self.deletes.discard(stored)
-        self._chores.pop(stored, None)
+        self._deferred.pop(stored, None)
 
     def delete(self, stored: str) -> None:
-        """Delete a key, in place of an earlier write and its chores."""
+        """Delete a key, replacing any earlier write of that key and its deferred work."""
         self.puts.pop(stored, None)
         self.deletes.add(stored)
-        self._chores.pop(stored, None)
+        self._deferred.pop(stored, None)
 
     def defer(self, subject: object, *chores: Chore) -> None:
-        """Let `prepare` do chores for a subject, in place of its earlier ones."""
-        self._chores[subject] = chores
+        """Defer work until `prepare`, replacing any work that was deferred earlier for `subject`."""
+        self._deferred[subject] = chores
 
     def check_open(self) -> None:
-        """Raise `InvalidArgument` if it has ended."""
+        """Raise `InvalidArgument` if the transaction's function has already finished."""
         if self.ended:
             raise InvalidArgument(
                 "the transaction is over: its function has ended, so nothing can be added to its commit",
@@ -120,30 +124,33 @@ class Draft:
             )
 
     def require_own_commit(self) -> None:
-        """Raise if it shares its commit with other drafts, which only the members of a group do."""
+        """Raise if this draft shares its commit with other drafts. Only members of a group do."""
 
     async def prepare(self) -> None:
-        """Do the chores that were deferred since the last call. Call this when the writes are drafted."""
-        deferred, self._chores = self._chores, {}
+        """Run the work that was deferred since the last call. Call this after drafting the writes."""
+        deferred, self._deferred = self._deferred, {}
         for chores in deferred.values():
             for chore in chores:
                 await chore(self)
 
     def versions(self) -> dict[str, int]:
-        """Return the version of each entry that it has read from the Store."""
+        """Return the version of each entry that this draft has read from the Store."""
         return {key: version_of(entry) for key, entry in self.reads.items()}
 
     def checks(self) -> tuple[Check, ...]:
-        """Return the versions on which the commit depends."""
+        """Return the version checks on which the commit depends."""
         versions = self.versions() | self.expected
         return tuple(map(Check, versions, versions.values()))
 
     def unchanged(self) -> Commit:
-        """Return a commit that writes nothing, and succeeds while all that was read is unchanged."""
+        """Return a commit that writes nothing, and succeeds only if everything that was read is unchanged."""
         return Commit(checks=self.checks(), ranges=tuple(self.ranges))
 
     async def saw_one_state(self) -> bool:
-        """Return whether all entries that were read existed at one moment. If not, an error means nothing."""
+        """Return whether the reads form a consistent snapshot.
+
+        If they do not, an error that user code raised from them is meaningless.
+        """
         if len(self.reads) < 2 and not self.ranges:
             return True
         try:
@@ -153,7 +160,7 @@ class Draft:
         return True
 
     def as_commit(self) -> Commit:
-        """Return its writes and checks."""
+        """Return this draft's writes and checks as a `Commit`."""
         leases, checks = self.leases, self.checks()
         puts = [Put(key, value, leases[key][0] if key in leases else 0) for key, value in self.puts.items()]
         puts += [put for put, _ in self.outgoing]
@@ -167,14 +174,15 @@ class Draft:
         *,
         always: bool = False,
     ) -> int:
-        """Commit as `step`, and return the revision. Unless `always`, a draft without writes is only checked.
+        """Commit as `step`, and return the revision.
 
-        A replay gets `result`. Without one, it drafts again on what this draft has read: see `rehearse`.
-        `pending` is for `StepRecord.pending`.
+        A draft without writes is only validated, unless `always` is true. A replay returns `result`. If
+        `result` is None, a replay runs the code again on this draft's recorded reads: see `rehearse`.
+        `pending` becomes `StepRecord.pending`.
         """
         commit, send = self.as_commit(), self._send
         if not (commit.puts or commit.deletes or always or step.is_final):
-            # A single linearizable read needs no check: it was true when it was made.
+            # A single linearizable read needs no check: it was correct at the time of the read.
             version = await unapplied(send(commit)) if self.fences or len(self.reads) > 1 else 0
             await self.end_unchanged(step)
             return version
@@ -183,7 +191,7 @@ class Draft:
     def commit_as(
         self, step: Step, result: bytes | None, commit: Commit, send: Send, pending: str = ""
     ) -> Awaitable[int]:
-        """Let `step` add its record to `commit`, and pass that to `send`."""
+        """Let `step` add its record to `commit`, and pass the combined commit to `send`."""
         if result is None and isinstance(step, RecordedStep):
             reads = step.new_record(RecordKind.READ, self._encoded_reads())
             writes = step.new_record(RecordKind.EFFECT, ask=_writes(step, self))
@@ -191,7 +199,7 @@ class Draft:
         return step.commit(commit, send, result or b"", pending)
 
     async def commit_within(self, step: Step, result: bytes | None, branch: Branch) -> int:
-        """Commit as `step`, within the transaction of a branch that the Store hosts."""
+        """Commit as `step`, inside the transaction of `branch`, which the Store's own database hosts."""
 
         def send(commit: Commit) -> Awaitable[int]:
             return acting(self._send(HostedCommit(*msgspec.structs.astuple(commit), branch=branch)))
@@ -207,7 +215,10 @@ class Draft:
             raise
 
     async def end_unchanged(self, step: Step) -> None:
-        """End `step` without an effect. A replay gets the same result, or error, by drafting again."""
+        """Finish `step` without an effect, recording only the reads.
+
+        A replay gets the same result or error by running the code again on those reads.
+        """
         if isinstance(step, RecordedStep):
             await step.saw(self._encoded_reads())
 
@@ -217,7 +228,7 @@ class Draft:
         )
 
     def notify(self) -> None:
-        """Tell whoever has asked that it is committed."""
+        """Run the callbacks that were registered for a successful commit."""
         for callback in self.callbacks:
             callback()
         for _, committed in self.outgoing:
@@ -225,11 +236,14 @@ class Draft:
 
 
 class _Unrecorded(BaseException):
-    """A rehearsal asks for an entry that the first run has not read. The program must not catch this."""
+    """A rehearsal tried to read an entry that the original run did not read.
+
+    This is a `BaseException` so that user code does not catch it.
+    """
 
 
 class Rehearsal(Draft):
-    """A draft that reads what an earlier attempt has read, and is never committed."""
+    """A draft that serves the recorded reads of an earlier attempt, and is never committed."""
 
     def __init__(self, store: Store, recorded: bytes) -> None:
         super().__init__(store)
@@ -251,10 +265,10 @@ class Rehearsal(Draft):
 
 
 async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]]) -> tuple[T] | None:
-    """Replay a step whose record says what its draft has read: call `run` on that, and match its writes.
+    """Replay a step by calling `run` on the step's recorded reads, and matching its writes to the journal.
 
-    A closure has no digest, so this is how to tell whether it does what it did before (rule 1). Returns the
-    result in a tuple, or None if the step has yet to be done.
+    A closure has no digest, so this is the only way to tell whether it does the same as in the earlier
+    attempt. Returns the result in a 1-tuple, or None if the step still has to be performed.
     """
     if not isinstance(step, RecordedStep) or step.record is None:
         return None

@@ -1,12 +1,13 @@
-"""Entries with a time to live.
+"""The expiry of map entries that have a time to live.
 
 Expiry is an ordinary deletion that checks the entry's version. A reader that finds an expired entry deletes
-it before it answers, so the map stays linearizable whatever the clocks say. A sweeper deletes the entries
-that nobody reads. It finds them through timers: keys that sort by time, committed with their entries.
+it before returning, so the map stays linearizable regardless of clock skew. A sweeper deletes the entries
+that nobody reads. It finds them through timers, which are keys that sort by time and are committed with their
+entries.
 
-The timers form a timing wheel of two levels (Varghese and Lauck, 1987). A writer sets a coarse timer for a
-window around the deadline. So renewing an entry mostly overwrites the same timer, and needs no read. When
-the window opens, the sweeper replaces that timer by an exact one, or drops it if the deadline has moved.
+The timers form a two-level timing wheel (Varghese and Lauck, 1987). A writer sets a coarse timer for a window
+around the deadline, so renewing an entry usually overwrites the same timer and needs no read. When the window
+opens, the sweeper replaces the coarse timer with an exact timer, or drops it if the deadline has moved.
 """
 
 from __future__ import annotations
@@ -34,15 +35,15 @@ __all__ = ["Expiry"]
 
 _POLL_S = 1.0
 _IDLE_POLLS = 60
-_MAX_RESTS = 15
-"""How many polls in a row a process that writes no timers skips, unless it knows of one that is due."""
+_MAX_SKIPS = 15
+"""How many consecutive polls a process that writes no timers skips, unless it knows that a timer is due."""
 _PAGE = 1000
 _BATCH = 30
-"""Each timer takes up to four keys of a commit."""
+"""The number of timers fired per commit. Each timer takes up to four of the commit's keys."""
 _MAX_KEY_BYTES = 256
-"""How much of an entry's key goes into the key of its timer."""
+"""How many bytes of an entry's key are included in the key of its timer."""
 _PHASES = 8
-"""The windows of different keys are staggered, so that they do not all open at once."""
+"""The windows of different keys are staggered over this many phases, so they do not all open together."""
 
 
 class Expiry:
@@ -53,9 +54,9 @@ class Expiry:
     ) -> None:
         self.name = name
         self.expired: int = 0
-        """How many entries this process has deleted."""
+        """How many expired entries this process has deleted."""
         self.in_use: bool = False
-        """Whether this process has come across a time to live in the map."""
+        """Whether this process has read or written an entry of the map that has a time to live."""
         self._spawn = spawn
         self._ports = runtime.ports
         self._store = runtime.ports.store
@@ -67,7 +68,7 @@ class Expiry:
         """Whether this process has added a timer since its last poll."""
 
     async def add_timer(self, stored: str, ttl_s: float, draft: Draft) -> None:
-        """Let an entry that `draft` puts expire in `ttl_s` seconds."""
+        """Make an entry that `draft` puts expire in `ttl_s` seconds."""
         self.start_sweeping()
         self._is_writing = True
         deadline = max(1, math.ceil(await self._clock.after(ttl_s) * 1000))
@@ -81,7 +82,7 @@ class Expiry:
         return await self._clock.now() * 1000
 
     def _timer(self, stored: str, start_ms: int, width_ms: int) -> Put:
-        """Return the timer of an entry. A long key is shortened, and kept whole in the timer's value."""
+        """Return the timer of an entry. A long key is shortened, and stored in full in the timer's value."""
         prefix = timer_key(self._timers.prefix, start_ms / 1000, str(width_ms))
         key = stored.removeprefix(self._entries)
         if len(encoded := key.encode(errors="surrogatepass")) <= _MAX_KEY_BYTES:
@@ -93,19 +94,22 @@ class Expiry:
         return self._entries + (timer.value.decode() or timer.key.partition("|")[2])
 
     def _window(self, timer: Entry) -> range:
-        """Return the deadlines that a timer stands for."""
+        """Return the range of deadlines that a timer covers, in milliseconds."""
         start_s, subject = self._timers.read(timer.key)
         return range(start := round(start_s * 1000), start + int(subject.partition("|")[0]))
 
     async def remaining_s(self, entry: Entry | None) -> float:
-        """Return how long an entry has left to live. It has expired if that is 0 or less."""
+        """Return an entry's remaining time to live, in seconds.
+
+        The entry has expired if this is 0 or less.
+        """
         if not (deadline := deadline_of(entry)):
             return math.inf
         self.start_sweeping()
         return (deadline - await self._now_ms()) / 1000
 
     async def unexpired(self, entry: Entry | None) -> Entry | None:
-        """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
+        """Return `entry` unless it has expired. Otherwise delete it, and return the key's current entry."""
         async for _ in Attempts(self._ports.entropy):
             if entry is None or await self.remaining_s(entry) > 0:
                 return entry
@@ -136,7 +140,7 @@ class Expiry:
     async def _delete(
         self, entries: Sequence[Entry], timers: Sequence[Entry] = (), exact: Sequence[Put] = ()
     ) -> None:
-        """Delete entries, and replace `timers` by `exact`, if none has changed."""
+        """Delete `entries` and replace `timers` with `exact`, provided that no entry or timer has changed."""
         draft = Draft(self._store)
         draft.reads.update((each.key, each) for each in (*entries, *timers))
         draft.deletes.update(draft.reads)
@@ -145,7 +149,7 @@ class Expiry:
         self.expired += len(entries)
 
     def start_sweeping(self) -> None:
-        """Sweep until the map has had no timers for a minute."""
+        """Start the sweeper, or keep it running. It stops after a minute in which the map has no timers."""
         if not self._polls_left:
             self._spawn(f"expiring entries of the map {self.name!r}", self._sweep)
         self._polls_left, self.in_use = _IDLE_POLLS, True
@@ -166,20 +170,20 @@ class Expiry:
             was_writing, self._is_writing, began = self._is_writing, False, ports.clock.monotonic()
             due = await self._timers.due(_PAGE)
             has_timers = bool(due.entries) or due.next_at < math.inf
-            # The commit of a new timer may still be under way, and one that fires may set another.
-            rests, next_at = _MAX_RESTS if has_timers and not (was_writing or due.entries) else 0, due.next_at
-            # Some engines list every key for a scan. Do not keep them busy.
+            # Don't skip polls while a new timer's commit may be in flight, or a due timer may set another.
+            rests, next_at = _MAX_SKIPS if has_timers and not (was_writing or due.entries) else 0, due.next_at
+            # Some engines list every key to serve a scan, so poll less often when scans are slow.
             pause_s = _POLL_S * min(30, max(1, 10 * (ports.clock.monotonic() - began)))
             while self._clock.agreed and await self._fire_most(due.entries) and due.more:
                 due = await self._timers.due(_PAGE, first=_PAGE)
             self._polls_left = _IDLE_POLLS if has_timers else self._polls_left - 1
 
     async def _fire_most(self, due: Sequence[Entry]) -> bool:
-        """Fire timers; return whether that has worked for most of them."""
+        """Fire the due timers, and return whether most of them were fired without a conflict."""
         now = self._clock.time() * 1000
 
         async def fire(at: int) -> bool:
-            with suppress(Conflict):  # Probably another process is sweeping. Leave the work to it.
+            with suppress(Conflict):  # Another process is probably sweeping, so leave the work to it.
                 await in_batches(due[at : at + 4 * _BATCH], _BATCH, partial(self._fire, now))
                 return True
             return False

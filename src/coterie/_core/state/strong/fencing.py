@@ -1,4 +1,4 @@
-"""Writes that only the holder of a lease may make."""
+"""Fenced writes, which succeed only while the writer holds a lease."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class HeldLease(Protocol):
-    """A lease, as `app.lock` and its like give it."""
+    """The interface of a lease, such as one from `app.lock`."""
 
     @property
     def checks(self) -> tuple[Check, ...]:
@@ -28,12 +28,12 @@ class HeldLease(Protocol):
 
     @property
     def fences(self) -> tuple[Fence, ...]:
-        """Fences that no earlier holder can pass once this one has passed them."""
+        """Fences that reject all earlier holders once this holder has committed with them."""
         ...
 
 
 Fencing: TypeAlias = HeldLease | Fence
-"""What `fence=` takes: a lease, or its name and token as a `Fence` from `coterie._core.ports.store`."""
+"""The type of `fence=`: a lease, or its name and token as a `coterie.lowlevel.Fence`."""
 
 
 def conditions(fence: Fencing) -> tuple[tuple[Check, ...], tuple[Fence, ...]]:
@@ -43,25 +43,25 @@ def conditions(fence: Fencing) -> tuple[tuple[Check, ...], tuple[Fence, ...]]:
     return fence.checks, fence.fences
 
 
-class _Several(msgspec.Struct, frozen=True):
-    """Several leases as one."""
+class _CombinedLeases(msgspec.Struct, frozen=True):
+    """The combined conditions of several leases."""
 
     checks: tuple[Check, ...]
     fences: tuple[Fence, ...]
 
 
 def all_of(leases: Sequence[Fencing]) -> Fencing | None:
-    """Return a lease that is held for as long as all of `leases` are; None if there are none."""
+    """Return a lease that is held for as long as all of `leases` are, or None if `leases` is empty."""
     if len(leases) < 2:
         return leases[0] if leases else None
     every = [conditions(lease) for lease in leases]
     checks = tuple(dict.fromkeys(check for checks, _ in every for check in checks))
     fences = tuple(dict.fromkeys(fence for _, fences in every for fence in fences))
-    return _Several(checks, fences)
+    return _CombinedLeases(checks, fences)
 
 
 async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> int:
-    """Commit under `fence`; raise `Fenced` if that is why it is refused, `Conflict` for other checks."""
+    """Commit under `fence`. Raises `Fenced` if the lease has ended, and `Conflict` if another check fails."""
     committing = store.commit(commit) if fence is None else _commit(store, commit, fence)
     return await (acting(committing) if commit.puts or commit.deletes else committing)
 
@@ -90,19 +90,19 @@ async def _commit(store: Store, commit: Commit, fence: Fencing) -> int:
                 unavailable.outcome = Outcome.NOT_APPLIED
                 raise
             if version != check.version:
-                raise _over(check.version) from error
+                raise _lease_ended(check.version) from error
         raise
 
 
 async def _check_of_holder(store: Store, queue: str, token: int) -> Check:
-    """Return the check for a token that has come without its lease. Raises `Fenced` if that is over."""
+    """Return the check for a token that was passed without its lease. Raises `Fenced` if the lease ended."""
     for entry in await unapplied(read_all(store, queue)):
         if entry.version == token:
             return Check(entry.key, token)
-    raise _over(token)
+    raise _lease_ended(token)
 
 
-def _over(token: int) -> Fenced:
+def _lease_ended(token: int) -> Fenced:
     return Fenced(
         f"the lease with the token {token} is over: the writer no longer holds it",
         hint="take the lock again, read again, and decide again",
@@ -110,7 +110,7 @@ def _over(token: int) -> Fenced:
 
 
 async def unapplied(read: Awaitable[T]) -> T:
-    """Return the result of something that changes none of the program's data, even if it fails."""
+    """Await an operation that changes no application data, and mark any `Unavailable` as not applied."""
     try:
         return await read
     except Unavailable as error:

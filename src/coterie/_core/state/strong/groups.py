@@ -1,9 +1,9 @@
-"""`TransactionGroup`: many transactions of one process in one commit.
+"""Group commit: many transactions of one process in a single commit.
 
-A member runs against what the members before it have written, and joins if the values that it has read are
-still the same (Dalessandro, Spear and Scott, "NOrec", 2010). To the Store, the group is one transaction: it
-checks the versions of all that its members have read, and commits all of them or none. So a hot key costs one
-write for the whole group.
+Each member of a group runs against the writes of the members before it, and joins the group if the values
+that it read are still current (Dalessandro, Spear and Scott, "NOrec", 2010). To the Store, the group is one
+transaction: the Store checks the versions of everything that the members read, and commits all members or
+none. A hot key therefore costs one write for the whole group.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ __all__ = ["MemberDraft", "NeedsOwnCommit", "TransactionGroup"]
 _MAX_BYTES = 256 * 1024
 _MAX_CACHE_BYTES = 1024 * 1024
 _ENTRY_BYTES = 200
-"""About how much memory an entry takes beside its value."""
+"""The approximate memory overhead of a cached entry, in addition to its value."""
 _COMMITS_WITHOUT_CACHE = 16
-"""How many commits after a conflict go without the cache. Others write these keys, so it would be stale."""
+"""How many commits bypass the cache after a conflict. Other writers would keep making the cache stale."""
 
 
 class NeedsOwnCommit(Exception):
-    """The transaction scans, or uses a fence or another database. It must run outside the group."""
+    """The transaction must run outside the group, because it scans, or uses a fence or another database."""
 
 
 class MemberDraft(Draft):
-    """Reads through the `entries` of its group."""
+    """The draft of a group member. It reads through the group's `entries`."""
 
     def __init__(self, store: Store, entries: dict[str, Entry | None]) -> None:
         super().__init__(store)
@@ -46,26 +46,26 @@ class MemberDraft(Draft):
 
     @property
     def has_read_uncommitted(self) -> bool:
-        """Whether it has read a value that its group had yet to commit."""
+        """Whether this draft has read a value that its group had not committed yet."""
         return any(map(_uncommitted, self.reads.values()))
 
 
 class TransactionGroup:
-    """Collects transactions for one commit after the other. Nothing may be added during `commit`."""
+    """Collects transactions into one commit at a time. Nothing may be added while `commit` is running."""
 
     def __init__(self, store: Store) -> None:
         self.entries: dict[str, Entry | None] = {}
-        """What members read: the group's writes, without a version yet, and a cache of the Store."""
+        """The entries that members read: the group's unversioned writes, and a cache of the Store."""
         self.draft: Draft = Draft(store)
-        """The next commit."""
+        """The draft of the next commit."""
         self._max_keys = self._room = fitting(store, reserve=EXECUTION_KEYS)
         self._bytes = 0
         self._cached: dict[str, int] = {}
-        """How many bytes each entry in the cache takes."""
+        """The size of each cached entry, in bytes."""
         self._without_cache = 0
 
     def fits(self, draft: Draft, more_keys: int = 0, more_bytes: int = 0) -> bool:
-        """Return whether the next commit has room for a transaction, and for `more_keys` and `more_bytes`."""
+        """Return whether the next commit has room for `draft`, plus `more_keys` and `more_bytes`."""
         all_ = self.draft
         if self._bytes + more_bytes > _MAX_BYTES:
             return False
@@ -79,11 +79,13 @@ class TransactionGroup:
         return added + sum(key not in all_.puts for key in draft.puts) <= max(free, 0)
 
     def add(self, draft: MemberDraft) -> bool:
-        """Add a transaction to the next commit; return false if what it has read has changed since."""
+        """Add a transaction to the next commit. Return False if a value that it read has since changed."""
         entries, all_ = self.entries, self.draft
         reads, puts, deletes = all_.reads, all_.puts, all_.deletes
         if draft.reads and draft.entries is not entries:
-            return False  # It may bring back the stale entry that made a commit fail, again and again.
+            # The draft predates a failed commit. Adding it could keep bringing back the stale entry that
+            # caused the failure.
+            return False
         for key, seen in draft.reads.items():
             if key not in entries:
                 if _uncommitted(seen):
@@ -111,7 +113,10 @@ class TransactionGroup:
         return True
 
     async def commit(self, step: Step) -> int:
-        """Commit all that was added as `step`, and return the revision. Even a failure empties the group."""
+        """Commit all added transactions as `step`, and return the revision.
+
+        The group is empty afterwards, even if the commit fails.
+        """
         all_, entries = self.draft, self.entries
         try:
             version = await all_.commit(step)

@@ -1,4 +1,4 @@
-"""Strong maps: typed, linearizable, versioned."""
+"""The API of strong maps, which are typed, linearizable and versioned."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _PAGE = 500
 
 
 class MapChange(msgspec.Struct, Generic[V], frozen=True):
-    """A key's new state; when it is `deleted`, `value` is None and `version` that of the deletion."""
+    """The new state of a key. If `deleted` is true, `value` is None and `version` is that of the deletion."""
 
     key: str
     value: V | None
@@ -38,18 +38,18 @@ class MapChange(msgspec.Struct, Generic[V], frozen=True):
 
 
 class StrongMap(MapValues[V], Synchronous):
-    """A map from text to values of one type, shared by all nodes, linearizable.
+    """A linearizable map from strings to values of one type, shared by all nodes.
 
-    Declared with `app.map(name, type)` and used from any code that runs on a node or within
-    `app.connect()`. Keys are non-empty text of up to about 1,000 bytes. Every method may raise
-    `Unavailable`: its `outcome` says whether a write may have been applied.
+    Declare it with `app.map(name, type)`, and use it from any code that runs on a node or inside
+    `app.connect()`. Keys are non-empty strings of up to about 1,000 bytes. Every method may raise
+    `Unavailable`, whose `outcome` says whether a write may have been applied.
 
-    Not promised: a `scan` of more than one page is not one snapshot, and `watch` shows the newest
-    state of each key, not each state in between, when the watcher falls behind.
+    A `scan` of more than one page is not a single snapshot. A `watch` that falls behind yields the newest
+    state of each key, and skips the states in between.
     """
 
     description: str = "strong"
-    """What `coterie maps list` calls its consistency."""
+    """The map's consistency, as shown by `coterie maps list`."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class StrongMap(MapValues[V], Synchronous):
     @overload
     async def get(self, key: str) -> V | None: ...
     @overload
-    async def get(self, key: str, default: V) -> V: ...  # So that `[]` is of the map's type.
+    async def get(self, key: str, default: V) -> V: ...  # Lets a default of `[]` take the map's value type.
     @overload
     async def get(self, key: str, default: D) -> V | D: ...
     async def get(self, key: str, default: Any = None) -> Any:
@@ -85,7 +85,7 @@ class StrongMap(MapValues[V], Synchronous):
     async def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, V]:
         """Return the values of the `keys` that exist, in the given order. Each read is linearizable.
 
-        With `atomic`, all values are from the same moment. Then more than 128 keys raise `TooLarge`.
+        With `atomic`, all values come from one snapshot, and more than 128 keys raise `TooLarge`.
         """
         if isinstance(keys, str | bytes) or not hasattr(keys, "__iter__"):
             raise InvalidArgument(
@@ -95,7 +95,7 @@ class StrongMap(MapValues[V], Synchronous):
         return {key: self.decode(entry) for key, entry in entries.items()}
 
     async def get_item(self, key: str) -> Item[V] | None:
-        """Return the value of `key` with its version and when it expires, or None when it is absent."""
+        """Return the value of `key` with its version and expiry time, or None when it is absent."""
         entry = await binding_of(self).get(key)
         return None if entry is None else Item(key, self.decode(entry), entry.version, expires_at(entry))
 
@@ -110,14 +110,16 @@ class StrongMap(MapValues[V], Synchronous):
     ) -> int:
         """Write `value` under `key` and return its version.
 
-        With `expect`, only if the entry's version is that one, or, with `expect=0`, if there is no
-        entry; otherwise raises `Conflict`. With `fence`, a lease, only if that lease is still held; otherwise
-        raises `Fenced`. With `ttl_s`, the entry is deleted after so many seconds. Without, it stays, even if
-        the value that it replaces had a time to live. With `ttl_s="keep"`, it expires when that value would
-        have.
+        With `expect`, write only if the entry has that version, or for `expect=0`, only if there is no entry.
+        Otherwise raise `Conflict`. With a lease as `fence`, write only if that lease is still held. Otherwise
+        raise `Fenced`.
 
-        The fields that a later version of the program has added to the entry are kept with `expect`, and
-        also if this process has read the entry before. Otherwise the whole entry is replaced.
+        With `ttl_s`, the entry is deleted after that many seconds. Without `ttl_s`, the entry never expires,
+        even if the previous value had a time to live. With `ttl_s="keep"`, the entry expires when the
+        previous value would have.
+
+        Fields that a later version of the application added to the entry are preserved if `expect` is given,
+        or if this process has read the entry before. Otherwise the whole entry is replaced.
         """
         return await binding_of(self).put(key, value, expect=expect, fence=fence, ttl_s=ttl_s)
 
@@ -129,17 +131,17 @@ class StrongMap(MapValues[V], Synchronous):
         fence: Fencing | None = None,
         ttl_s: Ttl = None,
     ) -> None:
-        """Write all `items` or none. Raises `TooLarge` if they do not fit one commit, otherwise as `put`.
+        """Write all `items` or none. Raises `TooLarge` if they do not fit in one commit. See also `put`.
 
-        A commit holds 128 keys, including expiry timers. `atomic=False` writes any number of
-        items in several commits. If one of these fails after others, the error's outcome is `unknown`.
+        A commit holds 128 keys, including expiry timers. `atomic=False` writes any number of items in several
+        commits. If one of those commits fails after others have succeeded, the error's outcome is `unknown`.
         """
         if not hasattr(items, "keys"):
             raise InvalidArgument(f"put_many takes a dict of values by key, not a {type(items).__name__}")
         await binding_of(self).put_many(dict(items), atomic=atomic, fence=fence, ttl_s=ttl_s)
 
     async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
-        """Remove the entry of `key`, if there is one. With `expect` and `fence`, as `put`."""
+        """Remove the entry of `key`, if there is one. `expect` and `fence` work as in `put`."""
         await binding_of(self).delete(key, expect=expect, fence=fence)
 
     @overload
@@ -170,11 +172,13 @@ class StrongMap(MapValues[V], Synchronous):
         fence: Fencing | None = None,
         ttl_s: float | None = None,
     ) -> V:
-        """Replace the value of `key` by `fn(value)`, atomically, and return the new one.
+        """Atomically replace the value of `key` with `fn(value)`, and return the new value.
 
-        `fn` gets `default` when the key is absent. It may be called several times, so it must have no
-        other effect. Raises `Conflict` when it loses every race of many, `Fenced` as `put` does, and
-        whatever `fn` raises. `ttl_s` sets a new time to live. Without it, the entry keeps its deadline.
+        `fn` receives `default` if the key is absent. It may be called several times, so it must have no side
+        effects. `ttl_s` sets a new time to live; without it, the entry keeps its deadline.
+
+        Raises `Conflict` if each of many attempts conflicts with another write, `Fenced` as `put` does, and
+        any error that `fn` raises.
         """
 
         def change(entry: Entry | None) -> V:
@@ -183,10 +187,10 @@ class StrongMap(MapValues[V], Synchronous):
         return await binding_of(self).update(key, change, fence=fence, ttl_s=ttl_s)
 
     async def scan(self, prefix: str = "", *, limit: int | None = None) -> AsyncGenerator[Item[V], None]:
-        """Iterate over the entries whose keys start with `prefix`, in the order of their keys.
+        """Iterate over the entries whose keys start with `prefix`, in key order.
 
-        Entries that are there throughout the scan are all seen, each once. Those written or deleted
-        meanwhile may or may not be.
+        Every entry that exists throughout the scan is yielded exactly once. Entries that are written or
+        deleted during the scan may or may not be yielded.
         """
         binding = binding_of(self)
         start, skipped = binding.locate_prefix(prefix), len(binding.prefix)
@@ -205,10 +209,10 @@ class StrongMap(MapValues[V], Synchronous):
                     return
 
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[V], None]:
-        """Yield each change of the keys that start with `prefix`, beginning with the entries that exist.
+        """Yield each change to the keys that start with `prefix`, beginning with the existing entries.
 
-        `initial=False` leaves those out. No key's newest state is missed. Endless: leave the loop, or close
-        the generator, to stop.
+        `initial=False` skips the existing entries. The newest state of a key is never missed. The generator
+        never finishes: to stop, leave the loop or close the generator.
         """
         binding = binding_of(self)
         start, skipped = binding.locate_prefix(prefix), len(binding.prefix)
@@ -219,7 +223,7 @@ class StrongMap(MapValues[V], Synchronous):
                 for count, change in enumerate(_with_deletions(batch, known), 1):
                     if count % AT_ONCE == 0:
                         await asyncio.sleep(0)
-                    if not _is_news(change, known):
+                    if not _is_new_state(change, known):
                         continue
                     if binding.expiry and deadline_of(Entry(change.key, change.value or b"", change.version)):
                         binding.expiry.start_sweeping()
@@ -229,7 +233,7 @@ class StrongMap(MapValues[V], Synchronous):
                 first = False
 
     def _map_changes(self, change: Change, key: str) -> Iterator[MapChange[V]]:
-        """Yield a change of the Store as one of the map, unless its value cannot be read."""
+        """Convert a Store change to a `MapChange`. Yield nothing if the value cannot be decoded."""
         if change.value is None:
             yield MapChange(key, None, change.version, deleted=True)
         else:
@@ -238,7 +242,7 @@ class StrongMap(MapValues[V], Synchronous):
 
 
 def _with_deletions(batch: ChangeBatch, known: Iterable[str]) -> Iterator[Change]:
-    """Yield the changes of `batch`. If it is a snapshot, the `known` keys that it lacks were deleted."""
+    """Yield the changes in `batch`. For a snapshot, also yield a deletion for each missing `known` key."""
     missing = dict.fromkeys(known) if batch.snapshot else {}
     for change in batch.changes:
         missing.pop(change.key, None)
@@ -246,10 +250,10 @@ def _with_deletions(batch: ChangeBatch, known: Iterable[str]) -> Iterator[Change
     yield from (Change(key, None, batch.revision) for key in missing)
 
 
-def _is_news(change: Change, known: dict[str, int]) -> bool:
-    """Return whether `change` differs from what is `known` of its key, and remember it.
+def _is_new_state(change: Change, known: dict[str, int]) -> bool:
+    """Return whether `change` differs from the state of its key in `known`, and update `known`.
 
-    The version alone does not tell: once an engine is restored from a backup, it gives versions out again.
+    Comparing versions is not enough, because an engine that was restored from a backup reuses versions.
     """
     if change.value is None:
         return known.pop(change.key, None) is not None

@@ -1,4 +1,4 @@
-"""The Store that maps use while an observer follows their operations."""
+"""The Store wrapper that maps use while an observer is following their operations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["ObservedStore"]
 
 
 class ObservedStore:
-    """A `Store` that tells of each `read` and `commit`, by the names of the maps below `prefix`."""
+    """A `Store` that reports each `read` and `commit` to observers, naming the maps under `prefix`."""
 
     def __init__(self, inner: Store, prefix: str, operations: Operations) -> None:
         self._inner = inner

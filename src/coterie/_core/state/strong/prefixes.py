@@ -1,4 +1,4 @@
-"""The key prefixes under which maps are kept in the Store."""
+"""The key prefixes under which maps are stored in the Store."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ __all__ = ["declarations_prefix", "entries_prefix", "maps_prefix", "other_consis
 
 
 def declarations_prefix(app: str) -> str:
-    """Return what the keys begin with that say which maps are kept in another way than strong ones."""
+    """Return the prefix of the keys that record which maps are stored as another kind than strong."""
     return f"{app}/copied/"
 
 
 def other_consistency(name: str, ours: str, theirs: str) -> InvalidConfiguration:
-    """Return the error for a map that would look empty, since its data is kept in another way."""
+    """Return the error for a map that would look empty because its data belongs to another kind of map."""
     return InvalidConfiguration(
         f"the map {name!r} is {ours} here, but its data is {theirs}",
         hint="restore the declaration and its settings, or use a new name and copy the values",
@@ -21,15 +21,15 @@ def other_consistency(name: str, ours: str, theirs: str) -> InvalidConfiguration
 
 
 def maps_prefix(app: str) -> str:
-    """Return what the keys of all entries of an app's strong maps begin with."""
+    """Return the common key prefix of the entries of all of an app's strong maps."""
     return f"{app}/map/"
 
 
 def entries_prefix(app: str, name: str) -> str:
-    """Return what the keys of the entries of one map begin with."""
+    """Return the key prefix of one map's entries."""
     return f"{maps_prefix(app)}{name}/"
 
 
 def timers_prefix(app: str, name: str) -> str:
-    """Return what the keys of the expiry timers of one map begin with."""
+    """Return the key prefix of one map's expiry timers."""
     return f"{app}/expiry/{name}/"

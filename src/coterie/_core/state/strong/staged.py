@@ -1,4 +1,4 @@
-"""What a transaction, on maps or on the team's own tables, can send if it commits."""
+"""Messages that a transaction, on maps or on the application's SQL tables, sends only if it commits."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ __all__ = ["Destination", "Destinations", "Serialized", "Staged"]
 
 
 class Serialized(NamedTuple):
-    """A message as a row of the outbox keeps it."""
+    """A message in the form in which an outbox row stores it."""
 
     destination: Destination
     payload: bytes
-    """What `Destination.restore` gets. The app's payload codec is applied to it."""
+    """The argument for `Destination.restore`. The outbox encodes it with the app's payload codec."""
     key: str = ""
-    """Messages to one destination keep their order if they have the same key, unless it is empty."""
+    """Messages with the same destination and the same non-empty key keep their order."""
 
 
 class Staged(Protocol):
     """A message that is sent only by a commit: pass it to `txn.add` or `db.add`."""
 
     def stage(self, draft: Draft) -> None:
-        """Check the message, and let the commit of `draft` send it. Raise if the caller may not send it."""
+        """Validate the message, and add it to the commit of `draft`. Raise if the caller may not send it."""
         ...
 
     def serialize(self, authorize: Authorize) -> Serialized:
-        """Check the message in the same way, and return it for the outbox. No node need be running."""
+        """Validate the message as `stage` does, and serialize it for the outbox. Needs no running node."""
         ...
 
 
 class Destination(ABC):
-    """A declaration that `Staged` messages go to."""
+    """A declaration that `Staged` messages are sent to."""
 
     name: str
 
     @property
     @abstractmethod
     def address(self) -> str:
-        """What identifies it in rows of the outbox and in messages, such as `mailbox support`."""
+        """The destination's identifier in outbox rows and in error messages, such as `mailbox support`."""
 
     def register(self, app: Declarations) -> None:
         """Let the outbox of `app` deliver messages here."""
@@ -50,8 +50,8 @@ class Destination(ABC):
 
     @abstractmethod
     def restore(self, payload: bytes) -> Staged:
-        """Return the message that was serialized as `payload`, perhaps by another version of the program."""
+        """Deserialize a message from `payload`, which another version of the application may have written."""
 
 
 class Destinations(dict[str, Destination]):
-    """The destinations of an app, by their addresses."""
+    """The destinations of an app, by address."""

@@ -1,7 +1,7 @@
-"""`Tickets`: how a process that keeps losing the race for some keys asks the others to wait for it.
+"""Tickets, with which a process that keeps conflicting on some keys asks other processes to wait for it.
 
-A ticket is an entry of the Store that names the keys. Those with a lower version go first (Lamport, "A New
-Solution of Dijkstra's Concurrent Programming Problem", 1974). It is only a request: every commit still checks
+A ticket is a Store entry that names the keys. Tickets with a lower version go first (Lamport, "A New Solution
+of Dijkstra's Concurrent Programming Problem", 1974). Tickets are only advisory. Every commit still checks
 what it has read, so a ticket that is ignored, lost or left behind costs nothing but time.
 """
 
@@ -23,11 +23,11 @@ from ...ports.store import Check, Commit, Put, Store
 __all__ = ["Tickets"]
 
 _KEPT_S = 120.0
-"""How long the ticket of a dead process stays, if nobody wants its keys."""
+"""How long the ticket of a dead process remains, if no other process wants its keys."""
 
 
 class _Ticket(msgspec.Struct, frozen=True, array_like=True):
-    """For how long the others are to leave which keys alone."""
+    """The keys that other processes should leave alone, and for how many seconds."""
 
     keys: frozenset[str]
     seconds: float
@@ -37,16 +37,16 @@ _read_ticket = record_decoder(_Ticket, "a ticket for hot keys")
 
 
 class Tickets:
-    """The tickets of an app, as one process has last seen them. No method raises if the Store is away."""
+    """One process's cached view of an app's tickets. No method raises if the Store is unavailable."""
 
     def __init__(self, app: str, store: Store) -> None:
         self.wanted: Set[str] = frozenset()
-        """The keys that they name."""
+        """All keys that the known tickets name."""
         self._store = store
         self._prefix = f"{app}/ticket/"
         self._retention = Retention(store, _KEPT_S)
         self._known: dict[Check, _Ticket] = {}
-        """The first in the queue comes first."""
+        """The known tickets, in queue order."""
 
     async def look(self) -> None:
         """Read the tickets from the Store."""
@@ -74,9 +74,9 @@ class Tickets:
         await self.look()
 
     async def wait(self, keys: Set[str], name: str = "") -> bool:
-        """Wait for the tickets for any of `keys` that are ahead of `name`. Return whether there were any.
+        """Wait for the tickets ahead of `name` that name any of `keys`. Return whether there were any.
 
-        Those that are taken meanwhile do not count, so nobody waits for ever.
+        Tickets that are taken during the wait are ignored, so no process waits forever.
         """
         own = next((place.version for place in self._known if place.key == self._prefix + name), math.inf)
         ahead = [place for place, each in self._known.items() if place.version < own and each.keys & keys]
@@ -85,7 +85,7 @@ class Tickets:
             began, looks = time(), 0
             while ticket := self._known.get(place):
                 if time() - began > ticket.seconds:
-                    await self._delete(place.key, place)  # Its process may have died.
+                    await self._delete(place.key, place)  # The ticket's owner may have died.
                     await self.look()
                     break
                 await asyncio.sleep(backoff_s(looks, first_s=0.001, longest_s=0.032))

@@ -1,9 +1,11 @@
 """Transactions over strong maps, with optimistic concurrency control.
 
-Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981): a transaction remembers the
-versions of what it reads, buffers its writes, and commits only if all that it has read is unchanged. The
-store checks and writes in one atomic commit, so committed transactions are strictly serializable.
-Those that want the same key take turns: see `lines`.
+This follows Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981): a transaction
+remembers the versions of the entries it reads, buffers its writes, and commits only if all those entries are
+unchanged. The Store checks and writes in one atomic commit, so committed transactions are strictly
+serializable.
+
+Transactions that contend for the same key take turns. See `hot_keys.py`.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ _MAX_SCANNED = 10_000
 
 
 class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a node commits transactions."""
+    """The Store and the other per-node objects that transactions use."""
 
     store: Store
     entropy: Entropy
@@ -84,56 +86,56 @@ class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Ended(msgspec.Struct, omit_defaults=True):
-    """What is recorded of a transaction that a replay does not run again."""
+    """The journal record of a transaction that a replay does not run again."""
 
     value: bytes
-    """Its result."""
+    """The transaction's encoded result."""
 
 
 _read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
-"""The list has the reads of a transaction that is rehearsed."""
+"""Decode a transaction's record. A list holds the reads of a transaction that a replay must rehearse."""
 
 
 class Startable(Protocol[P, H_co]):
-    """What a transaction can start: a workflow, with or without options."""
+    """The target of `txn.start`: a workflow, with or without options."""
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
-        """Let the commit of `draft` start a run, and return its handle."""
+        """Add the start of a run to `draft`, and return the run's handle."""
         ...
 
 
 class Sendable(Protocol[E_contra, H_co]):
-    """What a transaction can send: a signal."""
+    """A signal, as `txn.signal` needs it."""
 
     def message(self, value: E_contra, id_: str, /) -> H_co:
-        """Return what the run is given."""
+        """Return the message that the run receives."""
         ...
 
 
 class Recipient(Protocol[E_contra]):
-    """Where a transaction can send a signal: the handle of a run."""
+    """The target of `txn.signal`: the handle of a run."""
 
     def staged(self, draft: Draft, message: E_contra, /) -> None:
-        """Let the commit of `draft` deliver a message."""
+        """Add the delivery of `message` to `draft`."""
         ...
 
 
 class Resource(Protocol):
-    """Another system, whose changes commit together with one attempt of a transaction."""
+    """An external system whose changes commit together with one attempt of a transaction."""
 
     async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
-        """Commit its own changes and `draft.commit(step, result)` atomically. `name` is the transaction's.
+        """Atomically commit the resource's changes and `draft.commit(step, result)`.
 
-        After a `Conflict`, the transaction runs again.
+        `name` is the name of the transaction. If this raises `Conflict`, the transaction runs again.
         """
         ...
 
     def meaning(self, error: Exception) -> Exception:
-        """Return the error of Coterie that an error of the system stands for, or else `error` itself."""
+        """Translate an error of the external system into a Coterie error, or return `error` unchanged."""
         ...
 
     async def close(self) -> None:
-        """Roll back what has not committed."""
+        """Roll back any uncommitted changes."""
         ...
 
 
@@ -141,17 +143,18 @@ ResourceT = TypeVar("ResourceT", bound=Resource)
 
 
 class Transaction:
-    """What a transactional function reads and writes through.
+    """The object through which a transactional function reads and writes.
 
-    It sees its own writes, and the same value for a key however often it reads it. Others see its writes only
-    after the commit. It ends when the function does: a task that outlives the function cannot use it.
+    A transaction sees its own writes, and repeated reads of a key return the same value. Other code sees the
+    writes only after the commit. The transaction ends when the function does, so a task that outlives the
+    function cannot use it.
     """
 
     def __init__(self, draft: Draft, step: Step = PLAIN) -> None:
         self.draft = draft
-        """For Coterie's own use: what it has read and written, as the Store sees it."""
+        """Internal to Coterie: the transaction's reads and writes, as Store keys and bytes."""
         self.resource: Resource | None = None
-        """What `enlist` has added."""
+        """The resource that `enlist` added, if any."""
         self._step = step
 
     @overload
@@ -161,7 +164,7 @@ class Transaction:
     @overload
     async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
     async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
-        """Return the value of `key`, or `default`. The commit fails if it changes before then."""
+        """Return the value of `key`, or `default`. The commit fails if the entry changes in the meantime."""
         draft, binding = self.draft, self._binding(mapping)
         stored = binding.locate(key)
         if stored in draft.puts:
@@ -170,20 +173,20 @@ class Transaction:
         return default if entry is None else mapping.decode(entry)
 
     async def scan(self, mapping: StrongMap[V], prefix: str = "", *, limit: int = 1) -> list[Item[V]]:
-        """Return the first `limit` entries whose keys start with `prefix`, in the order of their keys.
+        """Return the first `limit` entries whose keys start with `prefix`, in key order.
 
-        The commit fails if one of them changes before then, and also if an entry is added among them: so it
-        is safe to take the first of a waiting list. Entries that the transaction has put have the version 0,
-        and no `expires_at` yet.
+        The commit fails if one of these entries changes in the meantime, or if an entry is inserted among
+        them. It is therefore safe to take the first entry of a waiting list. Entries that this transaction
+        has put have version 0, and no `expires_at` yet.
         """
         draft, binding = self._own_draft(), self._binding(mapping)
         start = binding.locate_prefix(prefix)
-        # Entries that it has deleted do not count, nor those that it cannot read: so read as many more.
+        # Entries that this transaction deleted, and unreadable ones, do not count, so read extra entries.
         wanted = limit + len(draft.deletes)
         while True:
             page = await draft.scan(start, wanted)
             if await binding.all_unexpired(page.entries) != list(page.entries):
-                continue  # It has deleted expired entries.
+                continue  # Expired entries were just deleted, so scan again.
             last = page.entries[-1].key if page.more else ""
             items = self._items(binding, page, start, last)
             if len(items) >= limit or not page.more or wanted >= _MAX_SCANNED:
@@ -193,7 +196,7 @@ class Transaction:
         return items[:limit]
 
     def _items(self, binding: MapBinding[V], page: Page, start: str, last: str) -> list[Item[V]]:
-        """Return the entries of a page with the transaction's own writes, up to the key `last`."""
+        """Return the entries of a page merged with the transaction's own writes, up to the key `last`."""
         found: dict[str, Entry] = {}
         for entry in page.entries:
             known = self.draft.reads.setdefault(entry.key, entry)
@@ -209,51 +212,54 @@ class Transaction:
         ]
 
     def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl = None) -> None:
-        """Write `value` under `key` at the commit. Unless `get` has read the key, overwrite any value.
+        """Write `value` under `key` on commit. Unless `get` has read the key, this overwrites any value.
 
-        Of an entry that was read, also before the transaction, the fields are kept that only a later version
-        of the program knows. `ttl_s` is as for `StrongMap.put`.
+        If the entry was read, in this transaction or before it, fields that only a later version of the
+        application knows are preserved. `ttl_s` works as in `StrongMap.put`.
         """
         binding = self._binding(mapping)
         binding.draft_put(self.draft, stored := binding.locate(key, "write"), value, ttl_s)
         self.draft.ask("put", stored, value, ttl_s)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
-        """Remove the entry of `key` at the commit, if there is one."""
+        """Remove the entry of `key` on commit, if there is one."""
         self.draft.delete(stored := self._binding(mapping).locate(key, "write"))
         self.draft.ask("delete", stored)
 
     def add(self, message: Staged) -> None:
-        """Send `message` if the transaction commits, and only then. Extensions make such messages."""
+        """Send `message` if, and only if, the transaction commits. Messages are created by extensions."""
         self.draft.check_open()
         message.stage(self.draft)
 
     def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
-        """Start a run if the transaction commits, and only then. Return its handle, for after the commit.
+        """Start a run if, and only if, the transaction commits. The returned handle works after the commit.
 
-        `workflow` may have options: `txn.start(ship.options(id=order.id), order)`. The transaction raises
-        what `Workflow.start` would. The arguments may have 32,000 bytes, and the run cannot be debounced.
+        `workflow` may have options: `txn.start(ship.options(id=order.id), order)`. The transaction raises the
+        same errors as `Workflow.start`. The arguments may take up to 32,000 bytes, and the run cannot be
+        debounced.
         """
         self.draft.check_open()
         return workflow.staged(self.draft, *args, **kwargs)
 
     def signal(self, run: Recipient[H], signal: Sendable[E, H], value: E, *, id: str = "") -> None:  # noqa: A002
-        """Send a run a signal if the transaction commits, and only then.
+        """Send a signal to a run if, and only if, the transaction commits.
 
-        The transaction raises what `Handle.signal` would, so it does not commit if the run has ended.
+        The transaction raises the same errors as `Handle.signal`, so it does not commit if the run has
+        finished.
         """
         self.draft.check_open()
         run.staged(self.draft, signal.message(value, id))
 
     def fence(self, fence: Fencing) -> None:
-        """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""
+        """Commit only if the lease is still held and no later holder has committed; else raise `Fenced`."""
         self._own_draft().fences.append(fence)
 
     def enlist(self, kind: type[ResourceT]) -> ResourceT:
-        """Return the `Resource` of this attempt, which is made without arguments at the first call.
+        """Return this attempt's `Resource`. The first call creates it by calling `kind()`.
 
-        Raises `InvalidArgument` within a task, a step or a handler that does more than this transaction. A
-        retry of such code has to rehearse the transaction, which is not possible in another system.
+        Raises `InvalidArgument` inside a task, a step or a handler that does more than run this transaction.
+        A retry of such code must rehearse the transaction on its recorded reads, which is impossible in an
+        external system.
         """
         if isinstance(self._step, RecordedStep):
             raise InvalidArgument(
@@ -268,16 +274,16 @@ class Transaction:
 
     @property
     def reads(self) -> Mapping[str, int]:
-        """The version of each entry that it has read, by its key in the Store; 0 for one that is absent."""
+        """The version of each entry that the transaction has read, by Store key. Absent entries have 0."""
         return self.draft.versions()
 
     @property
     def writes(self) -> Set[str]:
-        """The keys in the Store that it writes or deletes."""
+        """The Store keys that the transaction writes or deletes."""
         return self.draft.puts.keys() | self.draft.deletes
 
     def _own_draft(self) -> Draft:
-        """Return the draft, for something that cannot share its commit with other transactions."""
+        """Return the draft, for an operation that cannot share its commit with other transactions."""
         self.draft.check_open()
         self.draft.require_own_commit()
         return self.draft
@@ -291,7 +297,7 @@ class Transaction:
 
 
 def no_effects(after: Scope | None = None) -> NoEffects:
-    """Return the scope for the function of a transaction."""
+    """Return the scope in which a transaction's function runs, which forbids other effects."""
     return NoEffects(
         "a transaction has no effects but its commit, since it may run again or fail",
         "use txn.put, txn.add, txn.start or txn.signal; or do this after the transaction",
@@ -303,8 +309,8 @@ def _is_same(argument: object, default: object) -> bool:
     return type(argument) is type(default) and argument == default
 
 
-async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
-    """Run the function of a transaction. It may have no effects but through `txn`, which ends with it."""
+async def _run_body(step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
+    """Run a transaction's function, allowing effects only through `txn`. Afterwards, `txn` is unusable."""
     scope = no_effects(None if step.is_final else current().execution)
     try:
         with within_scope(scope):
@@ -314,11 +320,11 @@ async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Aw
 
 
 class Transactional(SelfRecording, Synchronous, Generic[P, R]):
-    """An `async def fn(txn, ...)` that runs again until it commits; call it without the transaction.
+    """An `async def fn(txn, ...)` that is retried until it commits. Callers leave out `txn`.
 
-    It runs until the commit finds that nothing it read has changed, so it must have no effect but through
-    `txn`. It commits at most once: when the store cannot say whether it did, `Unavailable` with the outcome
-    `unknown` is raised and the function does not run again.
+    The function runs again whenever the commit finds that something it read has changed, so it must have no
+    effects except through `txn`. It commits at most once: if the Store cannot tell whether the commit
+    succeeded, the call raises `Unavailable` with the outcome `unknown`, and the function does not run again.
     """
 
     def __init__(
@@ -373,28 +379,28 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                 return await self._run(operation, contender, run, is_replayable)
 
     def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
-        """Return what tells this call from others.
+        """Return the values that distinguish this call from other calls in the journal.
 
-        A later version may add a parameter, so an argument that equals its default is left out.
+        Arguments that equal their defaults are omitted, so that a later version can add a parameter.
         """
         if recording() is None:
             return ()
         given = self._signature.bind(None, *args, **kwargs).arguments
         defaults = {name: each.default for name, each in self._signature.parameters.items()}
         given = {name: each for name, each in given.items() if not _is_same(each, defaults[name])}
-        # Nothing says which types they have, so `Deposit(5)` would be the same as `Withdraw(5)`.
+        # Include the classes, or `Deposit(5)` and `Withdraw(5)` would look the same.
         return given, [*map(classes_in, given.values())], self._key
 
     async def _replay(
         self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
     ) -> tuple[R] | None:
-        """Return the result of an earlier attempt in a tuple, or raise its error; else None."""
+        """Return an earlier attempt's result in a 1-tuple, or raise its error. None means run it now."""
         if isinstance(step, RecordedStep) and isinstance(ended := _read_record(step.answer), _Ended):
             return (self._results().decode(ended.value),)
-        return await rehearse(step, bound.store, lambda draft: _drafted(step, Transaction(draft, step), run))
+        return await rehearse(step, bound.store, lambda draft: _run_body(step, Transaction(draft, step), run))
 
     def _results(self) -> Codec[Any]:
-        """Return how results are recorded in the journal of an execution: by the annotation."""
+        """Return the codec that records results in the journal, based on the return annotation."""
         if self._codec is None:
             self._codec = result_codec(self.function)
         return self._codec
@@ -433,14 +439,14 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     async def _draft(
         self, step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]
     ) -> tuple[R] | None:
-        """Run the function, and return its result in a tuple. None if it has to run again."""
+        """Run the function, and return its result in a 1-tuple. Return None if it must run again."""
         returned = None
         try:
-            returned = (await _drafted(step, txn, run),)
+            returned = (await _run_body(step, txn, run),)
             await txn.draft.prepare()
         except Exception as error:
-            # The function may have raised because it read a mix of two states, which never existed
-            # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
+            # The function may have raised because it read an inconsistent mix of two states (Guerraoui and
+            # Kapałka, "On the Correctness of Transactional Memory", 2008).
             if not await txn.draft.saw_one_state():
                 return None
             if txn.resource is not None and (meaning := txn.resource.meaning(error)) is not error:
@@ -453,13 +459,13 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         return returned
 
     def _recorded(self, step: Step, result: R, is_replayable: Callable[[R], bool]) -> bytes | None:
-        """Return what a step keeps of a result. Without that, a replay rehearses the function."""
+        """Return the encoded result for the step to record. With None, a replay rehearses the function."""
         if isinstance(step, RecordedStep):
             return _encode(_Ended(self._encode(result))) if is_replayable(result) else None
         return self._encode(result) if step.keeps_answers else None
 
     async def _commit(self, txn: Transaction, step: Step, recorded: bytes | None) -> bool:
-        """Commit with what the step keeps. Return false if the function has to run again."""
+        """Commit the transaction together with the step's record. Return False if it must run again."""
         try:
             if txn.resource is None:
                 await txn.draft.commit(step, recorded)
@@ -467,7 +473,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                 await txn.resource.commit(self.name, txn.draft, step, recorded)
         except Conflict as error:
             if error.code != Conflict.code:
-                raise  # Such as `Fenced`: no later attempt can succeed.
+                raise  # For example `Fenced`, which no retry can fix.
             return False
         txn.draft.notify()
         return True

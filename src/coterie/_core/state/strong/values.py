@@ -1,4 +1,4 @@
-"""How the values of a strong map become bytes in the Store, and back."""
+"""The encoding and decoding of a strong map's values."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ _log = logging.getLogger("coterie.state")
 
 
 class Item(msgspec.Struct, Generic[V], frozen=True):
-    """An entry of a map; `version` is what `put(expect=...)` takes."""
+    """An entry of a map. Pass `version` to `put(expect=...)` for a compare-and-set."""
 
     key: str
     value: V
     version: int
     expires_at: float | None = None
-    """When its time to live ends, in seconds since 1970 by the cluster's clock. None if it has none."""
+    """When the entry expires, in seconds since 1970 by the cluster's clock. None if it never expires."""
 
 
 class MapValues(Generic[V]):
@@ -49,13 +49,13 @@ class MapValues(Generic[V]):
         self.payload_hook: PayloadHook = payload_hook
         self.codec: Codec[V] = codec_for(tp)
         self.after_edit: Callable[[Runtime, str], Awaitable[object]] | None = None
-        """Is called with the stored key when an operator has changed an entry, to invalidate caches."""
+        """Called with the stored key after an operator has changed an entry, to invalidate caches."""
         self._unknown = UnknownFields(self.codec)
 
     def encode(self, value: V, former: Entry | None = None) -> bytes:
-        """Return `value` as the store keeps it; raise `InvalidArgument` if it is not of the map's type.
+        """Encode `value` for the Store. Raises `InvalidArgument` if it is not of the map's type.
 
-        It keeps the fields of the `former` entry that only a later version of the program knows.
+        Fields of the `former` entry that only a later version of the application knows are preserved.
         """
         written = self.encode_plain(value)
         if former is not None:
@@ -70,15 +70,15 @@ class MapValues(Generic[V]):
             raise InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}") from error
 
     def payload_of(self, entry: Entry) -> bytes:
-        """Return the value of an entry as `encode_plain` has made it. Raises `UndecodablePayload`."""
+        """Return an entry's value in the form that `encode_plain` produces. Raises `UndecodablePayload`."""
         return self.payload_hook.decode(without_deadline(entry.value))
 
     def has_unknown_fields(self, stored: str) -> bool:
-        """Return whether an entry was read that has fields which only a later version knows."""
+        """Return whether the entry, when it was read, had fields that only a later version knows."""
         return stored in self._unknown.places
 
     def readable(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, V]]:
-        """Yield each entry with its value, without those that this version of the program cannot read."""
+        """Yield each entry with its value, skipping entries that this version of the app cannot decode."""
         for entry in entries:
             try:
                 value = self.decode(entry)

@@ -1,4 +1,4 @@
-"""What a node and its worker processes say to each other. Code travels by name, never by pickle."""
+"""The messages between a node and its worker processes. Functions are sent by name, never pickled."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ __all__ = [
 ]
 
 MAX_BYTES = 16 * 1024 * 1024
-"""Of the arguments of a call, and of its result."""
+"""The size limit for the arguments of a call, and for its result."""
 NUMBER = struct.Struct("!i")
 SLICE_S = 1.0
-"""After this time, a worker begins no further input of a slice."""
+"""A worker stops taking further inputs from a slice after this many seconds."""
 
 
 class _Declared(Protocol):
@@ -49,7 +49,7 @@ class _Declared(Protocol):
 
 
 class Job:
-    """A function that worker processes can call. Importing `module` declares it there too."""
+    """A function that worker processes can call. A worker declares the same job by importing `module`."""
 
     def __init__(self, declared: _Declared, function: Callable[..., object], memory_mb: int) -> None:
         inner = inspect.unwrap(function)
@@ -66,65 +66,68 @@ class Job:
         self.memory_mb = memory_mb
         self.id: str = ""
         self.keeps_workers: bool = False
-        """Whether idle workers stay, because it takes long to prepare one."""
+        """Whether idle workers are kept alive, because preparing a new worker is slow."""
 
     def register(self, app: str) -> None:
-        """Let a worker find it."""
+        """Add this job to `JOBS`, where a worker looks it up."""
         self.id = f"{app}/{self.declared.name}"
         JOBS[self.id] = self
 
 
 JOBS: dict[str, Job] = {}
-"""All that this process has imported, by id."""
+"""All jobs that this process has registered, by id."""
 
 
 class WorkerProgram(msgspec.Struct, frozen=True):
-    """What a template has to import."""
+    """The modules that a template process must import, and its logging settings."""
 
     path: list[str]
     modules: dict[str, str]
-    """Their files, by name, in the order in which to import them."""
+    """The file of each module, by module name, in import order."""
     node: str = ""
     log_level: str = ""
     log_format: str = "text"
 
 
 class WorkerStep(msgspec.Struct, frozen=True, array_like=True):
-    """What a worker knows of the step that it works for."""
+    """The information that a worker has about the step on whose behalf it runs."""
 
     step_key: str
     run_info: RunInfo
 
 
 class JobRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A call."""
+    """A request to a worker to call a job's function."""
 
     job: str
     arguments: bytes
     step: WorkerStep | None
-    """None for `task.local` outside of any step."""
+    """None when `task.local` is called outside any step."""
     node: str
     metadata: Metadata
     """The trace context, the principal and the request id of the caller."""
     first: int | None = None
-    """If `arguments` is a slice of a chunk, the position of its first input. The reply then has the results
-    of as many inputs as there was time for, and False if it stopped at one that raised or took too long."""
+    """The index of the first input, if `arguments` is a slice of a chunk.
+
+    The reply then holds the results of as many inputs as there was time for, and a flag that is False if the
+    worker stopped at an input that raised or took too long.
+    """
 
 
 class JobReply(msgspec.Struct, frozen=True, array_like=True):
-    """How a call has ended."""
+    """A worker's message to the node: the outcome of a call, or a request made during the call."""
 
     value: bytes
-    """Its result, or the detail of its error."""
+    """The call's result, or the detail of its error."""
     failure: tuple[str, str, str, Outcome, str] | None = None
-    """The code, message, hint, outcome and traceback of its error."""
+    """The code, message, hint, outcome and traceback of the call's error."""
     is_last: bool = False
-    """Whether the worker is unfit for another call."""
+    """Whether the worker must not be reused for another call."""
     is_question: bool = False
-    """Whether the call goes on, and waits for the node's answer to `value`. See `ask_node`."""
+    """Whether the call is still running, and waits for a response to the request `value`. See `ask_node`."""
 
 
 def framed(message: object) -> bytes:
-    """Encode a message, with its length in front."""
+    """Encode a message with a length prefix."""
     encoded = msgspec.msgpack.encode(message)
     return NUMBER.pack(len(encoded)) + encoded

@@ -1,4 +1,4 @@
-"""`ProcessLink`: a worker process's end of the socket to its node."""
+"""A worker process's end of the socket to its node."""
 
 from __future__ import annotations
 
@@ -17,38 +17,41 @@ _read_request = msgspec.msgpack.Decoder(JobRequest).decode
 
 
 class ProcessLink:
-    """Carries requests and replies, and between them the questions of the running call."""
+    """Receives calls from the node and sends their replies.
+
+    A running call can also send the node requests.
+    """
 
     current: ClassVar[ProcessLink | None] = None
-    """That of this process, if it is a worker."""
+    """The link of this process, if this process is a worker."""
 
     def __init__(self, descriptor: int) -> None:
         self._socket = socket.socket(fileno=descriptor)
         self._reader = self._socket.makefile("rb")
         self._is_in_call = False
         self._has_asked = False
-        # Questions have a thread of their own. So they take turns, and no signal handler interrupts one.
-        self._asking = ThreadPoolExecutor(1, "coterie-link")
+        # A dedicated thread sends requests one at a time, and no signal handler can interrupt it.
+        self._request_thread = ThreadPoolExecutor(1, "coterie-link")
 
     def next_request(self) -> JobRequest | None:
-        """Wait for the next call. Return None once the node has gone."""
+        """Wait for the next call. Return None once the node has disconnected."""
         if not (message := self._receive()):
             return None
         self._is_in_call = True
         return _read_request(message)
 
     def reply(self, reply: JobReply) -> None:
-        """End the call, after any question that is under way."""
+        """Send the reply that finishes the call, after waiting for any request that is in flight."""
         self._is_in_call = False
         if self._has_asked:
             self._has_asked = False
-            self._asking.submit(bool).result()
+            self._request_thread.submit(bool).result()
         self._socket.sendall(framed(reply))
 
     def ask(self, question: bytes) -> bytes:
-        """Return the node's answer. Any thread may call this."""
+        """Send a request to the node, and return its response. Thread-safe."""
         self._has_asked = True
-        return self._asking.submit(self._exchange, question).result()
+        return self._request_thread.submit(self._exchange, question).result()
 
     def _exchange(self, question: bytes) -> bytes:
         if not self._is_in_call:
@@ -67,7 +70,10 @@ def is_worker_process() -> bool:
 
 
 def ask_node(question: bytes) -> bytes:
-    """In a worker process, block until the `answer` of `Workers.run` has answered a question."""
+    """Send a request from a worker process to its node, and block until the response arrives.
+
+    On the node, the request is handled by the `answer` callback of `Workers.run`.
+    """
     if ProcessLink.current is None:
         raise NotRunning("only a worker process has a node to ask")
     return ProcessLink.current.ask(question)

@@ -1,4 +1,4 @@
-"""`Workers`: the worker processes of one node."""
+"""The pool of worker processes that belongs to one node."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ T = TypeVar("T")
 Answering: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 _IDLE_S = 60.0
-"""After this time without calls, all the processes end."""
+"""The template and all workers are stopped after this many seconds without a call."""
 _IMPORT_S = 120.0
 _MAX_WAITING = 10_000
 _MAX_LEFTOVER = 0.1
-"""The share of a task's `memory_mb` that earlier calls may have left behind in its worker."""
+"""The fraction of a task's `memory_mb` that earlier calls may have left allocated in a reused worker."""
 _STATM = "/proc/{}/statm"
 _MAIN = "import sys; sys.path.insert(0, {!r}); from coterie._core.work.processes.template import main; main()"
 _PACKAGES = __file__.removesuffix(f"/{__name__.replace('.', '/')}.py")
@@ -52,7 +52,7 @@ class _Worker(asyncio.Protocol):
         self._fresh_mb = _data_mb(pid)
 
     def can_take(self, job: Job) -> bool:
-        """Return whether it is alive, and earlier calls have not used up the memory that `job` may have."""
+        """Return whether this worker is alive, and earlier calls have left enough of `job`'s memory limit."""
         if self.transport.is_closing():
             return False
         if not job.memory_mb or self._reply is None:
@@ -62,10 +62,13 @@ class _Worker(asyncio.Protocol):
         return now_mb - self._fresh_mb <= _MAX_LEFTOVER * job.memory_mb
 
     def call(self, request: JobRequest | bytes) -> Awaitable[JobReply | None]:
-        """Send a request, or the answer to a question. Return the reply, or None if the worker dies."""
+        """Send a call, or the response to a worker's request.
+
+        Return the reply, or None if the worker dies.
+        """
         self._reply = asyncio.get_running_loop().create_future()
         if self.transport.is_closing():
-            self._tell(None)
+            self._set_reply(None)
         else:
             self.transport.write(framed(request))
         return self._reply
@@ -74,33 +77,33 @@ class _Worker(asyncio.Protocol):
         buffer = self._buffer
         buffer += data
         if len(buffer) >= NUMBER.size and len(buffer) - NUMBER.size >= NUMBER.unpack_from(buffer)[0]:
-            self._tell(_read_reply(buffer[NUMBER.size :]))
+            self._set_reply(_read_reply(buffer[NUMBER.size :]))
             buffer.clear()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._tell(None)
+        self._set_reply(None)
 
-    def _tell(self, reply: JobReply | None) -> None:
+    def _set_reply(self, reply: JobReply | None) -> None:
         if self._reply is not None and not self._reply.done():
             self._reply.set_result(reply)
 
 
 class _Template:
-    """A template process. Its methods block, and are for one thread at a time."""
+    """The node's handle to a template process. Its methods block, and are not thread-safe."""
 
     def __init__(self, program: WorkerProgram) -> None:
         self._control, theirs = socket.socketpair()
         command = sys.executable, "-c", _MAIN.format(_PACKAGES), msgspec.json.encode(program).decode()
-        with theirs:  # In a session of its own, so that Ctrl-C lets the node drain.
+        with theirs:  # Use a new session, so that Ctrl-C reaches only the node and lets it drain.
             self.process = subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True)  # noqa: S603
         self._control.settimeout(_IMPORT_S)
 
     def wait_ready(self) -> None:
-        """Return once it has imported the program; raise `InvalidConfiguration` if it cannot."""
+        """Wait until the template has imported the application. Raises `InvalidConfiguration` on failure."""
         try:
             with self._control.makefile("rb") as reader:
                 size = NUMBER.unpack(reader.read(NUMBER.size).ljust(NUMBER.size, b"\0"))[0]
-                problem = msgspec.msgpack.decode(reader.read(size)) if size else "it has ended meanwhile"
+                problem = msgspec.msgpack.decode(reader.read(size)) if size else "it exited while importing"
         except TimeoutError:
             problem = f"that took more than {_IMPORT_S:g} s"
         if problem:
@@ -109,7 +112,7 @@ class _Template:
             raise InvalidConfiguration(f"a worker process cannot import the program: {problem}")
 
     def ask(self, number: int, *descriptors: int) -> int | None:
-        """Return its answer, or None if it has died."""
+        """Send a command to the template. Return its response, or None if the template has died."""
         with suppress(OSError):
             socket.send_fds(self._control, [NUMBER.pack(number)], descriptors)
             if answer := self._control.recv(NUMBER.size):
@@ -117,38 +120,41 @@ class _Template:
         return None
 
     def close(self) -> None:
-        """Let it kill its workers, and wait for its end."""
+        """Make the template kill its workers, and wait for it to exit."""
         with self._control, suppress(OSError):
             self._control.shutdown(socket.SHUT_RDWR)
         try:
             self.process.wait(1.0)
-        except subprocess.TimeoutExpired:  # It is still importing.
+        except subprocess.TimeoutExpired:  # The template is still importing.
             self.process.kill()
             self.process.wait()
 
 
 class Workers:
-    """Runs up to `size` calls at a time. `program` says what the workers import, and how they log."""
+    """A pool of worker processes that runs up to `size` calls at a time.
+
+    `program` says what the workers import, and how they log.
+    """
 
     are_real: bool = True
-    """False in the simulator, whose workers get no signals and cannot ask their node."""
+    """False in the simulator, whose workers receive no signals and cannot send requests to their node."""
 
     def __init__(self, size: int, program: WorkerProgram, *, keeps_idle: bool = False) -> None:
         self.size: int = size
         self._keeps_idle = keeps_idle
         self._program = program
-        self._places = asyncio.Semaphore(size)
+        self._slots = asyncio.Semaphore(size)
         self._calls = 0
         self._idle: list[_Worker] = []
         self._template: _Template | None = None
-        self._asking = asyncio.Lock()
-        self._errands: set[asyncio.Task[Any]] = set()
+        self._template_lock = asyncio.Lock()
+        self._template_tasks: set[asyncio.Task[Any]] = set()
         self._last_used = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def usage(self) -> Usage:
-        """How many workers are busy, and how many may be."""
+        """The number of busy workers, and the limit."""
         return Usage("workflows", "workers", min(self._calls, self.size), self.size)
 
     async def run(
@@ -160,9 +166,9 @@ class Workers:
         *,
         answer: Answering | None = None,
     ) -> bytes:
-        """Return the result of a `JobRequest`, or raise its error. Cancelling this kills the worker.
+        """Run `job` in a worker, and return its result or raise its error. Cancellation kills the worker.
 
-        `answer` gets the questions that the function asks with `ask_node`.
+        `answer` handles the requests that the function sends with `ask_node`.
         """
         if len(arguments) > MAX_BYTES:
             raise TooLarge(f"the arguments of {job.declared.name} have more than {MAX_BYTES >> 20} MiB")
@@ -172,7 +178,7 @@ class Workers:
         request = JobRequest(job.id, arguments, step, current().node, forwarded_metadata(), first)
         self._calls += 1
         try:
-            async with self._places:
+            async with self._slots:
                 reply = await self._call(job, request, answer)
         finally:
             self._calls, self._last_used = self._calls - 1, loop.time()
@@ -198,7 +204,7 @@ class Workers:
             raise
         if reply is None:
             raise RemoteError(
-                f"the worker process of {job.declared.name} {_how(await self._kill(worker))}",
+                f"the worker process of {job.declared.name} {_describe_exit(await self._kill(worker))}",
                 outcome=Outcome.UNKNOWN,
             )
         if reply.is_last:
@@ -209,23 +215,26 @@ class Workers:
 
     async def _free_worker(self, job: Job) -> _Worker:
         while not self._idle or not self._idle[-1].can_take(job):
-            await (self._kill(self._idle.pop()) if self._idle else self._errand(self._fork()))
+            await (self._kill(self._idle.pop()) if self._idle else self._exclusively(self._fork()))
         return self._idle.pop()
 
-    def _errand(self, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Run `work` while nothing else uses the template. It finishes even if the caller is cancelled."""
+    def _exclusively(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Run `work` with exclusive use of the template.
+
+        The work finishes even if the caller is cancelled.
+        """
 
         async def run() -> T:
-            async with self._asking:
+            async with self._template_lock:
                 return await work
 
         task = asyncio.create_task(run(), context=Context())
-        self._errands.add(task)
-        task.add_done_callback(self._errands.discard)
+        self._template_tasks.add(task)
+        task.add_done_callback(self._template_tasks.discard)
         return asyncio.shield(task)
 
     async def _fork(self) -> None:
-        if self._idle:  # One whose caller was cancelled, or one that has finished meanwhile.
+        if self._idle:  # A worker was forked for a cancelled caller, or has finished its call meanwhile.
             return
         if self._template is None or self._template.process.poll() is not None:
             await self._end()
@@ -242,22 +251,23 @@ class Workers:
         self._idle.append(worker)
 
     def _kill(self, worker: _Worker) -> asyncio.Future[int | None]:
-        """Stop a worker and its children at once. The future has its exit code."""
+        """Kill a worker and its children immediately. The returned future yields the worker's exit code."""
 
         async def reap() -> int | None:
             return await aside(worker.template.ask, worker.pid)
 
-        with suppress(ProcessLookupError, PermissionError):  # The id stays its own until it is reaped.
+        # The pid cannot be reused until the worker is reaped.
+        with suppress(ProcessLookupError, PermissionError):
             os.killpg(worker.pid, signal.SIGKILL)
         worker.transport.abort()
-        return self._errand(reap())
+        return self._exclusively(reap())
 
     def _end_if_idle(self) -> None:
         loop, self._timer = asyncio.get_running_loop(), None
         if self._calls or loop.time() < self._last_used + _IDLE_S:
             self._timer = loop.call_later(_IDLE_S, self._end_if_idle)
         else:
-            self._errand(self._end(if_idle=True))
+            self._exclusively(self._end(if_idle=True))
 
     async def _end(self, *, if_idle: bool = False) -> None:
         if (template := self._template) is not None and not (if_idle and self._calls):
@@ -267,15 +277,15 @@ class Workers:
             await aside(template.close)
 
     async def close(self) -> None:
-        """End all the processes. Idempotent."""
+        """Stop the template and all workers. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()
-        await self._end()  # First, since an errand may be waiting for an import.
-        await self._errand(self._end())
+        await self._end()  # Without the lock first: its holder may be waiting for the template's import.
+        await self._exclusively(self._end())
 
 
 def _data_mb(pid: int) -> float | None:
-    """Return the memory of a process that counts against `memory_mb`, or None where there is no /proc."""
+    """Return the memory of a process that counts against `memory_mb`, or None if /proc is unavailable."""
     try:
         pages = int(Path(_STATM.format(pid)).read_bytes().split()[5])
     except OSError:
@@ -283,7 +293,7 @@ def _data_mb(pid: int) -> float | None:
     return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20) or None  # Some sandboxes always report 0.
 
 
-def _how(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     if code is None:
         return "was killed together with the process that had started it"
     if code >= 0:

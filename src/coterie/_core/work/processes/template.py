@@ -1,7 +1,8 @@
-"""The program of the template process, and of the workers that it forks.
+"""The code that runs in the template process, and in the workers that the template forks.
 
-The node sends numbers. 0 comes with a socket, and asks for a worker on it; the answer is its process id. Any
-other number is the id of a worker to kill; the answer is its exit code.
+The node sends integers as commands. 0 comes with a socket and requests a new worker on that socket; the
+response is the worker's process id. Any other number is the process id of a worker to kill; the response is
+that worker's exit code.
 """
 
 from __future__ import annotations
@@ -38,12 +39,12 @@ from .link import ProcessLink
 __all__ = ["main", "reply_to"]
 
 _SCRIPT = "__coterie_main__"
-"""The name of the node's main module here, so that what is under `if __name__ == "__main__"` does not run."""
+"""The name under which the node's main module is imported, so that its `__main__` guard does not run."""
 _PR_SET_PDEATHSIG = 1
 
 
 def main() -> None:
-    """Import the program, and fork workers until the node has gone."""
+    """Import the application, then fork workers on request until the node disconnects."""
     control = socket.socket(fileno=os.dup(0))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     Presence.barred = partial(
@@ -74,7 +75,7 @@ def main() -> None:
     finally:
         for pid in workers:
             _kill(pid)
-        os._exit(0)  # The program may have started threads.
+        os._exit(0)  # A normal exit would wait for threads that the application started.
 
 
 def _import(program: WorkerProgram) -> None:
@@ -103,11 +104,11 @@ def _fork(control: socket.socket, descriptor: int) -> int:
         return pid
     try:
         control.close()
-        if sys.platform == "linux":  # In case the template itself is killed.
+        if sys.platform == "linux":  # Make the worker die if the template itself is killed.
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if (random := sys.modules.get("numpy.random")) is not None:
-            random.seed()  # Otherwise all workers would draw the same numbers.
-        # A child must not inherit the socket: while that is open, the node cannot see the worker die.
+            random.seed()  # Otherwise all workers would generate the same random numbers.
+        # The worker's children must not inherit the socket, or the node would not notice the worker's death.
         null = os.open(os.devnull, os.O_RDONLY)
         os.register_at_fork(after_in_child=partial(os.dup2, null, descriptor, inheritable=False))
         ProcessLink.current = ProcessLink(descriptor)
@@ -131,8 +132,8 @@ def reply_to(
     *,
     is_simulated: bool = False,
 ) -> JobReply:
-    """Call the function of a job, and return how that has ended. A memory limit holds for the process."""
-    # Handles find no node in these bindings.
+    """Call a job's function, and return its outcome. The job's memory limit applies to the whole process."""
+    # These bindings contain no node, so handles cannot be used.
     bindings = Bindings({Presence: job.declared.presence} if is_simulated else {})
     CURRENT.set(Call(request.node, bindings, metadata=request.metadata, work=request.step))
     try:
@@ -149,7 +150,7 @@ def reply_to(
 
 
 def _limited(memory_mb: int) -> ExitStack:
-    """Limit the memory of this process, until the result is closed."""
+    """Limit the memory of this process until the returned stack is closed."""
     stack = ExitStack()
     if memory_mb:
         before = resource.getrlimit(resource.RLIMIT_DATA)
@@ -159,7 +160,7 @@ def _limited(memory_mb: int) -> ExitStack:
 
 
 def _managed(job: Job) -> Callable[..., object]:
-    """Return the function of a job, in a context of its own and within what its app puts around each call."""
+    """Wrap a job's function to run in a separate context, inside the app's per-call context managers."""
     around = job.declared.presence.around
 
     def call(*args: object, **kwargs: object) -> object:
@@ -172,7 +173,10 @@ def _managed(job: Job) -> Callable[..., object]:
 
 
 def _call_each(job: Job, request: JobRequest, first: int) -> bytes:
-    """Return the reply to a slice. The node repeats an input that raises or is late, as a step."""
+    """Call the function for each input of a slice, and return the encoded results.
+
+    Stops at an input that raises or exceeds the timeout. The node then repeats that input as a step.
+    """
     function, call, step, now = _managed(job), CURRENT.get(), request.step, SystemClock().monotonic
     results, room, timeout_s = list[msgspec.Raw](), MAX_BYTES // 4, job.declared.timeout_s or math.inf
     until = (ended := now()) + SLICE_S
@@ -185,7 +189,7 @@ def _call_each(job: Job, request: JobRequest, first: int) -> bytes:
             results.append(msgspec.Raw(encoded))
             if (room := room - len(encoded)) < 0 or ended > until:
                 break
-    except MemoryError:  # The worker has to end.
+    except MemoryError:  # The worker must be replaced.
         raise
     except BaseException:  # noqa: BLE001 - as in `reply_to`
         return ENCODER.encode((results, False))
@@ -207,6 +211,6 @@ def _encoded(job: Job, result: object) -> bytes:
 
 
 def _flush() -> None:
-    """Write what was printed: these processes end by a signal."""
+    """Flush stdout. These processes are ended by a signal, which would lose buffered output."""
     with suppress(OSError, ValueError):
         sys.stdout.flush()

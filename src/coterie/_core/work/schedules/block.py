@@ -1,4 +1,4 @@
-"""How a node runs the scheduled functions of its app."""
+"""The block that runs an app's schedules on a node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["ScheduleBlock"]
 
 
 class ScheduleBlock(Block):
-    """Starts the runs of all schedules."""
+    """Runs a background task for each schedule, and for each set of stored schedules."""
 
     name = "schedules"
     order = 20

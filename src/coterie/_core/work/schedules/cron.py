@@ -1,17 +1,17 @@
 """When a schedule is due: at a fixed interval, or at the times of a cron expression in a time zone.
 
-Five fields: minute, hour, day of the month, month, day of the week. Each is `*`, a number, a name (`jan`,
-`mon`), a range, a list of these, and any of them with a step (`*/15`, `8-18/2`); `L` is the last day of the
-month. As in POSIX, when both days are restricted, either is enough. Also `@hourly`, `@daily`, `@weekly`,
-`@monthly` and `@yearly`.
+A cron expression has five fields: minute, hour, day of the month, month and day of the week. Each field is
+`*`, a number, a name (`jan`, `mon`), a range or a list of these, optionally with a step (`*/15`, `8-18/2`).
+`L` is the last day of the month. As in POSIX, when both day fields are restricted, a day matches if either
+field does. `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly` are also accepted.
 
-When clocks change, a schedule for certain hours still runs once a day, and one with an interval keeps that
-interval, as with Vixie's and Debian's cron. The hour field decides:
+Daylight saving time is handled as in Vixie cron and Debian's cron: a schedule for specific hours still runs
+once a day, and a schedule with an interval keeps that interval. The hour field decides which rule applies:
 
-* it names hours (`30 2 * * *`): a time that the clock skips is due at the moment of the jump; a time that
-  comes twice is due the first time;
-* it is `*` or `*/n` (`*/10 * * * *`): elapsed time counts, so nothing is due in a skipped hour, and an hour
-  that comes twice counts twice.
+* If it names hours (`30 2 * * *`), a time that the clock skips is due at the moment of the jump, and a time
+  that occurs twice is due only the first time.
+* If it is `*` or `*/n` (`*/10 * * * *`), elapsed time counts. Nothing is due in a skipped hour, and an hour
+  that occurs twice counts twice.
 """
 
 from __future__ import annotations
@@ -44,21 +44,21 @@ _MONTHS = {name: number for number, name in enumerate(_MONTH_NAMES, 1)}
 _DAYS = {"sun": 0, "mon": 1, "tue": 2, "wed": 3, "thu": 4, "fri": 5, "sat": 6}
 _FIELDS = (("minute", 0, 59), ("hour", 0, 23), ("day of the month", 1, 31), ("month", 1, 12))
 LAST = 32
-"""Stands for the last day of a month."""
+"""The day number that stands for the last day of a month."""
 _MAX_DAYS = 366 * 9
-"""The longest time between two ticks: from one 29th of February to the next, across a year like 2100."""
+"""An upper bound on the days between two ticks: from one February 29 to the next, across a year like 2100."""
 
 
 class Timing(Protocol):
-    """A series of moments, in seconds since 1970."""
+    """The series of times at which a schedule is due, in seconds since 1970."""
 
     def next_after(self, at: float) -> float:
-        """Return the first moment of the series that is later than `at`."""
+        """Return the first time in the series that is later than `at`."""
         ...
 
 
 class Every(msgspec.Struct, frozen=True):
-    """The multiples of `seconds` since 1970, so that all nodes mean the same moments."""
+    """A fixed interval. Ticks are the multiples of `seconds` since 1970, so all nodes agree on them."""
 
     seconds: Annotated[float, Range(0.05, 366 * DAY_S, unit="seconds")]
 
@@ -66,7 +66,7 @@ class Every(msgspec.Struct, frozen=True):
         check_fields(self, "every(...)")
 
     def next_after(self, at: float) -> float:
-        # Whole microseconds: a quotient of floats is too coarse for the times of this century.
+        # Use integer microseconds: float division is too imprecise for present-day timestamps.
         step = round(self.seconds * 1e6)
         return (round(at * 1e6) // step + 1) * step / 1e6
 
@@ -75,7 +75,7 @@ class Every(msgspec.Struct, frozen=True):
 
 
 class _Parsed(msgspec.Struct, frozen=True):
-    """What a cron expression says."""
+    """A parsed cron expression."""
 
     sets: tuple[frozenset[int], ...]
     either_day: bool
@@ -84,13 +84,16 @@ class _Parsed(msgspec.Struct, frozen=True):
 
 
 class Cron(msgspec.Struct, frozen=True):
-    """A cron expression in a time zone; see the module. Raises `InvalidConfiguration` if it is not one."""
+    """A cron expression in a time zone. The docstring of this module describes the syntax.
+
+    Raises `InvalidConfiguration` if the expression or the time zone is invalid.
+    """
 
     expression: str
     zone: str = "UTC"
 
     def __post_init__(self) -> None:
-        self.next_after(0.0)  # Raises when there is no such day.
+        self.next_after(0.0)  # Raises if no date can ever match.
 
     @property
     def sets(self) -> tuple[frozenset[int], ...]:
@@ -99,7 +102,7 @@ class Cron(msgspec.Struct, frozen=True):
 
     @property
     def either_day(self) -> bool:
-        """Whether the expression restricts both days, so that either is enough."""
+        """Whether both day fields are restricted, in which case a day matches if either field does."""
         return _parse(self.expression, self.zone).either_day
 
     def __str__(self) -> str:
@@ -110,11 +113,11 @@ class Cron(msgspec.Struct, frozen=True):
         return self._next_elapsed(at) if elapsed else self._next_on_the_clock(at)
 
     def at(self, moment: float) -> datetime:
-        """Return the local time at a moment."""
+        """Convert a timestamp to a local time in the expression's time zone."""
         return datetime.fromtimestamp(moment, _parse(self.expression, self.zone).tz)
 
     def _next_on_the_clock(self, at: float) -> float:
-        """Go through the local times, also through those that the clock skips."""
+        """Find the next tick by iterating over wall-clock times, including times that the clock skips."""
         minutes, hours = sorted(self.sets[0]), sorted(self.sets[1])
         day = self.at(at).replace(tzinfo=None, hour=0, minute=0, second=0, microsecond=0) - timedelta(days=1)
         for _ in range(_MAX_DAYS):
@@ -125,10 +128,10 @@ class Cron(msgspec.Struct, frozen=True):
                         if moment > at:
                             return moment
             day += timedelta(days=1)
-        raise self._never()
+        raise self._no_such_day()
 
     def _next_elapsed(self, at: float) -> float:
-        """Go through the elapsed time, a minute, an hour or a day at a time."""
+        """Find the next tick by advancing through elapsed time, in steps of minutes, hours or days."""
         minutes, hours = sorted(self.sets[0]), self.sets[1]
         moment = math.floor(at / 60) * 60.0 + 60.0
         limit = moment + _MAX_DAYS * DAY_S
@@ -136,7 +139,7 @@ class Cron(msgspec.Struct, frozen=True):
             local = self.at(moment)
             if not self._matches(local):
                 tomorrow = local.replace(tzinfo=None, hour=0, minute=0, fold=0) + timedelta(days=1)
-                # An hour may come twice around midnight: never go back.
+                # A clock change may repeat an hour around midnight, so never move backwards.
                 moment = max(self._moment(tomorrow), moment + 60)
                 continue
             later = [minute for minute in minutes if minute >= local.minute] if local.hour in hours else []
@@ -146,7 +149,7 @@ class Cron(msgspec.Struct, frozen=True):
                 return moment
             else:
                 moment += (later[0] - local.minute) * 60
-        raise self._never()
+        raise self._no_such_day()
 
     def _matches(self, day: datetime) -> bool:
         _, _, days, months, weekdays = self.sets
@@ -158,7 +161,7 @@ class Cron(msgspec.Struct, frozen=True):
         return by_date or by_weekday if self.either_day else by_date and by_weekday
 
     def _moment(self, local: datetime) -> float:
-        """Return when the local time is first `local`, or when the clock jumps over that."""
+        """Return the timestamp at which the local time first equals `local`, or the clock jumps past it."""
         first = local.replace(tzinfo=_parse(self.expression, self.zone).tz, fold=0)
         moment = first.timestamp()
         if self.at(moment).replace(tzinfo=None) == local:
@@ -170,7 +173,7 @@ class Cron(msgspec.Struct, frozen=True):
             before, after = (middle, after) if self.at(middle).utcoffset() == old else (before, middle)
         return after
 
-    def _never(self) -> InvalidConfiguration:
+    def _no_such_day(self) -> InvalidConfiguration:
         return InvalidConfiguration(f"there is no such day: {self.expression!r}")
 
 
@@ -236,15 +239,15 @@ def _parse_field(text: str, what: str, low: int, high: int, expression: str) -> 
 
 
 def due(timing: Timing, after: float, now: float, *, most: int) -> tuple[list[float], bool]:
-    """Return the last `most` moments in (`after`, `now`], and whether there may be earlier ones."""
+    """Return the last `most` ticks in (`after`, `now`], and whether earlier ticks may have been omitted."""
     found: list[float] = []
     cut = False
     moment = timing.next_after(after)
     while moment <= now:
         found.append(moment)
         if len(found) > most:
-            # Far behind: continue near the end, but well before the last `most`. The ticks of a schedule are
-            # about equally dense everywhere.
+            # Far behind: skip ahead, but stay well before the last `most` ticks. This estimate works because
+            # a schedule's ticks are spread about evenly over time.
             nearer = now - 1.5 * (found[-1] - found[0])
             cut = True
             found = found[1:] if nearer <= moment else []

@@ -1,4 +1,4 @@
-"""How an app declares schedules."""
+"""The methods of `App` that declare schedules."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ Ts = TypeVarTuple("Ts")
 
 
 class ScheduleDeclarations(Declarations):
-    """The methods of an app for functions that run at set times."""
+    """The part of `App` that declares functions to run at set times."""
 
     def every(
         self, seconds: float, *, name: str | None = None, policy: SchedulePolicy | None = None
     ) -> Callable[[Callable[..., object]], Schedule]:
         """Run `f()` or `f(tick)`, `async` or plain, every `seconds`, once in the whole cluster.
 
-        The ticks are the multiples of `seconds` since 1970, so that all nodes mean the same moments.
-        `policy` says what happens to a tick when no node is up, when the last run has not ended, or when its
-        node dies; by default `SchedulePolicy()`.
+        The ticks are the multiples of `seconds` since 1970, so all nodes agree on them. `policy` says what
+        happens to a tick when no node is up, when the previous run has not finished, or when the node that
+        runs the tick dies. The default is `SchedulePolicy()`, with a `grace_s` of at most `seconds`.
         """
         return self._scheduled(Every(seconds), name, policy)
 
@@ -44,20 +44,20 @@ class ScheduleDeclarations(Declarations):
     ) -> Callable[[Callable[..., object]], Schedule]:
         """Run `f()` or `f(tick)`, `async` or plain, at the times of a cron expression in the time zone `tz`.
 
-        Otherwise as `every`. `Cron` has the syntax, and what happens when clocks change.
+        In all other respects this works like `every`. See `Cron` for the syntax and for daylight saving time.
         """
         return self._scheduled(Cron(expression, tz), name, policy)
 
     def schedules(
         self, workflow: Callable[[*Ts], Awaitable[object]], *, limit: int = 10_000
     ) -> Schedules[*Ts]:
-        """Declare that code may add schedules for a workflow at run time, each with its own arguments.
+        """Let the application add schedules for a workflow at run time, each with its own arguments.
 
             reports = app.schedules(send_report)
             await reports.add("ada", "ada@example.org", cron="0 8 * * mon", tz="Europe/London")
 
-        All versions of a workflow share their schedules. Declare them for the one that new runs should have.
-        There may be `limit` of them: each takes some kilobytes on every node.
+        All versions of a workflow share the same schedules. Pass the version that new runs should use.
+        `limit` caps the number of schedules, because each takes a few kilobytes of memory on every node.
         """
         if not isinstance(workflow, Workflow):
             raise InvalidConfiguration(
@@ -65,7 +65,7 @@ class ScheduleDeclarations(Declarations):
             )
         if type(limit) is not int or limit < 1:
             raise InvalidConfiguration(
-                f"the limit of schedules must be a whole number above 0, not {limit!r:.60}"
+                f"the limit of schedules must be an integer above 0, not {limit!r:.60}"
             )
         return self.declare("set of schedules", Schedules[*Ts](workflow, limit))
 

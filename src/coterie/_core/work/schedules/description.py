@@ -1,4 +1,4 @@
-"""A schedule in words, for people who do not read cron expressions every day."""
+"""Describe a schedule in English, for people who do not read cron expressions every day."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from .cron import LAST, Cron, Every, Timing
 
 __all__ = ["in_words"]
 
-_FEW = 4
-"""Up to this number, the times of a day are listed one by one."""
+_MAX_LISTED_TIMES = 4
+"""Up to this many times of day are listed individually."""
 _EVERY_DAY = frozenset(range(1, 32))
 _UNITS = ((86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))
 
 
 def in_words(timing: Timing) -> str:
-    """Return a schedule in words. Schedules with different ticks have different words."""
+    """Describe `timing` in English. Timings with different ticks get different descriptions."""
     if isinstance(timing, Every):
         return _every(timing.seconds)
     if isinstance(timing, Cron):
@@ -40,7 +40,7 @@ def _cron(cron: Cron) -> str:
     if by_date and by_weekday:
         parts.append(f"on {by_date} {'or on' if cron.either_day else 'if that is'} {by_weekday}")
     elif cron.either_day and (by_date or by_weekday):
-        pass  # One of the two allows every day, and either is enough.
+        pass  # One of the two day fields matches every day, and either field is enough.
     elif by_date or by_weekday:
         parts.append(f"on {by_date or by_weekday}")
     if len(months) < 12:
@@ -49,7 +49,7 @@ def _cron(cron: Cron) -> str:
 
 
 def _times(minutes: frozenset[int], hours: frozenset[int]) -> str:
-    if len(minutes) * len(hours) <= _FEW:
+    if len(minutes) * len(hours) <= _MAX_LISTED_TIMES:
         times = [f"{hour:02}:{minute:02}" for hour in sorted(hours) for minute in sorted(minutes)]
         return "at " + _joined(times)
     step_m = _step(sorted(minutes))
@@ -70,7 +70,7 @@ def _dates(days: frozenset[int]) -> str:
 
 
 def _step(minutes: list[int]) -> int:
-    """Return n if these are every n-th minute, also from one hour to the next; else 0."""
+    """Return n if `minutes` means every n-th minute, including across the hour. Otherwise return 0."""
     step, odd = divmod(60, len(minutes))
     return step if not odd and step < 60 and minutes == list(range(0, 60, step)) else 0
 
@@ -84,7 +84,7 @@ def _weekday(day: int) -> str:
 
 
 def _listed(values: list[int], name: Callable[[int], str]) -> str:
-    """Return sorted values by name, three and more in a row as `a to b`."""
+    """Format sorted values by name, writing three or more consecutive values as `a to b`."""
     found: list[str] = []
     start = 0
     for index, value in enumerate(values):

@@ -1,4 +1,4 @@
-"""A scheduled function is a task of Coterie's own, which has one run for each tick."""
+"""The internal task that wraps a scheduled function. The task has one run for each tick."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ from .policy import SchedulePolicy
 __all__ = ["Tick", "TickTask"]
 
 _KEEP_S = 600.0
-"""How long a tick's run is kept after it has succeeded. By then, the schedule's record has its outcome."""
+"""How long a tick's run is retained after it succeeds. By then its outcome is in the schedule's record."""
 
 
 class Tick(Lease):
-    """The lease of a run of a scheduled function: `put(..., fence=tick)` fails once another node runs it."""
+    """The lease of one run of a scheduled function.
+
+    `put(..., fence=tick)` fails once another node has taken the run over.
+    """
 
     def __init__(
         self,
@@ -41,15 +44,15 @@ class Tick(Lease):
         self.due: float = due
         """When the tick was due, in seconds since 1970."""
         self.attempt: int = attempt
-        """Greater than 1 if a node has died or stopped while it ran this tick, or if it was parked."""
+        """Greater than 1 if a node died or stopped while running this tick, or if the tick was parked."""
 
 
 async def _signature(due: float) -> None:
-    """What the runs of a scheduled function take and return."""
+    """Define the parameters and the result type of a scheduled function's runs."""
 
 
 class TickTask(Task[[float], None], StepKind):
-    """The task of the schedule `name`, and the kind of its step. It calls `function`."""
+    """The internal task of the schedule `name`. It is also the `StepKind` that calls `function`."""
 
     def __init__(
         self, name: str, function: Callable[[Tick], Awaitable[object]], policy: SchedulePolicy
@@ -61,9 +64,9 @@ class TickTask(Task[[float], None], StepKind):
             repeatable=policy.repeatable,
             keep_s=_KEEP_S,
             crashed="again" if policy.crashed == "again" else "fail",
-            queue=None if policy.overlap == "allow" else TICKS,  # It also holds back a tick that is resumed.
+            queue=None if policy.overlap == "allow" else TICKS,  # The queue also holds back a resumed tick.
         )
-        # No task of the app has a dot in its name, and an @ would begin a version.
+        # The dot avoids clashes with the app's tasks, whose names have none. An @ would start a version.
         self.name = self.base = f"schedule.{quoted(name).replace('@', '%40')}"
         self.pool = ""  # A backlog of tasks must not delay a tick.
         self._schedule, self._call = name, function
@@ -75,7 +78,7 @@ class TickTask(Task[[float], None], StepKind):
         return has_effects and self.crashed == "again"
 
     async def attempt(self, step: RunningStep, given: Arguments) -> None:
-        """Call the function, and interrupt it as soon as another node may take the run over."""
+        """Call the function, and interrupt it as soon as another node could take the run over."""
         runtime, run, loop = self.runs().runtime, step.run, asyncio.get_running_loop()
         lease = runtime.block(MembershipBlock).membership.lease
         if lease is None or not lease.valid:
@@ -87,7 +90,7 @@ class TickTask(Task[[float], None], StepKind):
             lease=lease,
             key=run.checks[0].key,
             token=run.version,
-            # Runs that may overlap do not end each other's right to write.
+            # Runs that are allowed to overlap must not fence off each other's writes.
             fence=None if self.queue is None else f"{runtime.app.name}/{self.name}",
         )
 

@@ -1,4 +1,4 @@
-"""All schedules of an app: when each is due, which node runs it now, and how its latest ticks ended."""
+"""The state of an app's schedules: when each is due, which node is running it, and its latest outcomes."""
 
 from __future__ import annotations
 
@@ -13,46 +13,46 @@ __all__ = ["ScheduleState", "schedule_states"]
 
 
 class ScheduleState(msgspec.Struct, frozen=True):
-    """One schedule as it was found. Times are in seconds since 1970."""
+    """A snapshot of one schedule. Times are in seconds since 1970."""
 
     schedule: Schedule
     record: ScheduleRecord | None
     """None if no node of the app has run yet."""
     nodes: frozenset[str]
-    """The names of the nodes of the cluster."""
+    """The names of the nodes in the cluster."""
     next_tick: float
-    """The first tick that is not decided yet. It lies in the past if no node is up, or if it is queued."""
+    """The first undecided tick. It is in the past if no node is up, or if the tick is queued behind a run."""
 
     @property
     def history(self) -> tuple[TickRecord, ...]:
-        """The latest ticks, the newest last."""
+        """The latest ticks, oldest first."""
         return () if self.record is None else self.record.runs
 
     @property
     def paused(self) -> bool:
-        """Whether no further tick begins until somebody resumes the schedule."""
+        """Whether the schedule is paused, so that no tick starts until it is resumed."""
         return self.record is not None and self.record.paused
 
     @property
     def running(self) -> list[TickRecord]:
-        """The runs under way."""
+        """The ticks whose runs are in progress."""
         return [run for run in self.history if run.status is TickStatus.RUNNING]
 
     @property
     def parked(self) -> list[TickRecord]:
-        """The ticks that wait for a person, the oldest first."""
+        """The parked ticks, which wait for an operator, oldest first."""
         return [] if self.record is None else self.record.parked
 
     @property
     def counts(self) -> dict[str, int]:
-        """How many ticks of the history have each status."""
+        """The number of ticks in the history, by status."""
         found: dict[str, int] = {}
         for run in self.history:
             found[run.status.value] = found.get(run.status.value, 0) + run.count
         return found
 
     def orphaned(self, run: TickRecord) -> bool:
-        """Whether the node that was running this tick has died, so that another one will take it over."""
+        """Return whether the node that was running this tick has died, so another node will take over."""
         return run.status is TickStatus.RUNNING and run.node not in self.nodes
 
 

@@ -1,8 +1,9 @@
-"""Which ticks of a schedule get a run. No I/O.
+"""The logic that decides which ticks of a schedule get a run. No I/O.
 
-The Store has one record for each schedule: the last tick that was decided, and the latest ticks with their
-runs. A node that finds a tick due replaces the record and starts the run in one commit, on the condition that
-the record is unchanged. So each tick has at most one run. All else is up to that run.
+The Store has one record per schedule, which holds the last decided tick and the latest ticks with their runs.
+A node that finds a tick due replaces the record and starts the run in one commit, on the condition that the
+record is unchanged. Each tick therefore has at most one run. Everything after the start is the job of that
+run.
 """
 
 from __future__ import annotations
@@ -38,36 +39,36 @@ Crashed: TypeAlias = Literal["again", "leave"]
 Unparking: TypeAlias = Literal["resume", "restart", "end"]
 
 MAX_PARKED = 50
-"""With so many parked ticks, a schedule begins no further one."""
+"""A schedule with this many parked ticks starts no further ticks."""
 _MAX_DUE = 1000
 _KEEP = 50
 _KEEP_STORED = 5
-"""How many ticks a stored schedule remembers. Each node has the records of all of them in memory."""
+"""How many ticks of history a stored schedule retains. Every node holds all their records in memory."""
 _SKEW_S = 5.0
-"""By how much the clocks of two nodes may differ before one of them counts as wrong."""
+"""How far the clocks of two nodes may differ before one of the clocks is considered wrong."""
 
 
 class TickStatus(enum.StrEnum):
-    """How a tick ended, or that it is running."""
+    """The current state or the outcome of a tick."""
 
     RUNNING = "running"
     DONE = "done"
     FAILED = "failed"
-    """The function has given up without an effect, or somebody has ended it."""
+    """The function failed without having had an effect, or an operator ended the run."""
     PARKED = "parked"
-    """It has given up after an effect. It keeps its journal until somebody resumes, restarts or ends it."""
+    """The function failed after an effect. The journal is retained until the tick is unparked."""
     WAITING = "waiting"
-    """It begins or continues as soon as a node can take it."""
+    """The run starts or continues as soon as a node can take it."""
     CRASHED = "crashed"
-    """Its node died or lost its lease, and the policy does not run it again."""
+    """The node running the tick died or lost its lease, and the policy does not run the tick again."""
     MISSED = "missed"
-    """No node was up in time. One entry stands for all such ticks in a row."""
+    """No node was up in time. A single entry represents all consecutive missed ticks."""
     SKIPPED = "skipped"
-    """Another run was still under way."""
+    """The tick did not run because another run was still in progress."""
 
 
 class TickRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A tick and how it ended. Times are in seconds since 1970, by the clock of the node."""
+    """A tick and its outcome. Times are in seconds since 1970, by the node's clock."""
 
     tick: float
     status: TickStatus
@@ -75,23 +76,23 @@ class TickRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     started: float = 0.0
     ended: float = 0.0
     attempt: int = 1
-    """How often a node has taken it."""
+    """How many times a node has claimed the run."""
     tries: int = 1
-    """How often the function was called, once it has ended."""
+    """How many times the function was called. Only meaningful once the run has finished."""
     count: int = 1
-    """How many ticks this stands for; more than one only if they were missed."""
+    """How many ticks this entry represents. Greater than 1 only for missed ticks."""
     error: str = ""
     run: str = ""
-    """The name of its run, as `coterie workflows show` takes it."""
+    """The name of the tick's run, in the form that `coterie workflows show` accepts."""
 
     @property
     def is_active(self) -> bool:
-        """Whether its run goes on by itself."""
+        """Whether the tick's run is running or waiting, and so continues without an operator."""
         return self.status in {TickStatus.RUNNING, TickStatus.WAITING}
 
     @property
     def is_open(self) -> bool:
-        """Whether its run has not ended."""
+        """Whether the tick's run is unfinished: active or parked."""
         return self.is_active or self.status is TickStatus.PARKED
 
 
@@ -101,56 +102,60 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     tick: float
     """The last tick that was decided."""
     runs: tuple[TickRecord, ...] = ()
-    """The latest ticks, the newest last. Those that are open may have moved on since this was stored."""
+    """The latest ticks, oldest first. The status of an open tick may be out of date."""
     at: float = 0.0
-    """When the tick was decided, by the clock of the node that did."""
+    """When `tick` was decided, by the clock of the deciding node."""
     node: str = ""
-    """The node that decided it."""
+    """The node that decided `tick`."""
     paused: bool = False
-    """Whether no further tick begins."""
+    """Whether the schedule is paused, so that no further tick starts."""
     definition: bytes = b""
     """What to run and when, if the schedule was added at run time."""
 
     @property
     def parked(self) -> list[TickRecord]:
-        """The ticks that wait for a person, the oldest first."""
+        """The parked ticks, which wait for an operator, oldest first."""
         return [run for run in self.runs if run.status is TickStatus.PARKED]
 
     @property
     def failed(self) -> TickRecord | None:
-        """The last run that has ended, if it has failed and the schedule is not paused."""
+        """The last finished tick, if it failed or crashed and the schedule is not paused."""
         ended = [run for run in self.runs if run.status in {"done", "failed", "crashed", "parked"}]
         return ended[-1] if ended and ended[-1].status in {"failed", "crashed"} and not self.paused else None
 
     def with_ticks(self, *ticks: TickRecord) -> ScheduleRecord:
-        """Return the record with further ticks. It forgets old ones that are over."""
+        """Return a copy of the record with `ticks` appended, discarding old ticks that have finished."""
         runs, keep = [*self.runs, *ticks], _KEEP_STORED if self.definition else _KEEP
-        last = max(runs, key=lambda run: run.ended)  # Ticks skipped during a long run must not push it out.
+        # Ticks that were skipped during a long run must not push that run out of the history.
+        last = max(runs, key=lambda run: run.ended)
         kept = [run for run in runs[:-keep] if run.is_open or (run is last and run.ended)]
         return msgspec.structs.replace(self, runs=(*kept, *runs[-keep:]))
 
 
 read_record: Callable[[bytes], ScheduleRecord] = record_decoder(ScheduleRecord, "a schedule")
-"""Return the record in an entry of the Store; raise `CorruptData` if there is none."""
+"""Decode a schedule's record from a Store value. Raises `CorruptData` if the value is not such a record."""
 
 
 class SchedulePolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """What happens to a tick when no node is up, when another run is under way, or when its node dies."""
+    """What happens to a tick when no node is up, another run is in progress, or the tick's node dies."""
 
     missed: Missed = "latest"
-    """Ticks that are too late: `skip` them all, run only the `latest`, or run `all` (the last 1,000)."""
+    """For ticks that are too late: `skip` them all, run only the `latest`, or run `all` (the last 1,000)."""
     overlap: Overlap = "skip"
-    """A tick that is due while another run is under way: `skip` it, `queue` it, or `allow` both at once."""
+    """For a tick that falls due while another run is in progress: `skip` it, `queue` it, or `allow` both."""
     crashed: Crashed = "again"
-    """A run whose node died: run it `again` on another node, or `leave` it half done, and park nothing."""
+    """For a run whose node died: run it `again` on another node, or `leave` it half done and never park."""
     grace_s: Annotated[float, Range(0, 366 * DAY_S)] = 60.0
-    """A tick that is late by more than this is missed."""
+    """A tick counts as missed if it is more than this many seconds late."""
     tries: Annotated[int, Range(1, 100)] = 10
-    """How often a run that raises is tried, in about a minute by default. Outages do not count."""
+    """How many times a function that raises is tried. The default takes about a minute.
+
+    Failures caused by an outage do not count.
+    """
     repeatable: bool = False
     """Whether the function is safe to run again from the top.
 
-    Then it needs no journal, and never diverges.
+    A repeatable function needs no journal, so a retry can never diverge from one.
     """
 
     def __post_init__(self) -> None:
@@ -158,20 +163,26 @@ class SchedulePolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def default_policy(timing: Timing) -> SchedulePolicy:
-    """Return the policy of a schedule that has none of its own."""
+    """Return the policy for a schedule that was declared without one."""
     return (
         SchedulePolicy(grace_s=min(60.0, timing.seconds)) if isinstance(timing, Every) else SchedulePolicy()
     )
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """There is nothing to decide before `until`, in seconds since 1970, unless something changes."""
+    """The result of `decide` when there is nothing to do before `until`, unless something changes.
+
+    `until` is in seconds since 1970.
+    """
 
     until: float
 
 
 class Decided(msgspec.Struct, frozen=True):
-    """Replace the record by `record`, and start the run of `tick` in the same commit, unless that is None."""
+    """The result of `decide` when `record` must be stored.
+
+    Unless `tick` is None, the same commit starts the run of that tick.
+    """
 
     record: ScheduleRecord
     tick: float | None = None
@@ -187,9 +198,10 @@ def decide(
     known_s: float = 0.0,
     followed: bool = False,
 ) -> Wait | Decided:
-    """Return what `node` should do at `now`.
+    """Return what `node` should do at the time `now`.
 
-    The node has known the record for `known_s`. `followed` says that it saw the last decision being made.
+    `known_s` is how long ago the node learned of the last decision. `followed` is true if the node saw that
+    decision as it was made, rather than finding it in the Store later.
     """
     if record is None:
         return Decided(ScheduleRecord(tick=now))  # A new schedule: earlier ticks do not count.
@@ -200,7 +212,8 @@ def decide(
         return clocks
     ticks, cut = due(timing, record.tick, now, most=_MAX_DUE)
     over = {run.tick for run in record.runs if run.status is not TickStatus.MISSED}
-    ticks = [tick for tick in ticks if tick not in over]  # Decided before a clock was set back.
+    # Those in `over` were decided before a clock was set back.
+    ticks = [tick for tick in ticks if tick not in over]
     if not ticks:
         return Wait(timing.next_after(max(record.tick, now)))
     return _decide_due(policy, record, ticks, cut, now=now, node=node) or Wait(timing.next_after(now))
@@ -209,23 +222,25 @@ def decide(
 def _compare_clocks(
     timing: Timing, record: ScheduleRecord, *, now: float, node: str, known_s: float, followed: bool
 ) -> Wait | Decided | None:
-    """Return what to do if this node's clock differs from that of the node that decided last."""
-    theirs = record.at + known_s  # What their clock shows now, or more if all nodes were down meanwhile.
+    """Handle clock skew between this node and the node that decided last. None means proceed normally."""
+    # The time on the other node's clock now. The real value is higher if all nodes were down meanwhile.
+    theirs = record.at + known_s
     if not record.at or (theirs - _SKEW_S <= now and not (followed and now > theirs + _SKEW_S)):
         return None
     silent_from = timing.next_after(record.tick) + _SKEW_S
     if node != record.node and theirs < silent_from:
-        return Wait(now + silent_from - theirs)  # One clock is wrong: the others continue while they can.
+        # One of the two clocks is wrong. Leave the ticks to the other nodes while they keep deciding them.
+        return Wait(now + silent_from - theirs)
     if now > theirs:
         return None
-    # The other clock was ahead. Go on by this one, from the moment of that decision.
+    # The other node's clock was ahead. Continue on this node's clock, from the moment of that decision.
     return Decided(msgspec.structs.replace(record, tick=now - known_s))
 
 
 def _decide_due(
     policy: SchedulePolicy, record: ScheduleRecord, ticks: list[float], cut: bool, *, now: float, node: str
 ) -> Decided | None:
-    """Return what becomes of the ticks that are due; None if they wait until the run under way has ended."""
+    """Apply the policy to the due ticks. Return None if they must wait for the run in progress."""
     late = [tick for tick in ticks if now - tick > policy.grace_s]
     wanted = ticks
     if policy.missed == "skip" or (policy.missed == "latest" and len(late) < len(ticks)):
@@ -241,7 +256,7 @@ def _decide_due(
     tick = wanted[0]
     if policy.overlap == "allow" or not any(run.is_active for run in record.runs):
         return Decided(msgspec.structs.replace(record, tick=tick), tick)
-    # Missed ticks wait for their turn: they were due before the run under way began.
+    # Missed ticks queue instead of being skipped: they were due before the current run started.
     if policy.overlap == "queue" or (policy.missed == "all" and tick in late):
         return Decided(msgspec.structs.replace(record, tick=missed[-1])) if missed else None
     skipped = TickRecord(tick=tick, status=TickStatus.SKIPPED, node=node, started=now)

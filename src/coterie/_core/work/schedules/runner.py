@@ -1,4 +1,7 @@
-"""`ScheduleRunner`: competes with the other nodes to decide each tick of a schedule. `decide` says how."""
+"""The loop in which a node competes with the other nodes to decide each tick of a schedule.
+
+The decisions themselves are made by `policy.decide`.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +28,21 @@ __all__ = ["ScheduleRunner"]
 _log = logging.getLogger("coterie.schedules")
 
 _MAX_SLEEP_S = 60.0
-"""The wall clock may be set at any time, so a node looks at it at least this often."""
+"""The wall clock may be changed at any time, so a node checks it at least this often."""
 _STAGGER_S = 0.2
-"""Nodes that did not decide the last tick wait for up to this time, so that not all of them write at once."""
+"""The longest random delay for nodes that did not decide the last tick, so they don't all write together."""
 _POLL_S = 5.0
-"""How often a schedule that has too many parked ticks looks whether one was settled."""
+"""How often a schedule that is blocked by too many parked ticks checks whether one has been resolved."""
 
 
 class ScheduleRunner:
-    """Decides the ticks of one schedule, but only within `turn`, which many runners may share.
+    """Decides the ticks of one schedule.
 
-    It also copies the outcomes of runs into the record before they expire: with the next tick, or else after
-    `longest_sleep_s`.
+    The runner holds `turn` while it decides. Many runners may share that context manager to limit
+    concurrency.
+
+    The runner also copies the outcomes of runs into the schedule's record before the runs expire. It does so
+    with the next tick, or after `longest_sleep_s` if that is sooner.
     """
 
     def __init__(
@@ -73,7 +79,7 @@ class ScheduleRunner:
             await background.stop()
 
     async def compete(self) -> None:
-        """Decide tick after tick, forever."""
+        """Decide each tick as it falls due, until cancelled."""
         try:
             await self._changed.wait()
             while True:
@@ -87,25 +93,26 @@ class ScheduleRunner:
             self._changed.set()
 
     def apply(self, batch: ChangeBatch) -> None:
-        """Take over what a watch has seen of the record, unless this node has changed it since."""
+        """Update the cached record from a watch, unless this node has since written a newer version."""
         if batch.changes and (change := batch.changes[-1]).value is not None:
             if change.version > self._version:
-                self._note(read_record(change.value), change.version, followed=not batch.snapshot)
+                self._cache_record(read_record(change.value), change.version, followed=not batch.snapshot)
         elif batch.changes or self._version <= batch.revision:
-            self._note(None, ABSENT, followed=False)
+            self._cache_record(None, ABSENT, followed=False)
         self._changed.set()
 
-    def _note(self, record: ScheduleRecord | None, version: int, *, followed: bool) -> None:
-        """Remember the record, and since when this node knows the last decision, by a steady clock."""
+    def _cache_record(self, record: ScheduleRecord | None, version: int, *, followed: bool) -> None:
+        """Cache the record, and note on a monotonic clock when this node learned of the latest decision."""
         self._record, self._version, self._changed_at = record, version, self._boottime()
         if record is not None and record.at != self._known_at:
             self._known_at, self._known_since_s, self._followed = record.at, self._changed_at, followed
 
     async def _step(self) -> None:
         """Wait for the next tick, or decide one that is due."""
-        now = await self._clock.after(0)  # The later median: a clock that is behind must not repeat ticks.
+        # `after` uses the later median of the nodes' clocks: a slow clock must not repeat ticks.
+        now = await self._clock.after(0)
         record = self._record
-        # The runs that are open may have ended. To find out costs reads, so first see whether that matters.
+        # Open runs may have finished. Finding out costs reads, so first check whether it would matter.
         ended = record and replace(record, runs=tuple(run for run in record.runs if not run.is_open))
         if isinstance(action := self._decide(ended, now), Wait):
             left_s = self._longest_sleep_s
@@ -119,10 +126,13 @@ class ScheduleRunner:
         async with self._turn:
             blocked = None if self._changed.is_set() else await self._advance()
         if blocked is not None:
-            await self._wait_for_room(*blocked)
+            await self._wait_until_unblocked(*blocked)
 
     async def _advance(self) -> tuple[ScheduleRecord, Wait] | None:
-        """Store what follows from the time and the runs. If a tick has to wait, return the record and why."""
+        """Commit the decision that follows from the current time and the state of the runs.
+
+        If there is nothing to commit yet, return the refreshed record and the `Wait` instead.
+        """
         stored, version = self._record, self._version
         record = stored and await self._schedule.refreshed(stored)
         now, draft = await self._clock.after(0), Draft(self._runtime.ports.store)
@@ -138,17 +148,17 @@ class ScheduleRunner:
         draft.put(self._key, ENCODER.encode(record))
         try:
             version = await draft.commit(PLAIN)
-        except Conflict:  # Another node was first; the watch brings its record.
+        except Conflict:  # Another node committed first. The watch will deliver its record.
             await wait_at_most(self._changed, 1.0)
             await self._read_again()
             return None
         draft.notify()
-        if version > self._version:  # The watch may have been quicker, and have brought a later one.
-            self._note(record, version, followed=True)
+        if version > self._version:  # The watch may already have delivered a later version.
+            self._cache_record(record, version, followed=True)
         return None
 
-    async def _wait_for_room(self, record: ScheduleRecord, wait: Wait) -> None:
-        """Wait until a run that holds up a tick has ended, or until `wait` is over."""
+    async def _wait_until_unblocked(self, record: ScheduleRecord, wait: Wait) -> None:
+        """Wait until the run that blocks a due tick has finished, or until `wait` expires."""
         if (
             self._schedule.timing.next_after(record.tick) > (now := await self._clock.after(0))
             or record.paused
@@ -159,22 +169,22 @@ class ScheduleRunner:
         if active is None:
             await wait_at_most(self._changed, min(wait_s, _POLL_S))
             return
-        ending = asyncio.create_task(self._wake_at_the_end_of(active))
+        ending = asyncio.create_task(self._wake_when_finished(active))
         try:
             await wait_at_most(self._changed, min(wait_s, self._longest_sleep_s))
         finally:
             await cancel_and_wait([ending])
 
-    async def _wake_at_the_end_of(self, run: TickRecord) -> None:
+    async def _wake_when_finished(self, run: TickRecord) -> None:
         await self._schedule.wait_for(run)
         self._changed.set()
 
     async def _read_again(self) -> None:
-        """Replace the view if the watch has brought no news: the Store may have gone back to a backup."""
+        """Re-read the record if the watch reported nothing: the Store may have been restored from backup."""
         if not self._changed.is_set():
             entry = await self._runtime.ports.store.get(self._key)
             if not self._changed.is_set():
-                self._note(
+                self._cache_record(
                     None if entry is None else read_record(entry.value), version_of(entry), followed=False
                 )
 

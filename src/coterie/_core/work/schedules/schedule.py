@@ -1,4 +1,4 @@
-"""`Schedule`: a function that runs once for each tick in the cluster, and how code and people control it."""
+"""The handle of a schedule, through which application code and operators inspect and control it."""
 
 from __future__ import annotations
 
@@ -42,20 +42,22 @@ from .policy import SchedulePolicy, ScheduleRecord, TickRecord, TickStatus, Unpa
 __all__ = ["Schedule", "time_of"]
 
 _MAX_BACKFILLED = 10_000
-_AT_ONCE = 100
-"""How many runs `backfill` starts at the same time."""
+_BACKFILL_CONCURRENCY = 100
+"""How many runs `backfill` starts concurrently."""
 _MAX_ERROR = 500
 
 
 class Schedule(Synchronous):
-    """A function or a workflow with a schedule, from `app.every` or `app.cron`. Calling it runs the function.
+    """A function or a workflow with a schedule, declared with `app.every` or `app.cron`.
 
-    Each tick starts a run whose id is the time of the tick. So there is one run for each tick, whichever node
-    dies. The runs of a function belong to the task `schedule.NAME`.
+    Calling this object calls the function directly.
+
+    Each tick starts a run whose id is the time of the tick, so there is one run per tick even if nodes die.
+    The runs of a scheduled function belong to the task `schedule.NAME`.
     """
 
     owner: Principal | None = None
-    """Whom its runs act for. None for the app itself."""
+    """The principal on whose behalf the runs act. None means the app itself."""
 
     def __init__(
         self, name: str, function: Callable[..., Awaitable[object]], timing: Timing, policy: SchedulePolicy
@@ -67,11 +69,14 @@ class Schedule(Synchronous):
         self.workflow: Workflow[..., Any] = (
             function if isinstance(function, Workflow) else TickTask(name, self.run, policy)
         )
-        """What its ticks start runs of."""
+        """The workflow or task that each tick starts."""
         self._takes_tick = self._check_parameters()
 
     def _check_parameters(self) -> bool:
-        """Return whether the function takes the tick. Raises `InvalidConfiguration` if it takes more."""
+        """Return whether the function takes the tick as an argument.
+
+        Raises `InvalidConfiguration` if it needs any other argument.
+        """
         parameters = len(signature_of(self.function).parameters)
         if self.starts_runs:
             try:
@@ -106,16 +111,16 @@ class Schedule(Synchronous):
 
     @property
     def label(self) -> str:
-        """What its traces are called."""
+        """The name that identifies this schedule in traces."""
         return self.name
 
     @property
     def starts_runs(self) -> bool:
-        """Whether it starts runs of one of the app's own workflows or tasks."""
+        """Whether the schedule starts one of the app's workflows or tasks, rather than a bare function."""
         return self.workflow is self.function
 
     async def history(self) -> list[TickRecord]:
-        """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
+        """Return the outcomes of the latest ticks, oldest first. Parked ticks are always included."""
 
         async def read() -> list[TickRecord]:
             record = await self.read()
@@ -124,31 +129,35 @@ class Schedule(Synchronous):
         return await recorded(f"the history of {self.name}", read, list[TickRecord])
 
     async def pause(self) -> None:
-        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
+        """Stop starting ticks, on all nodes, until `resume` is called. Runs in progress continue."""
         await self._pause(paused=True)
 
     async def resume(self) -> None:
-        """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
+        """Resume the schedule with its next tick.
+
+        Ticks that fell due during the pause do not run. For a workflow, `backfill` can start them.
+        """
         await self._pause(paused=False)
 
     async def trigger(self) -> None:
-        """Start one extra run now, even while the schedule is paused. Does not wait for it.
+        """Start one extra run now, even if the schedule is paused. Does not wait for the run.
 
-        Raises `Conflict` if a run is under way, unless the policy allows overlaps.
+        Raises `Conflict` if a run is in progress, unless the policy allows overlaps.
         """
 
         async def start(draft: Draft, record: ScheduleRecord, now: float) -> ScheduleRecord:
             record = await self.refreshed(record)
             if self.policy.overlap != "allow" and any(run.is_active for run in record.runs):
                 raise Conflict(f"{self.name!r} is running now", hint="try again when that run has ended")
-            return record.with_ticks(await self.draft_tick(draft, round(now, 6)))  # As exact as an id.
+            # A run's id has microsecond precision.
+            return record.with_ticks(await self.draft_tick(draft, round(now, 6)))
 
         await self._change("trigger", start)
 
     async def unpark(self, tick: float, how: Unparking = "resume") -> None:
-        """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it.
+        """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run.
 
-        `resume` continues it where it has stopped. `restart` runs it from the top, so its effects happen
+        `resume` continues the run where it stopped. `restart` runs it from the top, so its effects happen
         again. `end` leaves it half done. Raises `NotFound` if that tick is not parked.
         """
         if how not in get_args(Unparking):
@@ -192,11 +201,11 @@ class Schedule(Synchronous):
             raise Conflict(f"the schedule {self.name!r} changed during each attempt to {verb} it")
 
     async def backfill(self, since: datetime, until: datetime) -> int:
-        """Start the runs of a workflow for the ticks from `since` to before `until` that have none.
+        """Start the workflow for each tick from `since` up to, but excluding, `until` that has no run yet.
 
-        Returns how many ticks there are. Runs that ended more than a week ago are forgotten, so they start
-        again. Raises `InvalidArgument` for a function that is no workflow, times without a time zone or in
-        the future, and more than 10,000 ticks.
+        Returns the number of ticks in that range. Runs that finished more than a week ago have been
+        discarded, so they start again. Raises `InvalidArgument` if the scheduled function is not a workflow,
+        if a time has no time zone or is in the future, or if there are more than 10,000 ticks.
         """
         if not self.starts_runs:
             raise InvalidArgument(
@@ -219,11 +228,11 @@ class Schedule(Synchronous):
             with acting_as(self.owner):
                 await starter.start(*args, **kwargs)
 
-        for part in range(0, len(ticks), _AT_ONCE):
-            await asyncio.gather(*map(start, ticks[part : part + _AT_ONCE]))
+        for part in range(0, len(ticks), _BACKFILL_CONCURRENCY):
+            await asyncio.gather(*map(start, ticks[part : part + _BACKFILL_CONCURRENCY]))
         return len(ticks)
 
-    # For Coterie's own use.
+    # The remaining methods are internal to Coterie.
 
     @property
     def _runs(self) -> Runs:
@@ -234,11 +243,11 @@ class Schedule(Synchronous):
         return f"{app}/schedule/{quoted(self.name)}/record"
 
     def first_record(self, now: float) -> ScheduleRecord:
-        """Return the record to change if the Store has none."""
+        """Return the initial record, to be used when the Store has none yet."""
         return ScheduleRecord(tick=now)
 
     def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
-        """Return how to start the run of a tick, with its positional and its keyword arguments."""
+        """Return the `Starter` of a tick's run, with the positional and keyword arguments to pass."""
         workflow, time = self.workflow, time_of(tick)
         if not self.starts_runs:
             key = hashlib.blake2b(self.name.encode(), digest_size=8).hexdigest() if workflow.queue else ""
@@ -247,7 +256,7 @@ class Schedule(Synchronous):
         return starter, (datetime.fromtimestamp(tick, UTC),) if self._takes_tick else (), {}
 
     async def draft_tick(self, draft: Draft, tick: float) -> TickRecord:
-        """Add the start of a tick's run to `draft`. If that is refused, the tick has failed."""
+        """Add the start of a tick's run to `draft`. If the start is refused, return a failed tick."""
         runs = self._runs
         try:
             with acting_as(self.owner), resumed_span(None, f"schedule {self.label}", "internal", {}):
@@ -259,37 +268,37 @@ class Schedule(Synchronous):
             return TickRecord(tick=tick, status=TickStatus.FAILED, started=now, ended=now, error=redact(text))
 
     async def read(self) -> ScheduleRecord | None:
-        """Return the record, with the present state of its runs; None if no node of the app has run yet."""
+        """Return the schedule's record with up-to-date run states, or None if no node has run the app yet."""
         entry = await self._runs.store.get(self.key(self._runs.runtime.app.name))
         return None if entry is None else await self.refreshed(read_record(entry.value))
 
     async def refreshed(self, record: ScheduleRecord) -> ScheduleRecord:
-        """Return a record with the present state of the runs that it knows as open."""
+        """Return a copy of `record` in which each open tick has the current state of its run."""
         return replace(
-            record, runs=tuple([await self._present(run) if run.is_open else run for run in record.runs])
+            record, runs=tuple([await self._refresh_tick(run) if run.is_open else run for run in record.runs])
         )
 
-    async def _present(self, run: TickRecord) -> TickRecord:
+    async def _refresh_tick(self, run: TickRecord) -> TickRecord:
         try:
             return _outcome(run.tick, await self._runs.read(run.run))
-        except NotFound:  # Only a run that has succeeded is deleted soon.
+        except NotFound:  # Only successful runs are deleted this early.
             return replace(
                 run, status=TickStatus.DONE, started=run.started or run.tick, ended=run.started or run.tick
             )
 
     async def wait_for(self, run: TickRecord) -> None:
-        """Return when the run of a tick has ended or is parked."""
+        """Wait until the run of a tick has finished or is parked."""
         with suppress(NotFound):
             await self._runs.wait(run.run)
 
 
 def time_of(tick: float) -> str:
-    """Return a tick, in seconds since 1970, as the ids of runs have it."""
+    """Format a tick, given in seconds since 1970, as the ISO 8601 string used in run ids."""
     return datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
 
 
 def _outcome(tick: float, head: RunHead) -> TickRecord:
-    """Return what the head of its run says about a tick."""
+    """Build the `TickRecord` of a tick from the head of its run."""
     if head.status in {Status.FAILED, Status.CANCELLED}:
         status = TickStatus.CRASHED if head.cause and head.cause.code == NodeLost.code else TickStatus.FAILED
     elif head.status is Status.DUE:

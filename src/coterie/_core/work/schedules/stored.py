@@ -1,7 +1,8 @@
-"""`app.schedules`: schedules that code adds and removes at run time. Each starts runs of a workflow.
+"""Schedules that the application adds and removes at run time, through `app.schedules`.
 
-The definition of such a `Schedule` is a part of its record. So the commit that removes it also ends
-its ticks, and a node follows all schedules of a workflow with one watch.
+Each of these schedules starts runs of a workflow. Its definition is part of its record in the Store. The
+commit that removes the schedule therefore also stops its ticks, and a node can follow all schedules of a
+workflow with one watch.
 """
 
 from __future__ import annotations
@@ -53,13 +54,13 @@ Ts = TypeVarTuple("Ts")
 
 _MAX_ID = 100
 _MAX_ARGUMENT_BYTES = 4096
-"""Each tick writes them again, and each node keeps them in memory."""
-_AT_ONCE = 16
-"""How many ticks of these schedules a node decides at the same time."""
-_COUNTS = 64
-"""Over how many entries the number of schedules is spread, so that changes seldom conflict."""
+"""The arguments must be small, because every tick rewrites them and every node holds them in memory."""
+_CONCURRENT_TICKS = 16
+"""How many ticks of a workflow's stored schedules a node decides concurrently."""
+_COUNTER_SHARDS = 64
+"""The count of schedules is sharded over this many entries, so that concurrent changes seldom conflict."""
 _MAX_SLEEP_S = 600.0
-"""How often a node looks at the clock for each of them. There may be tens of thousands."""
+"""How often a node checks the clock for each stored schedule. There may be tens of thousands of them."""
 
 
 class _Definition(msgspec.Struct, frozen=True):
@@ -67,7 +68,7 @@ class _Definition(msgspec.Struct, frozen=True):
     """An interval in seconds, or a cron expression and its time zone."""
     policy: SchedulePolicy
     arguments: bytes
-    """As the payload codec has encoded them."""
+    """The workflow's arguments, encoded by the payload codec."""
     owner: Principal | None
 
 
@@ -75,7 +76,7 @@ _read_definition = record_decoder(_Definition, "a stored schedule")
 
 
 class StoredSchedule(Schedule):
-    """A `Schedule` that code has added. It is called `WORKFLOW:ID`."""
+    """A `Schedule` that was added at run time. Its name is `WORKFLOW:ID`."""
 
     def __init__(self, workflow: Workflow[..., Any], id_: str, definition: bytes) -> None:
         stored = _read_definition(definition)
@@ -83,7 +84,7 @@ class StoredSchedule(Schedule):
         super().__init__(f"{workflow.base}:{id_}", workflow, schedule, stored.policy)
         self.id: str = id_
         self.owner: Principal | None = stored.owner
-        """Who has added it, and whom its runs act for. None for the app itself."""
+        """The principal who added the schedule, and on whose behalf its runs act. None means the app."""
         self.presence: Presence = workflow.presence
         self._arguments = stored.arguments
 
@@ -94,13 +95,16 @@ class StoredSchedule(Schedule):
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
+        """The arguments of the schedule's runs, by name.
+
+        Raises `InvalidArgument` if they no longer match the workflow's parameters.
+        """
         self.workflow.check(self._encoded)
         return msgspec.structs.asdict(self.workflow.arguments.decode(self._encoded))
 
     @cached_property
     def _encoded(self) -> bytes:
-        """The arguments, decoded only once."""
+        """The serialized arguments, cached so that the payload codec decodes them only once."""
         return self.workflow.payload_hook.decode(self._arguments)
 
     @property
@@ -123,7 +127,8 @@ class StoredSchedule(Schedule):
 class Schedules(Synchronous, Generic[*Ts]):
     """The stored schedules of one workflow, declared with `app.schedules(workflow)`.
 
-    The workflow's rules apply: `allow` says who may add one, and `manage` who else may see or remove it.
+    The workflow's access rules apply: `allow` says who may add a schedule, and `manage` says who besides its
+    owner may see or remove it.
     """
 
     def __init__(self, workflow: Workflow[..., Any], limit: int) -> None:
@@ -148,11 +153,15 @@ class Schedules(Synchronous, Generic[*Ts]):
         every_s: float | None = None,
         policy: SchedulePolicy | None = None,
     ) -> StoredSchedule:
-        """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds.
+        """Add a schedule that starts the workflow with `args`.
 
-        `id` has 1 to 100 bytes. The runs have the ids `ID@TIME`, and act for the caller. Adding the same
-        schedule again does nothing. Raises `AlreadyExists` if the id has another one, `InvalidArgument`, and
-        `TooLarge` for arguments of more than 4 KiB, or if the workflow has its `limit` of schedules.
+        Give either `cron`, a cron expression in the time zone `tz`, or `every_s`, an interval in seconds.
+        `id` must be 1 to 100 bytes long. The runs get the ids `ID@TIME`, and act on behalf of the caller.
+        Adding an identical schedule again does nothing.
+
+        Raises `AlreadyExists` if a different schedule has this id, and `InvalidArgument` for an invalid
+        argument. Raises `TooLarge` if `args` take more than 4 KiB, or if the workflow has reached its `limit`
+        of schedules.
         """
         _check_id(id)
         workflow, timing = self.workflow, _timing(cron, tz, every_s)
@@ -175,7 +184,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         return schedule
 
     async def get(self, id: str) -> StoredSchedule:  # noqa: A002
-        """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
+        """Return the schedule with this id, for example to pause it. Raises `NotFound` if there is none."""
         _check_id(id)
         definition = await recorded(f"get {self.name}:{id}", partial(self.definition_of, id), bytes)
         if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, id, definition)):
@@ -192,7 +201,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         return [*filter(self._may_access, (StoredSchedule(self.workflow, *each) for each in found.items()))]
 
     async def remove(self, id: str) -> None:  # noqa: A002
-        """Remove a schedule, if there is one. The runs that it has started continue."""
+        """Remove a schedule, if it exists. Runs that it has already started continue."""
         _check_id(id)
         table = self._table()
         async with begin_step(f"remove {self.name}:{id}") as step:
@@ -206,29 +215,29 @@ class Schedules(Synchronous, Generic[*Ts]):
                     await step.saw(b"")
                     return
                 with suppress(Conflict):
-                    await _send_with(
+                    await _commit_step(
                         step,
                         joined(table.delete(row.key, expect=row.version), await self._count(schedule, -1)),
                     )
                     return
             raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
 
-    # For operators.
+    # The following methods serve operators' tools, and do not check ownership.
 
     async def definition_of(self, id_: str) -> bytes:
-        """Return what a `StoredSchedule` is made of; empty if there is no such schedule."""
+        """Return the encoded definition of a schedule, or empty bytes if there is no such schedule."""
         row = await self._table().get(_record_key(id_))
         return b"" if row is None else row.value.definition
 
     async def records(self) -> AsyncGenerator[tuple[str, ScheduleRecord], None]:
-        """Yield the id and record of each schedule, whoever owns it."""
+        """Yield the id and the record of every schedule, regardless of its owner."""
         table = self._table()
         async for page in pages(bound().store, table.prefix):
             for row in (table.row(entry) for entry in page if entry.key.endswith("/record")):
                 yield unquoted(row.key.removesuffix("/record")), row.value
 
     async def failing(self, limit: int) -> Sequence[StoredSchedule]:
-        """Return up to `limit` schedules: those with a parked tick, then those whose last run has failed."""
+        """Return up to `limit` schedules with a parked tick or a failed last run, the parked ones first."""
         found: list[tuple[StoredSchedule, ScheduleRecord]] = []
         async for id_, stored in self.records():
             if stored.failed or any(run.is_open for run in stored.runs):
@@ -242,7 +251,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         async for _ in Attempts(bound().entropy):
             is_full = sum((await self._counts().all()).values()) >= self._limit
             if definition := await self.definition_of(schedule.id):
-                if _essence(StoredSchedule(self.workflow, schedule.id, definition)) != _essence(schedule):
+                if _identity(StoredSchedule(self.workflow, schedule.id, definition)) != _identity(schedule):
                     raise AlreadyExists(
                         f"the {self.workflow.kind} {self.name} has another schedule {schedule.id!r}",
                         hint="remove that one first",
@@ -256,15 +265,15 @@ class Schedules(Synchronous, Generic[*Ts]):
                     "each takes some kilobytes of memory on every node",
                 )
             with suppress(Conflict):
-                await _send_with(step, joined(put, await self._count(schedule, 1)))
+                await _commit_step(step, joined(put, await self._count(schedule, 1)))
                 return
         raise Conflict(
             f"other schedules changed during each attempt to add {schedule.id!r}", hint="try again"
         )
 
     async def _count(self, schedule: StoredSchedule, change: int) -> Commit:
-        """Return the commit that changes the number of schedules."""
-        counts, key = self._counts(), str(crc32(schedule.id.encode()) % _COUNTS)
+        """Return a commit that adds `change` to the count of schedules."""
+        counts, key = self._counts(), str(crc32(schedule.id.encode()) % _COUNTER_SHARDS)
         _, count, version = await counts.get(key) or (key, 0, ABSENT)
         if count + change > 0:
             return counts.put(key, count + change, expect=version)
@@ -289,19 +298,19 @@ class _Running(NamedTuple):
 
 
 class StoredRunners:
-    """Keeps a `ScheduleRunner` for each stored schedule of a workflow, and feeds all from one watch."""
+    """Runs a `ScheduleRunner` for each stored schedule of a workflow, all fed by a single watch."""
 
     def __init__(self, workflow: Workflow[..., Any], runtime: Runtime) -> None:
         self._workflow = workflow
         self._store = runtime.ports.store
         self._prefix = _prefix_of(workflow, runtime.app.name)
-        turn = asyncio.Semaphore(_AT_ONCE)
+        turn = asyncio.Semaphore(_CONCURRENT_TICKS)
         self._runner = partial(ScheduleRunner, runtime=runtime, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
         self._running: dict[str, _Running] = {}
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
 
     async def run(self) -> None:
-        """Run the schedules until it is cancelled."""
+        """Run the schedules until cancelled."""
         watch = partial(follow, self._store, self._prefix, self._apply)
         try:
             await self._background.run(f"the schedules of {self._workflow.base}", watch)
@@ -339,8 +348,8 @@ class StoredRunners:
             running.task.cancel()
 
 
-async def _send_with(step: Step, commit: Commit) -> int:
-    """Make a commit as the effect of `step`, and note that the running code has acted."""
+async def _commit_step(step: Step, commit: Commit) -> int:
+    """Send `commit` as the effect of `step`, and record that the running code has had an effect."""
     return await acting(step.commit(commit, bound().store.commit))
 
 
@@ -350,12 +359,12 @@ def _timing(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
             return Cron(cron, tz)
         if cron is None and every_s is not None:
             return Every(every_s)
-    except InvalidConfiguration as error:  # It may come from a user.
+    except InvalidConfiguration as error:  # The value may be an end user's input.
         raise InvalidArgument(error.message, hint=error.hint) from None
     raise InvalidArgument("a schedule takes either cron, such as '0 8 * * mon', or every_s")
 
 
-def _essence(schedule: StoredSchedule) -> tuple[object, ...]:
+def _identity(schedule: StoredSchedule) -> tuple[object, ...]:
     return schedule.timing, schedule.policy, schedule.arguments, schedule.owner and schedule.owner.identity
 
 
@@ -365,7 +374,7 @@ def _prefix_of(workflow: Workflow[..., Any], app: str) -> str:
 
 def _check_id(id_: str) -> None:
     if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
-        raise InvalidArgument(f"the id of a schedule has 1 to {_MAX_ID} printable bytes, unlike {id_!r:.60}")
+        raise InvalidArgument(f"a schedule id must be 1 to {_MAX_ID} printable bytes, not {id_!r:.60}")
 
 
 def _record_key(id_: str) -> str:

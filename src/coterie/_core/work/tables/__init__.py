@@ -1,7 +1,14 @@
-"""The team's own tables: steps that commit in the team's database, and an outbox in it.
+"""The application's SQL tables: steps that commit in the application's database, and an outbox there.
 
-Neither needs two-phase commit, or a particular engine. A step keeps its record in its own transaction. A
-start, an event or a signal is a row in the caller's transaction, which a relay then moves to the engine.
+An `SqlStep` commits exactly once, because the record of the step is a row in the step's own transaction. The
+transactional outbox works in the other direction: a start, an event or a signal is inserted as a row in the
+caller's transaction, and a relay later moves that row to the engine.
+
+In both cases Coterie's bookkeeping shares a transaction with the application's changes, so neither needs
+two-phase commit or a particular engine.
+
+Start with `tables.py`, the API that applications use. Then read `steps.py` for steps, and `relay.py` for the
+outbox.
 """
 
 from .block import TablesBlock

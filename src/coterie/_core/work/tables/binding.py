@@ -1,4 +1,4 @@
-"""`TablesBinding`: how one node or connection reaches the team's database."""
+"""Access to the application's SQL database from one node or one `app.connect()`."""
 
 from __future__ import annotations
 
@@ -19,16 +19,19 @@ __all__ = ["HELD_LANES", "KEPT_S", "StuckRow", "TablesBinding"]
 T = TypeVar("T")
 
 HELD_LANES = "SELECT lane FROM coterie_outbox WHERE retry_at > 0"
-"""The query for the lanes that have a row which could not be applied."""
-_ANSWER_S = 60.0
+"""The query for the lanes that are blocked by a row that could not be applied."""
+_TIMEOUT_S = 60.0
 _CLOSE_S = 1.0
-_LOOKS = 20
+_POLLS = 20
 KEPT_S = 86_400
-"""A record stays at least this long, for the attempt of a node that was frozen before its transaction."""
+"""The minimum lifetime of a step's record.
+
+A node that froze just before its transaction must still find the record when it wakes up.
+"""
 
 
 class StuckRow(NamedTuple):
-    """A row of the outbox that could not be applied."""
+    """An outbox row that could not be applied."""
 
     id: int
     subject: str
@@ -36,7 +39,7 @@ class StuckRow(NamedTuple):
 
 
 class TablesBinding:
-    """Runs Coterie's own statements. `source` tells its rows from those of other apps."""
+    """Runs Coterie's own SQL statements. `source` distinguishes this app's rows from those of other apps."""
 
     def __init__(self, runtime: Runtime, connector: Connector, source: str) -> None:
         self.runtime = runtime
@@ -46,17 +49,17 @@ class TablesBinding:
         self._threads = Threads(4, "coterie-tables")
 
     async def call(self, work: Callable[[], T]) -> T:
-        """Run blocking code, on threads that the program cannot occupy. Raises `Unavailable` if it hangs."""
+        """Run blocking code on threads that user code cannot occupy. Raises `Unavailable` on a timeout."""
         try:
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 if self.connector.is_async:
                     return await self.connector.bridged(work)
                 return await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except TimeoutError:
-            raise Unavailable(f"the database has not answered within {_ANSWER_S:g} s") from None
+            raise Unavailable(f"the database has not answered within {_TIMEOUT_S:g} s") from None
 
     async def execute(self, *statements: str, **parameters: object) -> SqlResult:
-        """Commit statements one by one, and return the result of the last. They may use `:source`."""
+        """Commit each statement in turn, and return the result of the last. Statements may use `:source`."""
 
         def execute() -> SqlResult:
             with self.connector.connected() as sql, self.connector.needing_tables():
@@ -65,16 +68,16 @@ class TablesBinding:
         return await self.call(execute)
 
     async def has_pending(self, path: str = "") -> bool:
-        """Return whether the outbox has a row for a run; without `path`, any row that is not held up."""
+        """Return whether the outbox has a row for the run `path` or, without `path`, any unblocked row."""
         which = "lane = :lane" if path else f"lane NOT IN ({HELD_LANES})"
         statement = f"SELECT 1 FROM coterie_outbox WHERE source = :source AND {which} LIMIT 1"
         return bool((await self.execute(statement, lane=lane_of(path))).rows)
 
     async def apply_start(self, path: str) -> None:
-        """Store the run with this path now, if a row starts it.
+        """Start the run at `path` now, without waiting for the relay, if an outbox row would start it.
 
-        The row stays. The relay finds that the run exists, and deletes it. A start with a signal or with
-        `unique` is left to the relay, since it would take effect twice.
+        The row stays in the outbox. The relay later finds that the run exists, and deletes the row. A start
+        with a signal or with `unique` is left to the relay, because it would otherwise take effect twice.
         """
         first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
         for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
@@ -82,16 +85,17 @@ class TablesBinding:
                 await apply_row(self.runtime, bytes(body))
 
     def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:
-        """Return the beginning of a statement that changes rows by their primary keys.
+        """Return the beginning of a statement that changes rows by primary key.
 
-        MySQL would rather scan a small table, and then waits for each row of an open transaction.
+        MySQL needs an index hint. It prefers to scan a small table, and the scan would block on every row
+        that an open transaction has locked.
         """
         is_mysql = self.connector.dialect is Dialect.MYSQL
         target, hint = (f" {table}", " FORCE INDEX (PRIMARY)") if is_mysql else ("", "")
         return f"DELETE{target} FROM {table}{hint}" if verb == "DELETE" else f"UPDATE {table}{hint}"
 
     async def stuck(self, limit: int = 100) -> list[StuckRow]:
-        """Return the first rows of the outbox that could not be applied."""
+        """Return the first `limit` outbox rows that could not be applied."""
         found = await self.execute(
             "SELECT id, subject, error FROM coterie_outbox WHERE source = :source AND retry_at > 0 "
             f"ORDER BY id LIMIT {limit:d}"
@@ -99,24 +103,27 @@ class TablesBinding:
         return [StuckRow(*row) for row in found.rows]
 
     async def stalled(self, wait_s: float) -> str | None:
-        """Return the subject of the first row that is not held up, if it is still there after `wait_s`."""
+        """Return the subject of the first unblocked row, if that row is still first after `wait_s`."""
         first = (
             "SELECT token, subject FROM coterie_outbox WHERE source = :source "
             f"AND lane NOT IN ({HELD_LANES}) ORDER BY id LIMIT 1"
         )
         rows = (await self.execute(first)).rows
-        for _ in range(_LOOKS if rows else 0):
-            await asyncio.sleep(wait_s / _LOOKS)
+        for _ in range(_POLLS if rows else 0):
+            await asyncio.sleep(wait_s / _POLLS)
             if (await self.execute(first)).rows != rows:
                 return None
         return str(rows[0][1]) if rows else None
 
     def next_check(self, needed_s: float = 0.0) -> int:
-        """Return when to look whether a record is still needed, if it is for at least `needed_s`."""
+        """Return when to check whether a step's record can be deleted, if it is needed for `needed_s`."""
         return int(self.runtime.ports.clock.time() + needed_s) + KEPT_S
 
     async def clean(self) -> None:
-        """Delete the records of steps whose work is gone. Age is no reason: a parked run may resume."""
+        """Delete the step records whose owner is no longer in the Store.
+
+        Age alone is not enough, because a parked run may be resumed at any time.
+        """
         store, now = self.runtime.ports.store, int(self.runtime.ports.clock.time())
         due = "SELECT step_key, owner FROM coterie_step WHERE check_at < :now AND source = :source LIMIT 500"
         delete, update = self.by_key("DELETE", "coterie_step"), self.by_key("UPDATE", "coterie_step")
@@ -129,8 +136,11 @@ class TablesBinding:
             )
 
     async def close(self) -> None:
-        """End its threads. They get a moment to return their connections, before a lifespan ends the pool."""
+        """Stop the threads.
+
+        Wait briefly for them to return their connections, because a lifespan may dispose of the pool next.
+        """
         self._threads.close()
-        for _ in range(_LOOKS):
+        for _ in range(_POLLS):
             if self._threads.busy:
-                await asyncio.sleep(_CLOSE_S / _LOOKS)
+                await asyncio.sleep(_CLOSE_S / _POLLS)

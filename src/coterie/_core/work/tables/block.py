@@ -1,4 +1,4 @@
-"""How a node uses the team's own tables."""
+"""The block that connects a node to the application's SQL databases."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ __all__ = ["TablesBlock"]
 
 
 class TablesBlock(Block):
-    """Checks the tables, and lets steps and relays reach them. A relay is a leader's function."""
+    """Checks Coterie's tables, and gives steps and relays access to each declared database.
+
+    The relays are not started here: each runs as a leader function.
+    """
 
     name = "tables"
     order = 60

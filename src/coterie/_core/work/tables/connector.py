@@ -1,6 +1,6 @@
-"""What Coterie needs of a library that speaks SQL, and what it makes of that library's errors.
+"""The interface that Coterie needs from a SQL library, and the classification of that library's errors.
 
-All of it is written once, as blocking code. An asynchronous library runs that code in a greenlet.
+All database access is written once, as blocking code. An asynchronous library runs that code in a greenlet.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Isolation: TypeAlias = Literal["READ COMMITTED", "REPEATABLE READ", "SERIALIZABL
 
 
 class Dialect(enum.Enum):
-    """The kind of a database. `MYSQL` stands for MariaDB as well."""
+    """The kind of SQL database. `MYSQL` also covers MariaDB."""
 
     POSTGRESQL = enum.auto()
     MYSQL = enum.auto()
@@ -29,14 +29,14 @@ class Dialect(enum.Enum):
 
     @classmethod
     def called(cls, name: str) -> Dialect:
-        """Return the dialect that SQLAlchemy or Django has this name for."""
+        """Return the dialect that SQLAlchemy or Django calls `name`."""
         if (found := cls.__members__.get(name.upper().replace("MARIADB", "MYSQL"))) is None:
             raise InvalidConfiguration(f"own tables can be in PostgreSQL, MySQL or SQLite, and not in {name}")
         return found
 
 
 class SqlResult(NamedTuple):
-    """What a statement has returned."""
+    """The result of a SQL statement."""
 
     rows: Sequence[Sequence[Any]]
     changed: int
@@ -44,94 +44,95 @@ class SqlResult(NamedTuple):
 
 
 class Sql(Protocol):
-    """A connection."""
+    """A database connection that can execute statements."""
 
     def execute(self, statement: str, **parameters: object) -> SqlResult:
-        """Run a statement with parameters such as `:name`. Outside of a transaction, it commits at once."""
+        """Run a statement with parameters such as `:name`. Outside a transaction, it commits immediately."""
         ...
 
 
 class OwnSql(Sql, Protocol):
-    """A connection that Coterie has opened."""
+    """A connection that Coterie opened itself, and whose transactions it controls."""
 
     def atomic(self, isolation: Isolation | None = None) -> AbstractContextManager[object]:
-        """Return a transaction, which commits unless the `with` raises."""
+        """Return a context manager for a transaction, which commits unless the `with` block raises."""
         ...
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Call the program's function within the transaction, and send what it has left unsent."""
+        """Call the application's function inside the transaction, then flush its pending changes."""
         ...
 
     def discard(self) -> None:
-        """Close the connection, and keep any pool from handing it out again."""
+        """Close the connection, and prevent any pool from handing it out again."""
         ...
 
 
 class Connector(ABC):
-    """One database, through one library."""
+    """Access to one database through one SQL library."""
 
     dialect: Dialect
     is_async: bool = False
     takes_session: bool = True
-    """Whether the first parameter of a step is for the library's session."""
+    """Whether a step's function takes the library's session as its first parameter."""
 
     @property
     @abstractmethod
     def remedy(self) -> str:
-        """How to create Coterie's tables."""
+        """Instructions for creating Coterie's tables, used as the hint of an error."""
 
     @abstractmethod
     def create_tables(self) -> None:
-        """Create Coterie's tables unless they exist. Only the simulator does, in a database of its own."""
+        """Create Coterie's tables if they are missing. Only the simulator calls this, on its own database."""
 
     @abstractmethod
     def connect(self) -> AbstractContextManager[OwnSql]:
-        """Return a connection for the running thread."""
+        """Return a connection for the current thread."""
 
     @abstractmethod
     def joined(self, session: Any, after_commit: Callable[[], None]) -> Sql:
-        """Return the connection of the program's `session`, and call `after_commit` when that has committed.
+        """Return the connection of the application's `session`, and call `after_commit` once it commits.
 
-        Raises `InvalidArgument` if it belongs to another database.
+        Raises `InvalidArgument` if the session belongs to another database.
         """
 
     @abstractmethod
     def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
-        """Open a connection outside of any pool, and commit a statement on it.
+        """Open a connection outside any pool, and commit `statement` on it.
 
-        Return the object that the driver has for it, and what closes it.
+        Return the driver's connection object and a function that closes the connection.
         """
 
     def bridged(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run blocking code without a thread, if `is_async`."""
+        """Run blocking code in a greenlet instead of a thread. Only available if `is_async` is true."""
         raise NotImplementedError
 
     def is_in_transaction(self) -> bool:
-        """Return whether the running thread has an open transaction. Most libraries cannot tell."""
+        """Return whether the current thread has an open transaction. Most libraries cannot tell."""
         return False
 
     @contextmanager
     def connected(self) -> Generator[OwnSql, None, None]:
-        """Do as `connect`, but raise `Unavailable` if the database is away, or says to try again."""
+        """Like `connect`, but raise `Unavailable` if the database is unreachable or asks for a retry."""
         with ExitStack() as stack:
             try:
                 sql = stack.enter_context(self.connect())
             except InvalidConfiguration:
                 raise
             except Exception as error:
-                raise _away(error, Outcome.NOT_APPLIED) from error
+                raise _unavailable(error, Outcome.NOT_APPLIED) from error
             try:
                 yield sql
             except Exception as error:
                 if (trouble := trouble_of(error)) is Trouble.AWAY:
-                    sql.discard()  # After a failover it may still answer, but only as a read-only replica.
+                    # After a failover, the server may still respond, but only as a read-only replica.
+                    sql.discard()
                 if trouble in {Trouble.AWAY, Trouble.CONTENTION}:
-                    raise _away(error, Outcome.UNKNOWN) from error
+                    raise _unavailable(error, Outcome.UNKNOWN) from error
                 raise
 
     @contextmanager
     def needing_tables(self) -> Generator[None, None, None]:
-        """Within the `with`, a missing table is one of Coterie's: say how to create it."""
+        """Turn a "no such table" error in the `with` block into advice on creating Coterie's tables."""
         try:
             yield
         except Exception as error:
@@ -140,17 +141,17 @@ class Connector(ABC):
             raise
 
 
-def _away(error: Exception, outcome: Outcome) -> Unavailable:
-    reason = str(error).partition("\n")[0]  # The rest may quote the statement with its values.
+def _unavailable(error: Exception, outcome: Outcome) -> Unavailable:
+    reason = str(error).partition("\n")[0]  # Later lines may quote the statement and its values.
     return Unavailable(f"the database cannot be used now: {reason}", outcome=outcome)
 
 
 class Trouble(enum.Enum):
-    """What an error of a driver means."""
+    """The category of a database driver's error."""
 
     AWAY = enum.auto()
     CONTENTION = enum.auto()
-    """A deadlock, or a transaction that could not be serialized. It has been rolled back."""
+    """A deadlock or a serialization failure. The transaction has been rolled back."""
     NO_TABLE = enum.auto()
 
 
@@ -160,12 +161,12 @@ _BY_CODE: dict[object, Trouble] = {
     **dict.fromkeys((1053, 1290, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031), Trouble.AWAY),
     **dict.fromkeys(("42P01", 1146), Trouble.NO_TABLE),
 }
-"""The SQLSTATEs of PostgreSQL, the numbers of MySQL and the names of SQLite."""
+"""Error categories by PostgreSQL SQLSTATE, MySQL error number and SQLite error name."""
 _DRIVERS = ("psycopg", "asyncpg", "pg8000", "pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "sqlite3")
 
 
 def trouble_of(raised: BaseException) -> Trouble | None:
-    """Return what an error means, if the library says that its cause is one of a driver."""
+    """Classify a driver's error, which the SQL library may have wrapped. Return None for other errors."""
     for error in _causes(raised):
         if getattr(error, "connection_invalidated", False):
             return Trouble.AWAY
@@ -175,7 +176,10 @@ def trouble_of(raised: BaseException) -> Trouble | None:
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error, and its causes as long as it is a library's. The program's own errors stand."""
+    """Yield an error and, while it is a SQLAlchemy or Django wrapper, its cause.
+
+    The application's own errors are not unwrapped.
+    """
     while error is not None:
         yield error
         is_wrapper = type(error).__module__.startswith(("sqlalchemy.", "django."))

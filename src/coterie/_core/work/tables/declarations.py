@@ -1,4 +1,4 @@
-"""How an app declares the team's own tables."""
+"""The method of `App` that declares the application's SQL database."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["TablesDeclarations"]
 
 
 class TablesDeclarations(Declarations):
-    """The method of an app that declares a database of the team."""
+    """The part of `App` that declares the application's SQL databases."""
 
     @overload
     def sqlalchemy(
@@ -27,14 +27,14 @@ class TablesDeclarations(Declarations):
         self, engine: AsyncEngine, metadata: MetaData | None = None, *, name: str = "main"
     ) -> AsyncTables[AsyncSession]: ...
     def sqlalchemy(self, engine: Any, metadata: Any = None, *, name: str = "main") -> Any:
-        """Declare the database that an engine of SQLAlchemy leads to: PostgreSQL, MySQL, MariaDB or SQLite.
+        """Declare the database behind a SQLAlchemy engine: PostgreSQL, MySQL, MariaDB or SQLite.
 
             db = app.sqlalchemy(engine, Base.metadata)
 
-        It needs two small tables of Coterie. They are added to `metadata`, so that `create_all` and Alembic
-        know them. A node never creates them, and does not start without them.
+        Coterie needs two small tables in that database. They are added to `metadata`, so that `create_all`
+        and Alembic know about them. A node never creates these tables, and does not start without them.
         """
-        from .sqlalchemy import Alchemy, add_tables  # It needs the extra `sqlalchemy`.
+        from .sqlalchemy import Alchemy, add_tables  # Needs the optional `sqlalchemy` extra.
 
         if metadata is not None:
             add_tables(metadata)

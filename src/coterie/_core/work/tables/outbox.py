@@ -1,4 +1,4 @@
-"""What a row of the outbox asks for: how it is written without an engine, and how a relay applies it."""
+"""Outbox rows: how a sender builds one without contacting the engine, and how the relay applies it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class OutboxRow(NamedTuple):
-    """The columns that a sender fills in."""
+    """The columns of an outbox row that the sender fills in."""
 
     token: str
     lane: str
@@ -76,30 +76,30 @@ class _Message(msgspec.Struct, frozen=True, tag="message"):
     payload: bytes
 
 
-class _Letter(msgspec.Struct, frozen=True):
-    """The body of a row."""
+class _RowBody(msgspec.Struct, frozen=True):
+    """The contents of an outbox row's `body` column."""
 
     name: str
     """The name of the workflow, or the address of the `Destination`."""
     content: bytes
-    """As the payload codec has encoded it."""
+    """A `_Start`, `_Signal` or `_Message`, encoded by the payload codec."""
     context: Carrier | None
-    """The trace and the principal of the sender."""
+    """The sender's trace context and principal."""
 
 
-_read_letter = msgspec.msgpack.Decoder(_Letter).decode
+_read_body = msgspec.msgpack.Decoder(_RowBody).decode
 _read_content = msgspec.msgpack.Decoder(_Start | _Signal | _Message).decode
 
 
 def lane_of(name: str) -> str:
-    """Return the lane of a run with this path, or of a key of a destination."""
+    """Return the lane for a run's path or a destination's key. Rows in the same lane keep their order."""
     return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
 
 def of_start(
     authorize: Authorize, starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[OutboxRow, Handle[Any]]:
-    """Return the row that starts a run, and the run's handle. Raises as a direct start would."""
+    """Return the row that starts a run, and the run's handle. Raises the same errors as a direct start."""
     workflow, options = starter.workflow, starter.chosen
     workflow.authorize_start(authorize, options.id, args, kwargs)
     starter.check_staged()
@@ -138,7 +138,7 @@ def of_message(hook: PayloadHook, message: Serialized) -> OutboxRow:
 
 def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> OutboxRow:
     token = _entropy().secret(16).hex()
-    letter = _Letter(name, hook.encode(_encode(content)), forwarded_metadata().context)
+    letter = _RowBody(name, hook.encode(_encode(content)), forwarded_metadata().context)
     return OutboxRow(token, lane_of(ordered_by or token), subject, _encode(letter))
 
 
@@ -149,18 +149,18 @@ def _entropy() -> Entropy:
 
 def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
     """Return the encoded arguments in a row that starts a run."""
-    return msgspec.msgpack.decode(hook.decode(_read_letter(body).content), type=_Start).arguments
+    return msgspec.msgpack.decode(hook.decode(_read_body(body).content), type=_Start).arguments
 
 
 def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
-    """Return whether applying a row again does nothing: it starts a run, without `unique` or a signal."""
-    content = _read_content(hook.decode(_read_letter(body).content))
+    """Return whether a row is idempotent, which holds for a start without `unique` or a signal."""
+    content = _read_content(hook.decode(_read_body(body).content))
     return isinstance(content, _Start) and content.message is None and not content.unique
 
 
 def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
-    """Let `draft` do what a row asks for, on behalf of its sender. Return the path of its run, if any."""
-    letter = _read_letter(body)
+    """Add a row's action to `draft`, on behalf of the sender. Return the path of the row's run, if any."""
+    letter = _read_body(body)
     content = _read_content(runtime.app.payload_hook.decode(letter.content))
     before = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(letter.context)))
     try:
@@ -181,7 +181,7 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
 
 
 async def apply_row(runtime: Runtime, body: bytes) -> None:
-    """Commit what a row asks for. Does nothing if somebody else has just changed its run."""
+    """Commit a row's action. Does nothing if the row's run was changed concurrently."""
     stage(runtime, draft := Draft(runtime.ports.store), body)
     await draft.prepare()
     await runtime.bindings[Runs].commit(draft, PLAIN)

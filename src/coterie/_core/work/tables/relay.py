@@ -1,12 +1,13 @@
-"""`Relay`: moves the rows of the outbox to the engine, each of them once.
+"""The relay, which moves each row of the outbox to the engine exactly once.
 
-It keeps no position, since a row may become visible after a later one: it always takes the lowest ids. The
-commit that applies a batch also replaces a receipt, which lists the rows of that batch, and it fails if the
-receipt has changed. Those rows are deleted before the next batch is read. So even two relays apply no row
-twice.
+The relay stores no cursor, because a row may become visible after a row with a higher id. It always reads the
+rows with the lowest ids. The commit that applies a batch also replaces a *receipt* in the Store, which lists
+the rows of that batch, and the commit fails if the receipt has changed. The listed rows are deleted before
+the next batch is read. So no row is applied twice, even if two relays are running.
 
-A row that cannot be applied is put aside, and holds up the later rows of its lane. Such rows are retried at a
-fixed rate, so that any number of them costs new rows the same.
+A row that cannot be applied is set aside, and blocks the later rows of its *lane* (the rows that must keep
+their order). Such rows are retried at a fixed rate, so the delay they cause for new rows does not grow with
+their number.
 """
 
 from __future__ import annotations
@@ -45,20 +46,20 @@ CHANNEL = "coterie_outbox"
 _BATCH = 200
 _KEYS_PER_ROW = 4
 _FIRST_POLL_S, _POLL_S = 0.01, 0.25
-"""It looks again soon after any news, since senders leave out notifications that would follow closely."""
+"""Polls start quickly after any activity, because senders skip notifications in close succession."""
 _GATHER_S = 0.05
-"""While rows keep coming, it lets them gather for this long: a batch costs as much as ten of its rows."""
+"""How long to let rows accumulate while they keep arriving. A batch's overhead equals that of ten rows."""
 _RETRY_S = 10
-"""How long a row that was put aside waits at least."""
+"""The minimum delay before a failed row is retried."""
 _RETRY_BATCH, _RETRY_PAUSE_S = 50, 1.0
-"""While retries keep failing, so many rows are retried after each pause."""
+"""While retries keep failing, at most `_RETRY_BATCH` rows are retried every `_RETRY_PAUSE_S` seconds."""
 _SMALL_BYTES = 64_000
-"""A larger row is read and applied alone, which bounds the memory of a batch."""
+"""A row with a larger body is read and applied alone, which bounds the memory that a batch needs."""
 _CLEAN_S = 3600.0
 _CLOSE_S = 2.0
 _RECONNECT_S = 0.25
 _LISTEN_S = 300.0
-"""After this time it listens on a new connection: nothing tells it if the old one has been cut off."""
+"""How often the relay replaces its `LISTEN` connection, since it cannot detect a silently dropped one."""
 
 _OUTAGES = (Unavailable, DeadlineExceeded, LeaseLost)
 
@@ -66,7 +67,7 @@ _read_receipt = msgspec.msgpack.Decoder(list[tuple[int, str]]).decode
 
 
 class _Row(NamedTuple):
-    """A row as the relay reads it."""
+    """An outbox row as the relay reads it."""
 
     id: int
     token: str
@@ -74,11 +75,14 @@ class _Row(NamedTuple):
     subject: str
     error: str | None
     body: bytes | None
-    """None if it is large, and has not been read yet."""
+    """None if the body is large and has not been read yet."""
 
 
 class Relay:
-    """The relay of one database. While it runs, `wakers` has a function that wakes it from any thread."""
+    """The outbox relay of one database.
+
+    While the relay runs, `wakers` contains a function that wakes it and may be called from any thread.
+    """
 
     def __init__(self, tables: TablesBinding, wakers: set[Callable[[], object]]) -> None:
         self._tables = tables
@@ -87,17 +91,17 @@ class Relay:
         self._wakers = wakers
         self._key = tables.source.replace("/", "/outbox-receipt/")
         self._receipt: Entry | None = None
-        """As it was before the rows in hand were read."""
+        """The receipt as it was before the current batch was read."""
         self._applied: list[tuple[int, str]] = []
-        """The ids and tokens of the rows in the receipt, unless they are known to be deleted."""
-        self._news = asyncio.Event()
+        """The ids and tokens of the rows in the receipt. Empty once those rows are known to be deleted."""
+        self._wakeup = asyncio.Event()
         self._next_retry = 0.0
-        """When to look for rows that were put aside, by the clock of the event loop."""
+        """When to check next for failed rows to retry, on the event loop's clock."""
 
     async def run(self) -> NoReturn:
-        """Move rows, and delete the records of steps that are not needed any more, until cancelled."""
+        """Relay rows, and delete step records that are no longer needed, until cancelled."""
         background = Background(self._runtime.ports.entropy.random, longest_pause_s=5.0)
-        self._wakers.add(wake := partial(asyncio.get_running_loop().call_soon_threadsafe, self._news.set))
+        self._wakers.add(wake := partial(asyncio.get_running_loop().call_soon_threadsafe, self._wakeup.set))
         try:
             background.run("cleaning the records of steps", self._keep_cleaning)
             if self._tables.connector.dialect is Dialect.POSTGRESQL:
@@ -116,22 +120,22 @@ class Relay:
         await self._load_receipt()
         polls = 0
         while True:
-            self._news.clear()
+            self._wakeup.clear()
             try:
                 if await self._move():
                     polls = 0
                     continue
-            except (Conflict, LeaseLost):  # Another relay, or another change of one of the runs.
+            except (Conflict, LeaseLost):  # Another relay, or a concurrent change to one of the runs.
                 await self._load_receipt()
-            await wait_at_most(self._news, backoff_s(polls, first_s=_FIRST_POLL_S, longest_s=_POLL_S))
-            polls = 0 if self._news.is_set() else polls + 1
+            await wait_at_most(self._wakeup, backoff_s(polls, first_s=_FIRST_POLL_S, longest_s=_POLL_S))
+            polls = 0 if self._wakeup.is_set() else polls + 1
 
     async def _load_receipt(self) -> None:
         self._receipt = await self._store.get(self._key)
         self._applied = [] if self._receipt is None else _read_receipt(self._receipt.value)
 
     async def _move(self) -> bool:
-        """Apply a batch, and put aside the rows that cannot be applied. Return False if there are none."""
+        """Apply one batch, setting aside the rows that fail. Return False if there were no rows."""
         most = min(_BATCH, self._store.guarantees.max_commit_keys // _KEYS_PER_ROW - 1)
         ids, tokens = ", ".join(str(id_) for id_, _ in self._applied), [token for _, token in self._applied]
         begin = self._tables.by_key("DELETE", "coterie_outbox")
@@ -144,19 +148,20 @@ class Relay:
         found, rows = len(rows), await self._with_bodies(rows)
         while rows and (error := await self._apply(rows)) is not None:
             if failures := await self._find_failures(rows) if len(rows) > 1 else {rows[0]: error}:
-                await self._put_aside(failures)
+                await self._mark_failed(failures)
                 first_failed = {row.lane: row.id for row in failures}
                 rows = [row for row in rows if row.id < first_failed.get(row.lane, math.inf)]
-            else:  # No row is to blame: the engine refuses so many at once.
+            else:  # No single row is at fault: the batch is too large for the engine.
                 rows = rows[: len(rows) // 2]
-        if any(row.error is not None for row in rows):  # Their cause is gone, so others may succeed as well.
+        # A retry succeeded, so other failed rows may succeed now too.
+        if any(row.error is not None for row in rows):
             self._next_retry = 0.0
         if keep_coming and 0 < len(self._applied) == found < most:
             await asyncio.sleep(_GATHER_S)
         return found > 0
 
     async def _read(self, condition: str, most: int, *before: str) -> list[_Row]:
-        """Commit the statements `before`, and return the first rows that meet a condition."""
+        """Commit the statements in `before`, then return the first `most` rows that match `condition`."""
         body = f"CASE WHEN LENGTH(body) <= {_SMALL_BYTES} THEN body END"
         select = (
             f"SELECT id, token, lane, subject, error, {body} FROM coterie_outbox "
@@ -176,7 +181,7 @@ class Relay:
         return await self._read(f"lane IN {listed([lane for (lane,) in due.rows])}", most) if due.rows else []
 
     async def _with_bodies(self, rows: list[_Row]) -> list[_Row]:
-        """Return the small rows at the beginning, or else the first row alone, with its large body."""
+        """Return the leading small rows or, if the first row is large, only that row with its body."""
         if not rows or rows[0].body is not None:
             return list(takewhile(lambda row: row.body is not None, rows))
         select = "SELECT body FROM coterie_outbox WHERE id = :id AND token = :token"
@@ -184,7 +189,7 @@ class Relay:
         return [rows[0]._replace(body=bytes(body or b"")) for (body,) in found.rows]
 
     async def _apply(self, rows: list[_Row]) -> Exception | None:
-        """Commit what the rows ask for, or return why one of them, or so many at once, cannot be."""
+        """Commit the actions of `rows`. Return the error if one row, or the batch as a whole, is rejected."""
         draft, keys, is_prepared = Draft(self._store), RunKeys(self._runtime.app.name), False
         applied = [(row.id, row.token) for row in rows]
         draft.reads[self._key] = self._receipt
@@ -206,7 +211,10 @@ class Relay:
         return None
 
     async def _find_failures(self, rows: list[_Row]) -> dict[_Row, Exception]:
-        """Draft the rows one by one, without a commit. Return the first that fails in each lane, and why."""
+        """Stage the rows one by one without committing.
+
+        Return each lane's first failing row and its error.
+        """
         draft, failures, held = Draft(self._store), dict[_Row, Exception](), set[str]()
         for row in (row for row in rows if row.lane not in held):
             try:
@@ -219,8 +227,11 @@ class Relay:
                 held.add(row.lane)
         return failures
 
-    async def _put_aside(self, failures: dict[_Row, Exception]) -> None:
-        """Hold up rows and the later ones of their lanes. The next version of the program may know them."""
+    async def _mark_failed(self, failures: dict[_Row, Exception]) -> None:
+        """Mark rows as failed, which also blocks the later rows of their lanes.
+
+        The rows are retained because the next version of the application may be able to apply them.
+        """
         texts = {row: clipped(redact(f"{type(error).__name__}: {error}")) for row, error in failures.items()}
         for row, text in texts.items():
             if text != row.error:
@@ -248,13 +259,13 @@ class Relay:
 
     @asynccontextmanager
     async def _listening(self, is_lost: asyncio.Event) -> AsyncGenerator[None, None]:
-        """Set `_news` at each notification. Each driver of PostgreSQL has a way of its own to get them."""
+        """Set `_wakeup` on each notification. Every PostgreSQL driver has its own API for notifications."""
         loop, call = asyncio.get_running_loop(), self._tables.call
         opening = loop.create_task(call(partial(self._tables.connector.listener, f"LISTEN {CHANNEL}")))
 
         async def close() -> None:
             with suppress(Exception):
-                async with asyncio.timeout(_CLOSE_S):  # Even after a cancellation, it may yet be opened.
+                async with asyncio.timeout(_CLOSE_S):  # The connection may still open after a cancellation.
                     await call((await opening)[1])
 
         def read() -> None:
@@ -269,13 +280,13 @@ class Relay:
             except Exception:  # noqa: BLE001 - whatever the driver raises for a lost connection
                 loop.remove_reader(descriptor)
                 is_lost.set()
-            self._news.set()
+            self._wakeup.set()
 
         async with AsyncExitStack() as stack:
             stack.push_async_callback(close)
             driver, _ = await asyncio.shield(opening)
             if hasattr(driver, "add_listener"):  # asyncpg
-                await driver.add_listener(CHANNEL, lambda *_: self._news.set())
+                await driver.add_listener(CHANNEL, lambda *_: self._wakeup.set())
                 driver.add_termination_listener(lambda _: is_lost.set())
             elif hasattr(driver, "fileno"):
                 loop.add_reader(descriptor := os.dup(driver.fileno()), read)

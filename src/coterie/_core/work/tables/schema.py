@@ -1,4 +1,4 @@
-"""Coterie's two tables in the team's database. The team creates them; a node only checks them."""
+"""Coterie's two tables in the application's database. The application creates them; a node checks them."""
 
 from __future__ import annotations
 
@@ -11,38 +11,39 @@ __all__ = ["TABLES", "Column", "check_tables", "listed"]
 
 
 class Column(NamedTuple):
-    """A column. The first one of a table is its primary key."""
+    """A column definition. The first column of a table is its primary key."""
 
     name: str
     type: Literal["serial", "integer", "name", "text", "bytes"]
-    """An integer has 64 bits, and a name up to 150 characters. Texts and bytes may be null."""
+    """An `integer` has 64 bits, and a `name` up to 150 characters. `text` and `bytes` are nullable."""
     is_indexed: bool = False
 
 
 TABLES: dict[str, tuple[Column, ...]] = {
     "coterie_step": (
         Column("step_key", "name"),
-        Column("source", "name"),  # The app, and its name for the database.
-        Column("owner", "text"),  # The record is needed while the engine has a key with this prefix.
+        Column("source", "name"),  # The app's name, and the app's name for this database.
+        Column("owner", "text"),  # The record is needed while the Store has a key with this prefix.
         Column("result", "bytes"),
-        Column("failure", "bytes"),  # The step was given up with this error, and must never commit.
-        Column("check_at", "integer", is_indexed=True),  # When to look for the owner, in seconds since 1970.
+        Column("failure", "bytes"),  # The step was abandoned with this error, and must never commit.
+        # When to check whether the owner still exists, in seconds since 1970.
+        Column("check_at", "integer", is_indexed=True),
     ),
     "coterie_outbox": (
         Column("id", "serial"),
         Column("source", "name"),
-        Column("token", "name"),  # Random, since ids may be used again.
-        Column("lane", "name"),  # The rows with the same one keep their order.
-        Column("subject", "text"),  # For people: what the row does.
+        Column("token", "name"),  # Random, because the database may reuse ids.
+        Column("lane", "name"),  # Rows with the same lane keep their order.
+        Column("subject", "text"),  # A human-readable description of the row's action.
         Column("body", "bytes"),
-        Column("error", "text"),  # Why it could not be applied.
+        Column("error", "text"),  # Why the row could not be applied.
         Column("retry_at", "integer", is_indexed=True),
     ),
 }
 
 
 def check_tables(connector: Connector) -> None:
-    """Raise `InvalidConfiguration` unless the database has the tables of this version."""
+    """Raise `InvalidConfiguration` unless the database has the tables that this Coterie version expects."""
     with connector.connected() as sql, connector.needing_tables():
         for table, columns in TABLES.items():
             found = set(sql.execute(f"SELECT * FROM {table} WHERE 1 = 0").columns)
@@ -50,13 +51,13 @@ def check_tables(connector: Connector) -> None:
                 raise InvalidConfiguration(f"{table} lacks the column {min(missing)}", hint=connector.remedy)
             if unknown := found - {each.name for each in columns}:
                 raise InvalidConfiguration(
-                    f"{table} has the column {min(unknown)}, so it is of a newer Coterie",
+                    f"{table} has the column {min(unknown)}, so it belongs to a newer Coterie",
                     hint="upgrade Coterie",
                 )
 
 
 def listed(values: list[str]) -> str:
-    """Return keys or tokens as a list in SQL. Those with anything but letters and digits are left out."""
+    """Format keys or tokens as a list for SQL's `IN`. Values that are not ASCII alphanumeric are omitted."""
     return "({})".format(
         ", ".join(f"'{each}'" for each in values if each.isascii() and each.isalnum()) or "''"
     )

@@ -1,4 +1,4 @@
-"""The team's own tables through SQLAlchemy, with a synchronous or an asynchronous engine."""
+"""Access to the application's SQL tables through SQLAlchemy, with a synchronous or asynchronous engine."""
 
 from __future__ import annotations
 
@@ -36,22 +36,22 @@ _OPTIONS: dict[str, Any] = {
     for dialect in ("mysql", "mariadb")
     for option, value in {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}.items()
 }
-"""By default, MySQL may know only Latin-1, and ignores case."""
-_ALONE = ("DELETE", "UPDATE")
-"""These go without `BEGIN`: a node that freezes before its `COMMIT` would keep their locks."""
+"""Table options for MySQL, whose defaults may be limited to Latin-1 and compare case-insensitively."""
+_AUTOCOMMITTED = ("DELETE", "UPDATE")
+"""Statements that run in autocommit mode. A node that froze before `COMMIT` would hold on to their locks."""
 _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
 
 
-def _forget_connections() -> None:
-    """After a fork, drop the parent's connections. Otherwise all workers would share them."""
+def _drop_inherited_connections() -> None:
+    """After a fork, drop the parent's connections, which all worker processes would otherwise share."""
     for engine in _ENGINES:
-        gc.freeze()  # Otherwise this could collect the parent's garbage, whose finalizers may hang here.
+        gc.freeze()  # Avoid collecting the parent's garbage here: its finalizers may hang in the child.
         engine.dispose(close=False)
 
 
-os.register_at_fork(after_in_child=_forget_connections)
+os.register_at_fork(after_in_child=_drop_inherited_connections)
 
 
 def add_tables(metadata: sa.MetaData) -> list[sa.Table]:
@@ -75,7 +75,7 @@ def add_tables(metadata: sa.MetaData) -> list[sa.Table]:
 
 
 class _StepSession(Session):
-    """The session of a step. Its transaction ends with the function."""
+    """The session passed to a step's function. Its transaction ends when the function returns or raises."""
 
     def commit(self) -> NoReturn:
         raise InvalidArgument(
@@ -91,7 +91,7 @@ class _StepSession(Session):
 
 
 class _Connection:
-    """A connection of SQLAlchemy, as `OwnSql`."""
+    """Adapts a SQLAlchemy connection to the `OwnSql` protocol."""
 
     def __init__(self, connection: sa.Connection, *, is_async: bool = False) -> None:
         self._connection = connection
@@ -100,11 +100,11 @@ class _Connection:
     def execute(self, statement: str, **parameters: object) -> SqlResult:
         connection, dialect = self._connection, self._connection.dialect
         if not connection.in_transaction():
-            if statement.startswith(_ALONE) and Dialect.called(dialect.name) is not Dialect.SQLITE:
+            if statement.startswith(_AUTOCOMMITTED) and Dialect.called(dialect.name) is not Dialect.SQLITE:
                 connection.execution_options(isolation_level="AUTOCOMMIT")
             with connection.begin():
                 return self.execute(statement, **parameters)
-        if dialect.driver == "aiomysql":  # With PyMySQL 1.2, its version 0.3 cannot send bytes.
+        if dialect.driver == "aiomysql":  # aiomysql 0.3 cannot send bytes when used with PyMySQL 1.2.
             for name, value in parameters.items():
                 if isinstance(value, bytes):
                     statement = statement.replace(f":{name}", f"UNHEX(:{name})")
@@ -152,7 +152,7 @@ def _is_autocommit(dialect: sa.Dialect, driver: Any) -> bool:
 
 
 def _note_closed_socket(context: sa.engine.ExceptionContext) -> None:
-    """On uvloop, aiomysql raises `RuntimeError` if the server has hung up. Make that a lost connection."""
+    """Treat as a lost connection the `RuntimeError` that aiomysql raises on uvloop after a disconnect."""
     error, connection = context.original_exception, context.connection
     if isinstance(error, RuntimeError) and "the handler is closed" in str(error) and connection is not None:
         driver: Any = connection.connection.driver_connection
@@ -162,11 +162,12 @@ def _note_closed_socket(context: sa.engine.ExceptionContext) -> None:
 
 
 def _asyncio() -> Any:
-    return import_module("sqlalchemy.ext.asyncio")  # It needs greenlet, which a synchronous program may lack.
+    # Imported lazily because it needs greenlet, which a synchronous application may not have installed.
+    return import_module("sqlalchemy.ext.asyncio")
 
 
 class Alchemy(Connector):
-    """A database through an engine of SQLAlchemy."""
+    """The `Connector` for a database that is reached through a SQLAlchemy engine."""
 
     def __init__(self, engine: Any) -> None:
         self.is_async: bool = hasattr(engine, "sync_engine")
@@ -203,7 +204,7 @@ class Alchemy(Connector):
             yield _Connection(connection, is_async=self.is_async)
 
     def joined(self, session: Any, after_commit: Callable[[], None]) -> Sql:
-        session = session() if hasattr(session, "session_factory") else session  # It is a scoped one.
+        session = session() if hasattr(session, "session_factory") else session  # Unwrap a scoped session.
         if hasattr(session, "sync_session") and not self.is_async:
             raise InvalidArgument(
                 "an AsyncSession needs the tables of an AsyncEngine: app.sqlalchemy(engine)"
@@ -211,12 +212,13 @@ class Alchemy(Connector):
         if not isinstance(session := getattr(session, "sync_session", session), Session):
             raise InvalidArgument(f"the first argument must be a session, not {session!r:.60}")
         bind = session.get_bind().engine
-        if bind.pool is not self._engine.pool and _place(bind.url) != _place(self._engine.url):
+        if bind.pool is not self._engine.pool and _location(bind.url) != _location(self._engine.url):
             raise InvalidArgument(
                 f"the session belongs to {bind.url!r}, and not to {self!r}",
                 hint="no commit spans two databases: declare each with app.sqlalchemy(engine, name=...)",
             )
-        if isinstance(session, _StepSession):  # The relay's next poll finds the row.
+        # No notification is needed: the relay's next poll finds the row.
+        if isinstance(session, _StepSession):
             return _Connection(session.connection())
         if _AFTER_COMMIT not in session.info:
             sa.event.listen(session, "after_transaction_end", _after_end)
@@ -239,13 +241,16 @@ class Alchemy(Connector):
         return running
 
 
-def _place(url: sa.URL) -> tuple[object, ...]:
-    """Return which database a URL names, whatever the driver and the user."""
+def _location(url: sa.URL) -> tuple[object, ...]:
+    """Return the parts of a URL that identify the database, ignoring the driver and the user."""
     return url.get_backend_name(), url.host, url.port, url.database
 
 
 def _after_end(session: Session, transaction: SessionTransaction) -> None:
-    """Run the callbacks of a session. Its connection is back in the pool by now."""
+    """Run a session's callbacks after its outermost transaction.
+
+    The connection is back in the pool by now.
+    """
     callbacks = session.info[_AFTER_COMMIT]
     while transaction.parent is None and callbacks:
         callbacks.pop()()

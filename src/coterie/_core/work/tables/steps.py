@@ -1,8 +1,8 @@
-"""`SqlStep`: a function whose transaction commits once, because its record is a row in that transaction.
+"""Functions whose SQL transaction commits exactly once, because it includes a row that records the step.
 
-The transaction first inserts its key. So a rival, such as the attempt of a node that was frozen, waits for
-that key, and then finds the result. To give a step up, Coterie inserts the key with a failure: either that
-finds the result, or no attempt can commit any more.
+The transaction starts by inserting the step's key. A competing attempt, such as one on a node that was
+frozen, blocks on that key and then finds the stored result. To abandon a step, Coterie inserts the key with a
+failure. Either that insert finds the result, or it prevents every attempt from committing from then on.
 """
 
 from __future__ import annotations
@@ -65,12 +65,12 @@ _INSERT = {
     Dialect.SQLITE: f"INSERT OR IGNORE INTO {_ROW}",
 }
 _ATTEMPTS = 15
-"""How often a blocking call is tried: for about a minute."""
+"""How many times a blocking call is tried. The attempts span about a minute."""
 _read_cause = msgspec.msgpack.Decoder(Cause).decode
 
 
 class _Record(NamedTuple):
-    """The row of one step, before it has a result."""
+    """A step's row in `coterie_step`, without the result."""
 
     key: str
     source: str
@@ -79,7 +79,7 @@ class _Record(NamedTuple):
 
 
 class ResultFormat(Protocol):
-    """How the result of a blocking call is stored, for a later attempt that finds the record."""
+    """Encodes the result of a blocking call, so that a later attempt can read it from the step's record."""
 
     def encode(self, result: Any, /) -> bytes: ...
 
@@ -88,20 +88,20 @@ class ResultFormat(Protocol):
 
 @dataclass
 class Once:
-    """A call of a transaction that commits once. See `SqlStep.once`."""
+    """The state of a blocking call that must commit only once. See `SqlStep.once`."""
 
     step: object
     record: _Record
     results: ResultFormat
     has_committed: bool = False
-    """Whether the call has returned, with its own result or with that of an earlier attempt."""
+    """Whether the call has returned, either with its own result or with that of an earlier attempt."""
 
 
 _ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
 
 
 class SqlStep(StepKind, Synchronous, Generic[P, R]):
-    """A transaction on the team's own tables. See `Tables.transaction`."""
+    """A transaction on the application's SQL tables. See `Tables.transaction`."""
 
     commits_elsewhere = True
 
@@ -142,7 +142,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         def call(*args: Any, **kwargs: Any) -> object:
             return self(*args, **kwargs)
 
-        # Celery looks here for the parameters of a task that is no function.
+        # Celery inspects `__call__` for the parameters of a task that is not a function.
         vars(call)["__signature__"] = self.__signature__
         vars(self)["__call__"] = call
 
@@ -150,12 +150,12 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         return f"<transaction {self.__name__}>"
 
     def __get__(self, instance: object, _owner: type | None = None) -> Any:
-        """Bind to an instance as a function does, as for a Celery task with `bind=True`."""
+        """Bind to an instance like a function does, which a Celery task with `bind=True` needs."""
         return self if instance is None else MethodType(self, instance)
 
     @property
     def sync(self) -> forms.BlockingSqlStep[P, R]:
-        """The same for code that is not `async`, and has no open transaction."""
+        """The blocking form of this transaction, for synchronous code that has no open transaction."""
         if self._connector.is_in_transaction():
             raise InvalidArgument(
                 "a transaction of Coterie commits by itself, so it cannot run within an open one",
@@ -164,9 +164,9 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         return cast("forms.BlockingSqlStep[P, R]", super().sync)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
-        """Run the transaction. In a step, a handler or other code that is repeated, it commits once.
+        """Run the transaction. In a step, a handler or other code that is retried, it commits only once.
 
-        Outside of an event loop, as when Celery calls it, a plain function blocks and returns its result.
+        Outside an event loop, for example under Celery, a plain function blocks and returns its result.
         """
         if has_loop():
             return self._call(Arguments(args, kwargs))
@@ -179,10 +179,10 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
 
     @contextmanager
     def once(self, key: str, run: str, results: ResultFormat) -> Generator[Once, None, None]:
-        """Within the `with`, let a blocking call commit once for `key`.
+        """Make a blocking call inside the `with` block commit only once for `key`.
 
-        Its record stays for as long as the `run` with this path. This needs no node, so it also works in
-        a worker process. The record has the call's result in the format of `results`.
+        The record is retained for as long as the run with the path `run` exists, and holds the call's result
+        as encoded by `results`. No node is needed, so this also works in a worker process.
         """
         record_key = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
         check_at = int(SystemClock().time()) + KEPT_S
@@ -194,11 +194,12 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             _ONCE.reset(token)
 
     def _call_blocking(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        if self._connector.is_in_transaction():  # It becomes a part of that.
+        if self._connector.is_in_transaction():  # Join the transaction that is already open.
             with self._connector.connect() as sql:
                 return cast("R", sql.call(self._function, args, kwargs))
         execution = None if (here := CURRENT.get(None)) is None else here.execution
-        if isinstance(execution, Execution) and not execution.repeatable:  # Its journal has to know.
+        # The call must be recorded in the execution's journal.
+        if isinstance(execution, Execution) and not execution.repeatable:
             return self.sync(*args, **kwargs)
         once = _ONCE.get()
         if once is None or once.step is not self or once.has_committed:
@@ -208,7 +209,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         return result
 
     def _commit_here(self, once: Once | None, given: Arguments) -> R:
-        """Commit on the running thread. With a record, it is safe to try again even after an outage."""
+        """Commit on the current thread. With a record (`once`), retrying is safe even after an outage."""
         retried = {Trouble.CONTENTION} if once is None else {Trouble.CONTENTION, Trouble.AWAY}
         clock, hook, failures, outcome = SystemClock(), self._app.payload_hook, 0, None
         returned: list[R] = []
@@ -244,7 +245,8 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                     record = self._record(intent.key, execution.pages.prefix, 0)
                     encoded = await acting(self._run(record, given))
                 except Exception as error:
-                    if not is_outage(error) and not isinstance(error, Diverged):  # It has been rolled back.
+                    # The transaction has been rolled back.
+                    if not is_outage(error) and not isinstance(error, Diverged):
                         await intent.saw(preserve(error))
                     raise
                 await intent.replied(encoded)
@@ -279,7 +281,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         return _Record(key, self._binding.source, owner, self._binding.next_check(needed_s))
 
     async def _run(self, record: _Record | None, given: Arguments) -> bytes:
-        """Return the encoded result of a transaction that has committed, now or earlier."""
+        """Run the transaction unless it has already committed, and return its encoded result."""
         binding, time = self._binding, asyncio.get_running_loop().time
         hook = binding.runtime.app.payload_hook
         run: Callable[[Callable[[], bytes | Cause]], Awaitable[bytes | Cause]]
@@ -299,7 +301,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                 if isinstance(outcome, Cause):
                     raise binding.errors.from_failure(outcome.failure)
                 return outcome
-        raise Unavailable(f"{self.__name__} has met a deadlock or a conflict at each attempt")
+        raise Unavailable(f"{self.__name__} hit a deadlock or a conflict on every attempt")
 
     def _transaction(
         self,
@@ -309,7 +311,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         hook: PayloadHook,
         encode_result: Callable[[R], bytes],
     ) -> bytes | Cause:
-        """Do one transaction. Return its result, or the error with which the step was given up."""
+        """Make one attempt. Return the encoded result, or the error with which the step was abandoned."""
         with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic(self._isolation):
             if record is not None and (found := self._claim(sql, record, None)) is not None:
                 if found == (None, None):
@@ -317,7 +319,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                 return _read_cause(found[1]) if found[0] is None else hook.decode_result(found[0])
             if record is None and self._connector.dialect is Dialect.POSTGRESQL:
                 sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
-            with self._too_slow(time):
+            with self._detect_idle_abort(time):
                 encoded = encode_result(sql.call(self._function, given.positional, given.keywords))
                 update = "UPDATE coterie_step SET result = :result WHERE step_key = :key AND failure IS NULL"
                 if (
@@ -328,7 +330,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             return encoded
 
     def _claim(self, sql: Sql, record: _Record, failure: bytes | None) -> tuple[Any, Any] | None:
-        """Insert a record, and return None; or return the result and the failure in the one that exists."""
+        """Insert `record` and return None. If the row already exists, return its result and its failure."""
         insert = _INSERT[self._connector.dialect]
         with self._connector.needing_tables():
             inserted = sql.execute(insert, **record._asdict(), failure=failure, idle_ms=self._idle_ms)
@@ -340,7 +342,10 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
 
     @contextmanager
     def _idle_limit(self, sql: OwnSql) -> Generator[None, None, None]:
-        """Let MySQL end the transaction if this node freezes. PostgreSQL is told so within it."""
+        """Make MySQL abort the transaction if this node freezes.
+
+        On PostgreSQL, the timeout is set inside the transaction instead.
+        """
         if self._connector.dialect is not Dialect.MYSQL:
             yield
             return
@@ -348,12 +353,12 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         try:
             yield
         finally:
-            with suppress(Exception):  # Then the connection is lost, and the setting with it.
+            with suppress(Exception):  # If this fails, the connection is lost, and the setting with it.
                 sql.execute("SET wait_timeout = @coterie_wait")
 
     @contextmanager
-    def _too_slow(self, time: Callable[[], float]) -> Generator[None, None, None]:
-        """If the server ends a transaction that has idled, that is a failure, and no outage to wait out."""
+    def _detect_idle_abort(self, time: Callable[[], float]) -> Generator[None, None, None]:
+        """Report a transaction that the server aborted for idling as a failure, not an outage to wait out."""
         began = time()
         try:
             yield
@@ -384,4 +389,5 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             raise Diverged(f"{self.__name__} has committed with a result of another type: {error}") from error
 
 
-counts_as_async(SqlStep.__call__)  # Only now, or `Synchronous` would refuse the calls that block.
+# Must follow the class definition, or `Synchronous` would reject the blocking calls.
+counts_as_async(SqlStep.__call__)

@@ -1,4 +1,4 @@
-"""`Tables`: the handle of the team's own database."""
+"""The handles through which an application uses its own SQL database with Coterie."""
 
 from __future__ import annotations
 
@@ -56,17 +56,17 @@ _INSERT = (
     "VALUES (:source, :token, :lane, :subject, :body, 0)"
 )
 _QUIET_S = 0.02
-"""After a notification, a process sends no other for this long."""
+"""After sending a notification, a process sends no other for this long."""
 
 
 class BaseTables:
-    """A database of the team, whichever library reaches it. Making one declares it in `app`."""
+    """One of the application's databases, with any SQL library. Creating it declares it in `app`."""
 
     def __init__(self, app: Declarations, name: str, connector: Connector) -> None:
         self.name: str = checked_name("a database", name)
         self.connector: Connector = connector
         self.source: str = f"{app.name}/{name}"
-        """What its rows in Coterie's tables are marked with."""
+        """The value that marks the rows of this app and database in Coterie's tables."""
         self._app = app
         self._wakers: set[Callable[[], object]] = set()
         self._clock = SystemClock()
@@ -117,14 +117,14 @@ class BaseTables:
         if workflow is not None and workflow.presence is not self._app.presence:
             raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
         with self.connector.needing_tables():
-            self.connector.joined(session, self._tell_relay).execute(
+            self.connector.joined(session, self._notify_relay).execute(
                 _INSERT, source=self.source, **row._asdict()
             )
 
-    def _tell_relay(self) -> None:
-        """Shorten the relay's wait. Within the transaction, `NOTIFY` would make all commits take turns."""
+    def _notify_relay(self) -> None:
+        """Wake the relay after a commit. A `NOTIFY` inside the transaction would serialize all commits."""
         for wake in (wakers := tuple(self._wakers)):
-            with suppress(RuntimeError):  # Its loop has ended.
+            with suppress(RuntimeError):  # The relay's event loop has closed.
                 wake()
         now = self._clock.monotonic()
         if self.connector.dialect is Dialect.POSTGRESQL and not wakers and now > self._notified + _QUIET_S:
@@ -147,7 +147,7 @@ class _DeclaringAsync(Protocol[S_co]):
 
 
 class Tables(BaseTables, Generic[S]):
-    """The team's own tables, for synchronous code with sessions of the type `S`. See `App.sqlalchemy`."""
+    """The application's SQL tables, for synchronous code with sessions of type `S`. See `App.sqlalchemy`."""
 
     @overload
     def transaction(self, function: Callable[Concatenate[S, P], R], /) -> SqlStep[P, R]: ...
@@ -156,43 +156,46 @@ class Tables(BaseTables, Generic[S]):
     def transaction(
         self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float = 30.0
     ) -> Any:
-        """Declare a function that gets a session, and whose changes to the tables commit exactly once.
+        """Declare a function that takes a session, and whose changes to the tables commit exactly once.
 
-        Use it as a step, an undo, a task or a handler, or await it in one of those. Callers leave out the
-        session. It commits when it returns, and rolls back when it raises; after a deadlock or a failure to
-        serialize, it runs again. A step that has failed has certainly not committed, and never will.
+        Use the function as a step, an undo, a task or a handler, or await it inside one of those. Callers
+        leave out the session. The transaction commits when the function returns and rolls back when it
+        raises. After a deadlock or a serialization failure, the function runs again. A step that has failed
+        has certainly not committed, and never will.
 
-        The server ends the transaction after `idle_s` without a statement, so that a frozen node gives up its
-        locks. Effects outside of the transaction may happen several times.
+        The server aborts the transaction after `idle_s` seconds without a statement, so that a frozen node
+        releases its locks. Effects outside the transaction may happen more than once.
         """
         return self._transaction(function, isolation, idle_s)
 
     def start(self, session: S, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Start a task or a workflow if the session's transaction commits, and only then.
+        """Start a task or a workflow if, and only if, the session's transaction commits.
 
-        This inserts a row, and does not contact the engine. Options come from `run.options(...)`. The handle
-        works once the transaction has committed. Raises `InvalidArgument` for a wrong argument or a session
-        of another database, and `PermissionDenied` or `TooLarge` as a direct start would.
+        This inserts an outbox row and does not contact the engine. Pass options with `run.options(...)`. The
+        returned handle works once the transaction has committed. Raises `InvalidArgument` for an invalid
+        argument or a session of another database, and `PermissionDenied` or `TooLarge` as a direct start
+        would.
         """
         return self._start(session, run, args, kwargs)
 
     def add(self, session: S, message: Staged) -> None:
-        """Send `message` once if the session's transaction commits, and only then. Extensions make messages.
+        """Send `message` once if, and only if, the session's transaction commits.
 
-        Those with the same key keep their order, within a transaction and from one to the next.
+        Messages are created by extensions. Messages with the same key keep their order, both within a
+        transaction and from one transaction to the next.
         """
         self._add(session, message)
 
     def signal(self, session: S, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
-        """Send a run a signal once if the session's transaction commits, and only then.
+        """Send a signal to a run once if, and only if, the session's transaction commits.
 
-        If the run has ended by then, the row stays in the outbox, and `coterie doctor` reports it.
+        If the run has finished by then, the row stays in the outbox and `coterie doctor` reports it.
         """
         self._signal(session, run, signal, value, id)
 
 
 class AsyncTables(BaseTables, Generic[S]):
-    """The team's own tables, for asynchronous code. `Tables` describes the methods."""
+    """The application's SQL tables, for asynchronous code. See `Tables` for details of the methods."""
 
     @overload
     def transaction(self, function: Callable[Concatenate[S, P], Awaitable[R]], /) -> SqlStep[P, R]: ...
@@ -203,17 +206,17 @@ class AsyncTables(BaseTables, Generic[S]):
     def transaction(
         self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float = 30.0
     ) -> Any:
-        """Declare an `async def` that gets a session, and whose changes to the tables commit exactly once."""
+        """Declare an `async def` that takes a session, and whose table changes commit exactly once."""
         return self._transaction(function, isolation, idle_s)
 
     async def start(
         self, session: S, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
-        """Start a task or a workflow if the session's transaction commits, and only then."""
+        """Start a task or a workflow if, and only if, the session's transaction commits."""
         return await self.connector.bridged(partial(self._start, session, run, args, kwargs))
 
     async def add(self, session: S, message: Staged) -> None:
-        """Send `message` once if the session's transaction commits, and only then."""
+        """Send `message` once if, and only if, the session's transaction commits."""
         await self.connector.bridged(partial(self._add, session, message))
 
     async def signal(
@@ -225,5 +228,5 @@ class AsyncTables(BaseTables, Generic[S]):
         *,
         id: str = "",  # noqa: A002
     ) -> None:
-        """Send a run a signal once if the session's transaction commits, and only then."""
+        """Send a signal to a run once if, and only if, the session's transaction commits."""
         await self.connector.bridged(partial(self._signal, session, run, signal, value, id))

@@ -1,8 +1,8 @@
-"""`Batch`: the inputs of one `Task.map`, and what has become of them.
+"""Batches: the inputs of one `Task.map` call, and their outcomes.
 
-A batch is a record and the runs of its chunks. Nothing drives it. Each chunk is started in one commit with
-the record, which counts the chunks and chains their digests. So whoever maps the same inputs again, or at the
-same time, starts only those that are missing.
+A batch consists of one record and a run for each chunk. It has no coordinator. Each chunk is started in the
+same commit that updates the record, which counts the chunks and holds a hash chain of their digests. So a
+caller that maps the same inputs again, or concurrently, starts only the chunks that are missing.
 """
 
 from __future__ import annotations
@@ -40,27 +40,31 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 MAX_CHUNK = 5000
-_CHUNKS = 200
-"""Enough for a slow node to take fewer, and few enough that their commits do not matter."""
-_AT_ONCE = 20
+_DEFAULT_CHUNKS = 200
+"""The default number of chunks.
+
+There are enough for a slow node to take fewer than the others, and few enough that their commits are
+negligible.
+"""
+_MAX_CONCURRENT_CANCELS = 20
 _MAX_ID = 100
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """How many inputs of a batch have a result, and how many have failed, in the chunks that have ended."""
+    """How many inputs of a batch have succeeded and failed. Only finished chunks are counted."""
 
     done: int
     failed: int
     total: int | None
-    """None until all inputs are stored."""
+    """The number of inputs, or None until all inputs are stored."""
 
 
 class BatchRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is stored of a batch beside its chunks."""
+    """The stored state of a batch, apart from the runs of its chunks."""
 
     created: float
     size: int
-    """How many inputs a chunk has at most; 0 if that grows with the batch."""
+    """The most inputs in one chunk, or 0 if the chunk size grows with the batch."""
     principal: Principal | None = None
     chunks: int = 0
     inputs: int = 0
@@ -70,7 +74,7 @@ class BatchRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     @property
     def links(self) -> int:
-        """How long the chain of `digest` is. The end of the inputs is its last link."""
+        """The length of the hash chain in `digest`: a link per chunk, and one for the end of the inputs."""
         return self.chunks + self.is_whole
 
 
@@ -78,10 +82,10 @@ read_batch: Callable[[bytes], BatchRecord] = record_decoder(BatchRecord, "a batc
 
 
 class Batch(Synchronous, Generic[R]):
-    """A reference to a batch. It works on any node, and in any connected program.
+    """A reference to a batch. It works on any node, and in any connected process.
 
-    Its methods raise `NotFound` if there is none. A batch is kept for `runs_s` after its start, by default a
-    week.
+    The methods raise `NotFound` if the batch does not exist. A batch is retained for `runs_s` after its
+    start, by default a week.
     """
 
     def __init__(self, task: Workflow[..., Any], id_: str) -> None:
@@ -120,7 +124,7 @@ class Batch(Synchronous, Generic[R]):
         raise NotFound(f"there is no batch {self._path}", hint="by default it is kept for a week")
 
     async def progress(self) -> Progress:
-        """Return how far the batch is, without waiting."""
+        """Return the batch's progress, without waiting."""
 
         async def read() -> Progress:
             return await progress_of(self._task.runs(), self._path, await self._record())
@@ -128,18 +132,18 @@ class Batch(Synchronous, Generic[R]):
         return await recorded(f"progress of {self._path}", read, Progress)
 
     async def results(self) -> AsyncIterator[R | Exception]:
-        """Yield the result of each input in their order, as soon as it is there, or else its error.
+        """Yield the result or the error of each input, in input order, as soon as it is available.
 
-        An error is what `await task(input)` would raise. This itself raises `Parked` if a chunk needs a
-        person, and `Cancelled` after the last stored input of a batch that was cancelled while it was sent.
-        If the caller stops, the batch goes on.
+        A yielded error is the one that `await task(input)` would raise. The iterator itself raises `Parked`
+        if a chunk is parked. If the batch was cancelled while its inputs were being sent, the iterator raises
+        `Cancelled` after the last stored input. If the caller stops iterating, the batch continues.
         """
         async for outcomes in self._outcomes():
             for outcome in outcomes:
                 yield outcome
 
     async def reduce(self, function: Callable[[A, R], A], initial: A) -> A:
-        """Fold the results in the order of the inputs, in the caller. Raises the first error among them."""
+        """Fold the results in input order, in the calling process. Raises the first error of any input."""
         async for outcomes in self._outcomes(strict=True):
             initial = functools.reduce(function, outcomes, initial)
         return initial
@@ -149,7 +153,7 @@ class Batch(Synchronous, Generic[R]):
         for number in itertools.count():
             if record.links <= number:
                 late = f"not all inputs of the batch {self._path} are stored; if their sender died, map again"
-                record = await in_time(self._grown(number), late)
+                record = await in_time(self._wait_for_more(number), late)
             if number == record.chunks:
                 return
             path = path_of(self._task.name, self._chunk_id(number))
@@ -171,8 +175,8 @@ class Batch(Synchronous, Generic[R]):
         outcomes: Outcomes[Any] = self._task.result_of(replace(head, result=result))
         return outcomes
 
-    async def _grown(self, links: int) -> BatchRecord:
-        """Wait until the sender of the inputs has stored more."""
+    async def _wait_for_more(self, links: int) -> BatchRecord:
+        """Wait until the sender has stored more than `links` links of the batch, and return the record."""
         polls = 0
         while (record := await self._record()).links <= links:
             if record.is_cancelled:
@@ -199,22 +203,23 @@ class Batch(Synchronous, Generic[R]):
             with suppress(NotFound):
                 await runs.cancel(path_of(self._task.name, self._chunk_id(number)))
 
-        numbers = reversed(range(record.chunks))  # Otherwise nodes would begin the next ones meanwhile.
-        while part := list(itertools.islice(numbers, _AT_ONCE)):
+        # Last first, or nodes would begin the next chunks meanwhile.
+        numbers = reversed(range(record.chunks))
+        while part := list(itertools.islice(numbers, _MAX_CONCURRENT_CANCELS)):
             await asyncio.gather(*map(cancel, part))
 
     async def submit(
         self, chunks: Chunks, codec: Codec[Any], inputs: Iterable[Any], size: int | None, *, is_replay: bool
     ) -> None:
-        """Implement `Task.map`. `codec` is that of one input. A replay only compares the inputs."""
+        """Implement `Task.map`. `codec` encodes one input. A replay only compares the inputs."""
         task, runs = self._task, self._task.runs()
         authorize = functools.partial(runs.operations.authorize, "start", task.name, self.id)
         authorize(None)  # The arguments of each input are checked below.
         asks_of_each = runs.operations.is_restricted and current().principal is not None
         if is_replay:
-            await self._record()  # One that has expired must not run again.
+            await self._record()  # Raises if the batch has expired, because it must not run again.
         if size is None:
-            size = math.ceil(len(inputs) / _CHUNKS) if isinstance(inputs, Sized) else 0
+            size = math.ceil(len(inputs) / _DEFAULT_CHUNKS) if isinstance(inputs, Sized) else 0
         stored = None
         if (entry := await runs.store.get(self._key(runs))) is not None:
             if not runs.may_access(task.name, self.id, (stored := read_batch(entry.value)).principal):
@@ -223,31 +228,32 @@ class Batch(Synchronous, Generic[R]):
             size = stored.size
         mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)
         options = task.options(key=self.id if task.queue and task.queue.per_key else "").chosen
-        for arguments in _cut(inputs, codec, size):
-            given = _checked(chunks, arguments, mine.inputs)
+        for arguments in _split_into_chunks(inputs, codec, size):
+            given = _validated_inputs(chunks, arguments, mine.inputs)
             for value in given if asks_of_each else ():
                 task.authorize_start(runs.operations.authorize, self.id, (value,), {})
             id_, recognized = self._chunk_id(mine.chunks), digest(f"the task {task.name}", given)
             chunk, before = Chunk(self._path, mine.inputs, len(given)), mine
             start = Start(chunks, id_, arguments, recognized, options, awaited=True, chunk=chunk)
-            mine = _linked(mine, recognized, chunks=mine.chunks + 1, inputs=mine.inputs + len(given))
+            mine = _with_link(mine, recognized, chunks=mine.chunks + 1, inputs=mine.inputs + len(given))
             if stored is None or stored.links <= mine.links:
                 stored = await self._extend(runs, before, mine, start)
             await asyncio.sleep(0)
         if asks_of_each and not mine.inputs:
             authorize()
-        await self._extend(runs, mine, _linked(mine, b"", is_whole=True), None)
+        await self._extend(runs, mine, _with_link(mine, b"", is_whole=True), None)
 
     async def _extend(
         self, runs: Runs, before: BatchRecord, after: BatchRecord, start: Start | None
     ) -> BatchRecord:
-        """Add a link to the stored record, unless it has that already. Return the record."""
+        """Add a link to the stored record, unless it already has that link. Return the stored record."""
         key = self._key(runs)
         async for _ in Attempts(runs.entropy):
             draft = Draft(runs.store)
             if (value := await draft.read(key)) or before.links:
                 stored = self._accessible(runs, value)
-                if stored.links > after.links and start is not None:  # A later link shows any difference.
+                # Any difference in the inputs will show up in a later link.
+                if stored.links > after.links and start is not None:
                     return stored
                 expected = after if stored.links == after.links else before
                 if stored.links != expected.links or stored.digest != expected.digest:
@@ -269,7 +275,7 @@ class Batch(Synchronous, Generic[R]):
 
 
 async def progress_of(runs: Runs, path: str, record: BatchRecord) -> Progress:
-    """Return how far a batch is. That reads one short key for each chunk that has ended."""
+    """Return a batch's progress. This reads one short key for each chunk that has ended."""
     counts = [runs.keys.read_tally(each.key) for each in await read_all(runs.store, runs.keys.tallies(path))]
     failed = sum(failed for _, failed in counts)
     return Progress(
@@ -277,12 +283,12 @@ async def progress_of(runs: Runs, path: str, record: BatchRecord) -> Progress:
     )
 
 
-def _linked(record: BatchRecord, link: bytes, **changes: Any) -> BatchRecord:
+def _with_link(record: BatchRecord, link: bytes, **changes: Any) -> BatchRecord:
     return replace(record, digest=hashlib.blake2b(record.digest + link, digest_size=16).digest(), **changes)
 
 
-def _cut(inputs: Iterable[Any], codec: Codec[Any], size: int) -> Iterator[bytes]:
-    """Yield the arguments of each chunk. An input is encoded at once: a generator may change it later."""
+def _split_into_chunks(inputs: Iterable[Any], codec: Codec[Any], size: int) -> Iterator[bytes]:
+    """Yield the arguments of each chunk. Each input is encoded immediately, as a generator may mutate it."""
     rest, count, encode_input = iter(inputs), 0, codec.encode
     while True:
         part, room = list[msgspec.Raw](), INLINE_BYTES - 1024
@@ -299,7 +305,7 @@ def _cut(inputs: Iterable[Any], codec: Codec[Any], size: int) -> Iterator[bytes]
         yield ENCODER.encode({"inputs": part})
 
 
-def _checked(chunks: Chunks, arguments: bytes, first: int) -> tuple[Any, ...]:
+def _validated_inputs(chunks: Chunks, arguments: bytes, first: int) -> tuple[Any, ...]:
     try:
         return tuple(chunks.arguments.decode(arguments).inputs)
     except InvalidArgument as error:

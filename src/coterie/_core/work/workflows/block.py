@@ -1,4 +1,4 @@
-"""How a node runs workflows."""
+"""The block that runs workflows and tasks on a node, and reports their metrics."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ _MAX_QUEUED = 10_000
 
 
 def definitions_of(app: Declarations) -> Mapping[str, Workflow[..., Any]]:
-    """Return all that can have runs, by name: an app's tasks and workflows, and its scheduled functions."""
+    """Return everything that can have runs, by name: an app's tasks, workflows and scheduled functions."""
     return {**app.declared(Workflow), **app.state(OwnDeclarations)}
 
 
-_MAX_BACKOFFS = 100
-"""Among how many of the next timers a test looks for tasks that wait for a retry."""
+_MAX_TIMERS_CHECKED = 100
+"""How many upcoming timers `unfinished` examines, on behalf of a test, to find tasks that await a retry."""
 
 
 class WorkflowBlock(Block):
@@ -119,10 +119,11 @@ class WorkflowBlock(Block):
         found = [*(await Timers(runs.store, runs.clock, runs.keys.timers).due(1)).entries]
         for prefix in (runs.keys.ready, runs.keys.owned):
             found += (await runs.store.scan(prefix, limit=1)).entries
-        for entry in (await runs.store.scan(runs.keys.timers, limit=_MAX_BACKOFFS)).entries:
+        for entry in (await runs.store.scan(runs.keys.timers, limit=_MAX_TIMERS_CHECKED)).entries:
             stored = await runs.store.get(runs.keys.head(path_in_index(entry.key)))
             head = stored and read_head(stored.value)
-            if head and head.began and isinstance(runs.workflows.get(head.workflow), Task):  # A backoff.
+            # A task that is backing off before a retry.
+            if head and head.began and isinstance(runs.workflows.get(head.workflow), Task):
                 found.append(entry)
         return [f"the run {path_in_index(entry.key)}" for entry in found]
 
@@ -151,7 +152,7 @@ class WorkflowBlock(Block):
         if (runner := self._runner) is None:
             return
         if self._sampling is None and not runner.workload.leaving:
-            # Counting costs reads, so it begins only with the first scrape.
+            # Counting costs Store reads, so it begins only with the first metrics scrape.
             self._sampling = self._background.run("counting runs", partial(self._keep_sampling, runner))
         yield runner.events.family()
         yield gauge("coterie_workflow_runs", "Runs that this node works on.", len(runner.runs))
@@ -176,7 +177,8 @@ class WorkflowBlock(Block):
         indexes = {name: [runner.keys.ready_queue(name)] for name in declared}
         indexes.setdefault(DEFAULT, []).extend(runner.keys.default_backlog)
         while True:
-            with suppress(CoterieError):  # The last counts stay, so that an outage does not resolve an alert.
+            # Keep the last counts on failure, so that an outage does not resolve an alert.
+            with suppress(CoterieError):
                 parked = await runner.store.scan(runner.keys.parked, limit=_MAX_COUNTED)
                 self._parked[()] = len(parked.entries)
                 for name, prefixes in indexes.items():

@@ -1,6 +1,7 @@
-"""The body of a run, as a state machine: it gets records, and says which calls it waits for.
+"""The body of a workflow as a state machine, which receives records and exposes the calls it waits for.
 
-It runs a workflow's function on a `DeterministicLoop`, and moves only when `answer` or `cancel` is called.
+A `Body` runs the workflow's function on a `DeterministicLoop`. It advances only when `answer` or `cancel` is
+called.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ R = TypeVar("R")
 _log = logging.getLogger("coterie.workflows")
 
 UNDO_SCOPES: ContextVar[tuple[set[str], ...]] = ContextVar("coterie_undo_scopes", default=())
-"""For each branch of `first` that the running task is in, the positions of the branch's steps."""
+"""For each enclosing branch of `first`, the positions of the steps that the branch has called."""
 _IS_SHIELDED: ContextVar[bool] = ContextVar("coterie_is_shielded", default=False)
 
 
@@ -47,17 +48,17 @@ class Continue(BaseException):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """A body has returned `value`, or raised `error`. After `continue_as_new`, the value is a `Continue`."""
+    """The outcome of a body: a `value` or an `error`. After `continue_as_new`, the value is a `Continue`."""
 
     value: Any = None
     error: BaseException | None = None
 
 
 class _NoHandles(Bindings):
-    """What handles find in the body of a workflow: a read there could give another answer the next time."""
+    """Bindings that park the run if its body uses a handle, because a replay could read another value."""
 
     def get(self, key: Key[object]) -> None:
-        if key is ErrorGroups:  # A body may log.
+        if key is ErrorGroups:  # Logging is allowed in a body.
             return
         used = key[1] if isinstance(key, tuple) else key
         why = f"the body used {used!r} directly, which cannot be replayed: do it in a step"
@@ -80,28 +81,28 @@ class Body:
         positions: Positions,
     ) -> None:
         self.open: dict[str, Recorded] = {}
-        """The calls that it waits for, by position."""
+        """The open calls, which the body is waiting for, by position."""
         self.to_interrupt: set[str] = set()
         """The positions of the open steps that are to be interrupted."""
         self.withdrawn: set[str] = set()
-        """The positions of the timers and waits that it has cancelled. They end without a record."""
+        """The positions of the timers and waits that the body has cancelled. They end without a record."""
         self.undoable: dict[str, StepCall] = {}
         """The steps that have an `undo` and may have had an effect, in the order of their records."""
         self.ended: Ended | None = None
         self.is_cancelled: bool = False
         self._changed: dict[str, Recorded] = {}
         self.patches: Mapping[str, bool] = patches
-        """Whether the run began with each patch of the workflow."""
+        """For each patch that the workflow declares, whether the run began with that patch."""
         self.answers: dict[str, bytes] = answers
         """The run's answers to queries, by name."""
         self.loop: DeterministicLoop = DeterministicLoop(head.began)  # type: ignore[abstract] # it refuses the rest
         self._path = head.path
         self._errors = errors
         self._positions = positions
-        self._turn = 0  # How many records the body has got.
+        self._turn = 0  # How many records the body has received.
         self._waiters: dict[str, asyncio.Future[Any] | Timer] = {}
-        self._step_errors: dict[int, BaseException] = {}  # By `id`.
-        self._expected: list[tuple[str, Coro[Any]]] = []
+        self._step_errors: dict[int, BaseException] = {}  # The errors that steps have raised, by `id()`.
+        self._must_await: list[tuple[str, Coro[Any]]] = []
         self._leftovers: list[asyncio.Task[Any]] = []
         context = copy_context()
         context.run(CURRENT.set, Call(node, _NoHandles(), execution=self))
@@ -109,24 +110,24 @@ class Body:
             self._main = self.loop.create_task(_call(function), context=context)
         self._end_turn()
 
-    # For the run.
+    # Methods that the run calls.
 
     @property
     def mistake(self) -> Stuck | None:
-        """What its code has done wrong, if anything. Then it does not move any more."""
+        """The programming error in the workflow's code, if any. After such an error the body is frozen."""
         return self.loop.mistake
 
     def take_changes(self) -> list[Recorded]:
-        """Return the calls that were opened, to_interrupt or withdrawn since the last time."""
+        """Return the calls that were opened, marked for interruption or withdrawn since the last call."""
         changed, self._changed = self._changed, {}
         return list(changed.values())
 
     def to_undo(self) -> list[StepCall]:
-        """Return the steps to undo, the last one first."""
+        """Return the steps to undo, most recent first."""
         return list(reversed(self.undoable.values()))
 
     def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
-        """End an open call at the time `at`, and run until the body waits again."""
+        """Complete an open call at the time `at`, and run the body until it waits again."""
         del self.open[call.position]
         self._changed.pop(call.position, None)
         self.to_interrupt.discard(call.position)
@@ -144,37 +145,37 @@ class Body:
     def cancel(self, at: float, *, interrupt: bool) -> None:
         """Cancel the run at the time `at`. With `interrupt`, all open steps count as interruptible."""
         self.is_cancelled = True
-        # An open pivot has not begun, or the run could not have been cancelled.
+        # An open pivot has not begun yet. Otherwise the run could not have been cancelled.
         steps = [
             call for call in self.open.values() if isinstance(call, StepCall) and (interrupt or call.pivot)
         ]
         with self.loop.advance(at):
             self._main.cancel()
         for call in steps:
-            self._doom(call)
+            self._mark_for_interrupt(call)
         self._end_turn()
 
     def close(self) -> None:
-        """End its coroutines, because the run leaves memory."""
+        """Close the body's coroutines, because the run is being unloaded from memory."""
         self.loop.unload()
-        for _, coroutine in self._expected:
+        for _, coroutine in self._must_await:
             if _is_unstarted(coroutine):
                 coroutine.close()
 
-    # For `step` and its siblings.
+    # Methods for `step`, `receive`, `gather` and the other functions that a body calls.
 
     def expect_await(self, name: str, coroutine: Coro[R]) -> Coro[R]:
-        """Return a coroutine, and note that the body must await it before it returns."""
-        self._expected.append((name, coroutine))
+        """Return `coroutine`, and record that the body must await it before the body returns."""
+        self._must_await.append((name, coroutine))
         return coroutine
 
     def refuse(self, why: str) -> Coro[Any]:
-        """Park the run, and return a coroutine that never ends."""
+        """Park the run, and return a coroutine that never finishes."""
         never = self.loop.fail(why)
         return self.expect_await("", _call(lambda: never))
 
     async def perform(self, call: StepCall) -> Any:
-        """Wait for a step. If a cancellation takes the place of its result, undo it first."""
+        """Wait for a step's result. If a cancellation is raised instead, undo the step first."""
         if call.pivot and asyncio.current_task() is not self._main:
             await self.loop.fail(
                 f"the step {call.name!r} cannot be a pivot inside gather, first, wait_for or another task: "
@@ -189,13 +190,14 @@ class Body:
         try:
             return await future
         except asyncio.CancelledError:
-            if call.pivot and future.exception() is None:  # It cannot be undone, so the body must know of it.
+            # A pivot cannot be undone, so the body must learn that it succeeded.
+            if call.pivot and future.exception() is None:
                 return future.result()
             await self.undo(call)
             raise
 
     async def undo(self, call: StepCall) -> None:
-        """Wait for the undo of a step, unless it needs none, or another task has begun it."""
+        """Wait for the undo of a step, unless the step needs no undo or another task has begun it."""
         if call.position in self.undoable and call.position not in self.open:
             await self._wait_for(UndoCall(call.position, f"undo {call.name}", call))
 
@@ -205,7 +207,7 @@ class Body:
         return await self._wait_for(WaitCall(position, f"signal {signal.name}", signal, timeout_s))
 
     async def shield(self, coroutine: Coro[R]) -> R:
-        """Run a coroutine in a task that nothing cancels. A cancellation of the caller waits for its end."""
+        """Run a coroutine in a task that is never cancelled. Cancelling the caller waits for that task."""
         context, ended = copy_context(), HeldFuture(self.loop)
         context.run(_IS_SHIELDED.set, True)
         task = self.loop.create_task(coroutine, context=context)
@@ -214,7 +216,7 @@ class Body:
         return task.result()
 
     async def continue_as_new(self, workflow: Any, arguments: bytes) -> NoReturn:
-        """End the body, so that the run begins again with these arguments."""
+        """End the body, so that the run restarts with these arguments."""
         if asyncio.current_task() is not self._main:
             await self.loop.fail(
                 "continue_as_new belongs in the body itself, not inside gather, first or another task"
@@ -222,7 +224,7 @@ class Body:
         raise Continue(workflow, arguments)
 
     def check_error(self, error: BaseException | None) -> None:
-        """Park the run if an error that the body does not handle is a bug, and not a reason to fail."""
+        """Park the run if an error that the body did not handle is a bug rather than an expected failure."""
         for each in _leaves(error, self._is_from_a_step):
             if not (
                 isinstance(each, TimeoutError | Continue)
@@ -237,22 +239,22 @@ class Body:
                 )
 
     def scope(self) -> NoReturn:
-        """Refuse what only a step may do, such as `remember`."""
+        """Reject operations that are allowed only in a step, such as `remember`."""
         raise InvalidArgument("the body of a workflow cannot do this", hint="do it in a step")
 
     def forked(self, task: object) -> None:
         """Do nothing: the body's own loop keeps track of its tasks."""
 
-    # Within.
+    # Internals.
 
     def _is_from_a_step(self, error: BaseException) -> bool:
-        """Return whether a step has failed with this error, or with the one that it was raised `from`."""
+        """Return whether a step raised `error`, or raised the error that `error` was raised `from`."""
         return id(error) in self._step_errors or id(error.__cause__) in self._step_errors
 
     def _add(self, call: Recorded) -> None:
         self.open[call.position] = self._changed[call.position] = call
 
-    def _doom(self, call: Recorded) -> None:
+    def _mark_for_interrupt(self, call: Recorded) -> None:
         if call.position not in self.to_interrupt:
             self.to_interrupt.add(call.position)
             self._changed[call.position] = call
@@ -263,18 +265,18 @@ class Body:
         return future
 
     def _on_cancel(self, call: Recorded) -> bool:
-        """Return whether a call that the body cancels ends at once. A step ends only with its record."""
+        """Return whether a call that the body cancels ends immediately. A step ends only with its record."""
         if isinstance(call, SleepCall | WaitCall):
             del self.open[call.position], self._waiters[call.position]
             self.withdrawn.add(call.position)
             self._changed[call.position] = call
             return True
         if isinstance(call, StepCall) and call.interruptible:
-            self._doom(call)
+            self._mark_for_interrupt(call)
         return False
 
     def _end_turn(self) -> None:
-        """Once all tasks wait, see whether the body has ended, and turn its new timers into calls."""
+        """Once all tasks are waiting, check whether the body has ended, and turn new timers into calls."""
         while self._main.done() and self.ended is None and self.mistake is None:
             if not all(task.done() for task in self._leftovers):
                 break
@@ -305,7 +307,7 @@ class Body:
             self._add(call)
 
     def _shut_down(self) -> None:
-        """Take the next step of ending as `asyncio.run` does: cancel other tasks, then close generators."""
+        """Do the next stage of shutdown, as `asyncio.run` does: cancel other tasks, then close generators."""
         main, loop = self._main, self.loop
         error = asyncio.CancelledError() if main.cancelled() else main.exception()
         self.check_error(error)
@@ -328,16 +330,16 @@ class Body:
             each for each in _leaves(error, self._is_from_a_step) if not isinstance(each, Continue)
         ]:
             self.ended = Ended(error=failures[0])
-        elif forgotten := self._forgotten():
+        elif forgotten := self._unawaited_call():
             loop.fail(f"the body called {forgotten!r} without awaiting it")
         else:
             self.ended = Ended(main.result() if error is None else next(_leaves(error)))
 
-    def _forgotten(self) -> str:
-        """Return the name of a call that was never awaited, unless a cancellation may be the reason."""
+    def _unawaited_call(self) -> str:
+        """Return the name of a call that was never awaited, unless a cancellation could explain that."""
         if self.is_cancelled or self.loop.has_cancelled_a_task:
             return ""
-        return next((name for name, each in self._expected if _is_unstarted(each)), "")
+        return next((name for name, each in self._must_await if _is_unstarted(each)), "")
 
 
 def is_in_body() -> bool:
@@ -346,7 +348,7 @@ def is_in_body() -> bool:
 
 
 def body_here(what: str) -> Body:
-    """Return the body that calls `what`; raise `InvalidArgument` outside of any."""
+    """Return the calling body; raise `InvalidArgument`, naming `what`, outside a workflow body."""
     here = CURRENT.get(None)
     body = None if here is None else here.execution
     if not isinstance(body, Body):
@@ -368,7 +370,7 @@ def _is_unstarted(coroutine: Coro[Any]) -> bool:
 def _leaves(
     error: BaseException | None, is_leaf: Callable[[BaseException], bool] = lambda _: False
 ) -> Iterator[BaseException]:
-    """Yield an error, or the errors of an exception group at any depth."""
+    """Yield `error`, or, if it is an exception group, the errors in it at any depth."""
     if isinstance(error, BaseExceptionGroup) and not is_leaf(error):
         for each in error.exceptions:
             yield from _leaves(each, is_leaf)

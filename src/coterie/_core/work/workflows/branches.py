@@ -1,4 +1,4 @@
-"""`gather`, `first` and `uninterrupted`: what the body of a workflow needs beyond asyncio's own tools."""
+"""Concurrency tools for the body of a workflow beyond asyncio's own: `gather`, `first`, `uninterrupted`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ D = TypeVar("D")
 R = TypeVar("R")
 
 _MAX_BRANCHES = 1000
-"""How many branches of one call run side by side."""
+"""The most branches of one `gather` or `first` that run concurrently."""
 _BRANCH = "a branch must be a coroutine, such as step(...), sleep(...) or receive(signal)"
 
 
@@ -39,15 +39,15 @@ def gather(many: Iterable[Coro[R]], /, *, limit: int = ...) -> Coro[list[R]]: ..
 def gather(*branches: Any, limit: int = _MAX_BRANCHES) -> Coro[Any]:
     """Run steps, or coroutines that call steps, concurrently, and return their results in order.
 
-    Takes up to four arguments, or one iterable of any length. At most `limit` of them (1 to 1,000) run at a
-    time, and a generator is asked for the next one only when there is room. Runs all of them even if one
-    fails, and then raises the first error in argument order. `asyncio.gather` would raise at once, while the
-    other steps are still running.
+    Takes up to four arguments, or one iterable of any length. At most `limit` branches (1 to 1,000) run at a
+    time, and a generator is asked for its next branch only when there is room. All branches run even if one
+    fails, and then the first error in argument order is raised. `asyncio.gather` would raise immediately,
+    while the other steps are still running.
     """
     body = body_here("gather(...) of a workflow")
     if type(limit) is not int or not 1 <= limit <= _MAX_BRANCHES:
         raise InvalidArgument(f"the limit of gather must be from 1 to {_MAX_BRANCHES}, not {limit!r}")
-    given = _given(branches)
+    given = _branches_of(branches)
     return body.expect_await("gather", _gather(body, given, limit, tuple if given is branches else list))
 
 
@@ -68,7 +68,7 @@ async def _gather(body: Body, branches: Iterable[Coro[Any]], limit: int, result:
     except asyncio.CancelledError:
         await body.shield(_cancel(tasks))
         raise
-    finally:  # Otherwise Python warns of the branches that never began.
+    finally:  # Close the branches that never began, or Python warns that they were never awaited.
         for branch in islice(branches, len(tasks), None) if isinstance(branches, Collection) else ():
             if inspect.iscoroutine(branch):
                 branch.close()
@@ -97,15 +97,16 @@ def first(*branches: Any) -> Coro[Any]:
             case 0, answer: ...
             case 1, None: ...
 
-    Takes up to four arguments, or one iterable of 1 to 1,000. If the first to end fails, its error is raised.
+    Takes up to four arguments, or one iterable of 1 to 1,000 branches. If the first branch to end fails, its
+    error is raised.
 
-    Before `first` returns, the others are cancelled and have ended, and their steps with an `undo` are
-    undone. So it waits for a losing step unless that is `interruptible`. A wait that loses takes no signal.
-    But a coroutine keeps the signals that it has received before it loses. If `first` itself is cancelled,
-    all of them lose.
+    Before `first` returns, the losing branches are cancelled and have ended, and their steps that have an
+    `undo` are undone. So `first` waits for a losing step unless that step is `interruptible`. A `receive`
+    that loses consumes no signal, but a coroutine keeps any signals that it received before it lost. If
+    `first` itself is cancelled, all branches lose.
     """
     body = body_here("first(...) of a workflow")
-    given = tuple(islice(_given(branches), _MAX_BRANCHES + 1))
+    given = tuple(islice(_branches_of(branches), _MAX_BRANCHES + 1))
     if not 1 <= len(given) <= _MAX_BRANCHES or not all(map(asyncio.iscoroutine, given)):
         raise InvalidArgument(f"first takes 1 to {_MAX_BRANCHES} steps or coroutines, not {given!r:.100}")
     return body.expect_await("first", _first(body, given))
@@ -130,16 +131,17 @@ async def _first(body: Body, branches: Sequence[Coro[Any]]) -> tuple[int, Any]:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         winner = next(index for index, task in enumerate(tasks) if task.done())
         await body.shield(end_all_but(winner))
-    except asyncio.CancelledError:  # The caller never learns of a winner, so all have lost.
+    except asyncio.CancelledError:  # The caller never learns of a winner, so all branches have lost.
         await body.shield(end_all_but(None))
         raise
     return winner, tasks[winner].result()
 
 
 def uninterrupted(coroutine: Coro[R], /) -> Coro[R]:
-    """Run a coroutine to its end, as a step is run: a cancellation waits, and is then raised in its place.
+    """Run a coroutine to completion, like a step: a cancellation waits, and then replaces the result.
 
-    Use it for a cleanup of several steps. Otherwise a cancellation during the first would skip the others:
+    Use this for a cleanup that has several steps. Otherwise a cancellation during the first step would skip
+    the rest:
 
         finally:
             await uninterrupted(stop_and_release(machine))
@@ -148,8 +150,8 @@ def uninterrupted(coroutine: Coro[R], /) -> Coro[R]:
     return body.expect_await("uninterrupted", body.shield(coroutine))
 
 
-def _given(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
-    """Return the branches of `gather` or `first`: its arguments, or what the only one of them yields."""
+def _branches_of(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
+    """Return the branches of `gather` or `first`: the arguments, or the single iterable argument."""
     if len(arguments) != 1 or inspect.isawaitable(arguments[0]):
         return arguments
     if not isinstance(arguments[0], Iterable):
@@ -158,7 +160,7 @@ def _given(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
 
 
 def _start(body: Body, branch: Any, context: Context) -> asyncio.Task[Any]:
-    """Run a branch in a task. A bug in it parks the run at once, before other branches react to it."""
+    """Run a branch in a task. A bug in the branch parks the run before other branches can react to it."""
     if not asyncio.iscoroutine(branch):
         branch = body.refuse(f"{_BRANCH}, not {branch!r:.100}")
     task = body.loop.create_task(branch, context=context)

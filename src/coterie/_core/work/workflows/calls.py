@@ -1,4 +1,4 @@
-"""The calls that the body of a workflow can wait for. They only describe work: the run does it."""
+"""The calls that the body of a workflow can wait for. A call only describes work; the run executes it."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ __all__ = [
 
 R = TypeVar("R")
 Coro: TypeAlias = Coroutine[Any, Any, R]
-"""Unlike with `Awaitable`, type checkers report one that nobody awaits."""
+"""A coroutine. Type checkers report a coroutine that is never awaited, but not an `Awaitable`."""
 
 
 class FinalError(Exception):
-    """A step raises this to fail with `error` at once, as if the app had declared that.
+    """Raised by a step to fail with `error` without retries, as if the app had declared that error.
 
-    The body gets a copy of `error` that has its type, and those of its attributes that are plain values.
+    The body gets a copy of `error` with the same type, and with those attributes that are plain values.
     """
 
     def __init__(self, error: Exception) -> None:
@@ -51,15 +51,15 @@ class FinalError(Exception):
 
 
 class Arguments(msgspec.Struct, frozen=True):
-    """What a step or its undo is called with."""
+    """The arguments for a step or for its undo."""
 
     positional: tuple[Any, ...]
     keywords: dict[str, Any]
     clients: tuple[object, ...] = ()
-    """Those that a `partial` has bound, and that are no plain values. They cannot be copied or encoded."""
+    """The arguments bound by a `partial` that are not plain values. They cannot be copied or encoded."""
 
     def isolated(self) -> Arguments:
-        """Return a copy. A replay skips the step, so the body must not see what a step changes."""
+        """Return a deep copy. A replay skips the step, so the body must not see changes that a step makes."""
         if all(map(is_immutable, (*self.positional, *self.keywords.values()))):
             return self
         shared = {id(each): each for each in self.clients}
@@ -67,27 +67,30 @@ class Arguments(msgspec.Struct, frozen=True):
 
 
 class StepKind(ABC):
-    """How a run executes one kind of step. `kinds.py` has those of the core; an instance wraps a function."""
+    """How a run executes one kind of step. An instance wraps a function. See `kinds.py` for the core's."""
 
     records_itself: bool = False
     """Whether the step's only effect is a commit that also stores its record."""
     commits_elsewhere: bool = False
-    """Whether it is one transaction in another database, where a further attempt finds its result."""
+    """Whether the step is one transaction in another database, where a later attempt finds its result."""
     is_a_run: bool = False
-    """Whether it only waits for another run. It keeps no node busy, and whatever it raises is final."""
+    """Whether the step only waits for another run.
+
+    Such a step keeps no node busy, and its errors are final.
+    """
     is_plain: bool = False
-    """Whether it needs a thread."""
+    """Whether the step is a plain `def`, which needs a thread."""
 
     @abstractmethod
     def attempt(self, step: RunningStep, given: Arguments) -> Coro[Any]:
         """Make one attempt, and return the result."""
 
     async def settle(self, step: RunningStep, cause: Cause) -> bool:
-        """Give the step up for this `cause`, and return whether it may have left an effect."""
+        """Give up on the step because of `cause`, and return whether it may have left an effect."""
         return cause.outcome is Outcome.UNKNOWN
 
     def parks(self, failed: Failed, *, has_effects: bool) -> bool:
-        """Return whether the run needs a person if the step gives up. Otherwise the step has failed."""
+        """Return whether giving up on the step parks the run. Otherwise the step just fails."""
         return isinstance(failed.error, Diverged | Parked)
 
 
@@ -95,12 +98,12 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     """A step that the body of a workflow has called."""
 
     position: str = ""
-    """Its key in the journal. It gets that when the body awaits it: see `Positions`."""
+    """The step's key in the journal, assigned when the body awaits the step. See `Positions`."""
     name: str
     function: Callable[..., Any]
     arguments: Arguments
     digests: tuple[bytes, ...]
-    """Of its name, its key and its arguments. A replay must match the first or the last."""
+    """Digests of the step's name, key and arguments. A replay must match the first or the last digest."""
     result: Codec[Any]
     undo: Callable[..., object] | None = None
     undo_arguments: Arguments
@@ -110,7 +113,7 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     repeatable: bool
     interruptible: bool
     is_of_a_task: bool = False
-    """Whether it belongs to a task, which makes the same steps in every replay."""
+    """Whether the step belongs to a task, which makes the same steps in every replay."""
 
     @property
     def is_transaction(self) -> bool:
@@ -118,7 +121,7 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
         return isinstance(self.function, SelfRecording)
 
     def may_have_acted(self, cause: Cause | None) -> bool:
-        """Return whether the step may have had an effect, if it has ended with this error, or without one."""
+        """Return whether the step may have had an effect, given its error (None if it succeeded)."""
         return (
             cause is None
             or cause.after_effect
@@ -135,7 +138,7 @@ class SleepCall(msgspec.Struct, frozen=True, eq=False):
 
 
 class UndoCall(msgspec.Struct, frozen=True, eq=False):
-    """The undo of a step that was cancelled, or has lost in `first`. It has the position of that step."""
+    """The undo of a step that was cancelled or lost in `first`. It has the same position as the step."""
 
     position: str
     name: str
@@ -143,7 +146,7 @@ class UndoCall(msgspec.Struct, frozen=True, eq=False):
 
 
 class WaitCall(msgspec.Struct, frozen=True, eq=False):
-    """A signal that the body of a workflow waits for."""
+    """A wait for a signal in the body of a workflow."""
 
     position: str
     name: str
@@ -152,24 +155,24 @@ class WaitCall(msgspec.Struct, frozen=True, eq=False):
 
 
 Recorded: TypeAlias = StepCall | SleepCall | WaitCall | UndoCall
-"""The calls that end with a record."""
+"""Any call that ends with a record in the journal."""
 
 
 class RunOfStep(Protocol):
-    """What a step can ask of its run."""
+    """The part of a run that is available to a running step."""
 
     head: RunHead
     version: int
-    """That of its head, which does not change during an attempt, unless the run is cancelled."""
+    """The version of the run's head. It does not change during an attempt, unless the run is cancelled."""
     checks: tuple[Check, ...]
 
     @property
     def is_leaving(self) -> bool:
-        """Whether its node is shutting down. A step that raises an outage then continues on another."""
+        """Whether the node is shutting down. A step that raises an outage then continues on another node."""
         ...
 
     async def report(self, key: str, query: str, answer: bytes) -> None:
-        """Store the run's answer to a query, and note that the step with this key has given it."""
+        """Store the run's answer to a query, and record that it came from the step with this key."""
         ...
 
     async def write_output(self, step: RunningStep, output: str, value: bytes) -> None:
@@ -189,19 +192,19 @@ class RunningStep(msgspec.Struct, frozen=True):
     call: StepCall
     attempt: int = 1
     execution: Execution | None = None
-    """That of the attempt. It knows when the function has returned or failed."""
+    """The execution of the current attempt, which knows whether the function has returned or failed."""
 
     @property
     def run_info(self) -> RunInfo:
-        """The run and the attempt, as the program sees them."""
+        """The run and the attempt, as user code sees them."""
         return self.run.head.info(self.attempt)
 
     @property
     def step_key(self) -> str:
-        """The idempotency key of the step, also in its undo."""
+        """The idempotency key of the step. The step's undo gets the same key."""
         return salted(self.key, self.run.head)
 
 
 def salted(key: str, head: RunHead) -> str:
-    """Return an id for a step and its undo. A later run with the same id gets another."""
+    """Return an id that a step shares with its undo. A later run with the same run id gets another id."""
     return hashlib.blake2b(f"{key.removesuffix(UNDO)} {head.salt!r}".encode(), digest_size=16).hexdigest()

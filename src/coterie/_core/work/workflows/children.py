@@ -1,8 +1,9 @@
-"""`ChildStep`: a run that is a step of another run.
+"""Child runs: workflows and tasks that run as a step of another run.
 
-The commit that starts a child also writes an entry to the journal of its parent. So the parent can tell for
-certain whether it has started, and can keep it from ever starting by writing that entry first. The commit
-that ends the child adds a copy of its head to the entry, which lasts for as long as the parent needs it.
+The commit that starts a child also writes an entry to the parent's journal. So the parent can tell for
+certain whether the child has started, and can prevent it from ever starting by writing that entry first. The
+commit that ends the child adds a copy of the child's head to the entry. The copy lasts for as long as the
+parent needs it, even if the child's own head expires.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ __all__ = ["ChildStep"]
 
 
 class ChildStep(StepKind):
-    """A workflow or a task as a step."""
+    """The kind of step that starts a workflow or a task as a child run, and waits for it."""
 
     is_a_run = True
 
@@ -39,7 +40,7 @@ class ChildStep(StepKind):
         self._workflow = workflow
 
     async def attempt(self, step: RunningStep, given: Arguments) -> Any:
-        """Start the child unless it has started, and return its result."""
+        """Start the child unless it has already started, and return its result."""
         workflow, parent, id_ = self._workflow, cast("OwnedRun", step.run), step.step_key
         timeout_s = None if step.key.endswith(UNDO) else step.call.timeout_s
         options = RunOptions(id=id_, queue=workflow.queue, timeout_s=timeout_s)
@@ -51,7 +52,7 @@ class ChildStep(StepKind):
         return workflow.result_of(replace(head, result=result))
 
     async def settle(self, step: RunningStep, cause: Cause) -> bool:
-        """Cancel the child and wait for its end. It has left nothing if it has undone all its steps."""
+        """Cancel the child and wait for it to end. It has left no effect if it undid all its steps."""
         parent, key = cast("OwnedRun", step.run), step.key + CHILD
         CURRENT.set(Call(parent.runs.runtime.name, parent.runs.runtime.bindings))
         await parent.check_owned()  # Only the owner may cancel a child.
@@ -59,26 +60,28 @@ class ChildStep(StepKind):
             await parent.commit((await parent.journal.put(key, StepRecord("")),), Check(key, ABSENT))
         if not (path := entry.name):
             return False
-        with suppress(Conflict, NotFound):  # It is past its pivot and runs to its end, or has ended long ago.
+        # The child is past its pivot and will finish, or it ended long ago.
+        with suppress(Conflict, NotFound):
             await parent.answer(partial(parent.runs.cancel, path))
         head = await _settled(step, path)
         if head.status is Status.PARKED:
             raise Stuck(f"the child run {path} is parked. Resume it, and then this one")
-        # One that was terminated has an error, and one with several turns has forgotten steps.
+        # Effects may remain if the child was terminated (`error`), or had earlier turns, which are not
+        # undone.
         return head.status is Status.DONE or bool(head.error or head.turn)
 
 
 async def _entry(parent: OwnedRun, key: str) -> StepRecord | None:
-    """Return a child's entry. Its name is the path of the child, or empty if that is never to start."""
+    """Return the parent's entry for a child. Its name is the child's path, or empty if it must not start."""
     entry = await parent.runs.store.get(key)
     return None if entry is None else read_record(entry.value)
 
 
 async def _start(parent: OwnedRun, key: str, start: Start) -> str:
-    """Start a child unless it has started, and return its path."""
+    """Start a child unless it has already started, and return its path."""
     if (entry := await _entry(parent, key)) is not None and entry.name:
         return entry.name
-    if entry is not None:  # An earlier owner gave up on it, and died before it recorded that.
+    if entry is not None:  # An earlier owner gave up on the child, and died before recording that.
         await parent.delete([key])
     path = path_of(start.workflow.name, start.id)
     try:
@@ -90,7 +93,7 @@ async def _start(parent: OwnedRun, key: str, start: Start) -> str:
 
 
 async def _settled(step: RunningStep, path: str) -> RunHead:
-    """Return the state of a child once it has ended or is parked."""
+    """Return the head of a child once the child has ended or is parked."""
     parent = cast("OwnedRun", step.run)
     try:
         head = await parent.wait_for_child(step.call.position, parent.answer(partial(parent.runs.wait, path)))
@@ -99,5 +102,6 @@ async def _settled(step: RunningStep, path: str) -> RunHead:
         if entry is None or not entry.detail:
             raise
         head = read_head(entry.detail)
-    parent.payloads.has_pieces |= bool(pieces_of(head.result))  # Those of the copy are the parent's.
+    # The pieces of a copied result belong to the parent.
+    parent.payloads.has_pieces |= bool(pieces_of(head.result))
     return head

@@ -1,9 +1,10 @@
-"""`Chunks`: how a node works on a part of the inputs of `Task.map`. No I/O but through steps.
+"""How a node processes one chunk of the inputs of `Task.map`. No I/O except through steps.
 
-A chunk is a run of its task, so it is taken, taken over, cancelled and kept like any other. Each input is a
-step. That is too costly for a quick function, so a worker process gets a *slice* as one step: it goes through
-the inputs until a second has passed, or one raises. An input that raises, and the inputs of a slice whose
-worker has crashed or hung, become steps of their own. So only the guilty one fails.
+A chunk is a run of its task, so it is claimed, taken over, cancelled and retained like any other run. Each
+input is a step. That is too costly for a quick function, so a worker process gets a *slice* of inputs as one
+step: it works through the inputs until a second has passed or an input raises. An input that raises, and the
+inputs of a slice whose worker crashed or hung, are run again as separate steps, so that only the input at
+fault fails.
 """
 
 from __future__ import annotations
@@ -31,22 +32,25 @@ __all__ = ["Chunks", "Outcomes"]
 R = TypeVar("R")
 
 _RETRY = Retry(attempts=3)
-"""For a task that has no `retry`. With ten attempts, each bad input would hold up its chunk for a minute."""
+"""The default for a task without `retry`.
+
+With ten attempts, each bad input would delay its chunk a minute.
+"""
 _ONCE = Retry(attempts=1)
 _MAX_BYTES = 32 * 1024 * 1024
-"""Of the results of a chunk."""
+"""The size limit for all results of one chunk."""
 _MAX_TRACEBACKS = 10
-"""How many failures in the result of a chunk have a traceback. The records of its steps have all."""
+"""How many failures in a chunk's result keep their traceback. The step records keep every traceback."""
 _BYTES = codec_for(bytes)
 
 
 class Outcomes(msgspec.Struct, Generic[R]):
-    """What has become of the inputs of a chunk."""
+    """The results and failures for the inputs of one chunk."""
 
     results: list[R]
-    """Of those that have not failed, in order."""
+    """The results of the inputs that did not fail, in order."""
     failures: dict[int, Cause]
-    """By the position in the chunk."""
+    """The errors, by the input's index in the chunk."""
 
 
 class _Task(Protocol):
@@ -65,7 +69,7 @@ class _Task(Protocol):
 
 
 class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
-    """The runs of `task` that have a list of inputs for its `parameter`."""
+    """The workflow that runs a chunk: it calls `task` with each input in a list as its `parameter`."""
 
     kind = "task"
 
@@ -117,7 +121,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         return body_here("a chunk").perform(call)
 
     async def _try_slice(self, inputs: list[Any], first: int) -> bytes:
-        """Return the reply of a worker to the inputs from `first` on, or nothing."""
+        """Run the inputs from index `first` on as a slice. Return the worker's reply, or `b""` on failure."""
         task = self._task
         given, timeout_s = Arguments((task.inputs.encode(inputs[first:]), first), {}), task.timeout_s
         try:
@@ -148,7 +152,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
 
 
 def _key() -> str:
-    """Return how `step_key()` begins in a worker. An input keeps its key when it leaves its slice."""
+    """Return the prefix of `step_key()` for this chunk, so an input has one key in or out of a slice."""
     head = step_here("a chunk").run.head
     return salted(f"{head.path}/{head.turn}", head)
 

@@ -1,4 +1,4 @@
-"""How an app declares workflows."""
+"""The methods with which an app declares workflows, tasks, signals, queries, outputs and queues."""
 
 from __future__ import annotations
 
@@ -33,28 +33,33 @@ class TaskOptions(TypedDict, total=False):
     """The options of `App.task`."""
 
     retry: Retry | None
-    """By default, 10 attempts in about a minute. Declared errors are not retried, and outages not counted."""
+    """How a failed attempt is retried: by default, 10 attempts in about a minute.
+
+    Declared errors are not retried, and outages do not count as attempts.
+    """
     timeout_s: float | None
-    """For each attempt."""
+    """The time limit for each attempt, in seconds."""
     expires: float | None
-    """After how many seconds a run is dropped, if no node has begun it."""
+    """The number of seconds after which a run is dropped if no node has begun it."""
     queue: Queue | None
     process: bool
-    """Whether it runs in a worker process, which a timeout, a cancellation or the node's death kills."""
+    """Whether the task runs in a worker process, which is killed on timeout, cancellation or node death."""
     memory_mb: int | None
-    """How much memory that process may have in all, with what the program imports."""
+    """The worker process's total memory limit in MiB, including the application's imports."""
     repeatable: bool
-    """As for `step`."""
+    """Whether the task is safe to run again from the top, and so needs no journal. See `step`."""
     crashed: Literal["again", "fail"]
     """Whether a run whose node has died runs `"again"`, which is the default, or fails with `NodeLost`."""
     keep_s: float | None
-    """How long a run is kept after it has succeeded. With 0, it leaves no result, and its id is free at once.
+    """How many seconds a run is retained after it has succeeded. The default is the setting `runs_s`.
 
-    By default this is the setting `runs_s`. A run that has failed is kept for at least that long."""
+    With 0, the run leaves no result, and its id is free immediately. A run that has failed is retained for at
+    least `runs_s`.
+    """
 
 
 class TaskDecorator(Protocol):
-    """What `app.task(...)` returns."""
+    """The decorator that `app.task(...)` returns."""
 
     @overload
     def __call__(self, function: Callable[P, Coro[R]], /) -> Task[P, R]: ...
@@ -88,12 +93,13 @@ class WorkflowDeclarations(Declarations):
         """Declare an `async def` function as a workflow: its runs continue even if their node dies.
 
         The body is ordinary asyncio code without I/O: it has effects and reads data only through `step`. A
-        node that takes over a run replays the body from its journal, so it must always call the same steps.
+        node that takes over a run replays the body from its journal, so the body must always call the same
+        steps.
 
         A run keeps the `version` that it started with, and only nodes that declare that version work on it.
         So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
 
-        `queue` is the default queue of its runs.
+        `queue` is the default queue for the workflow's runs.
         """
 
         def declare(function: Any) -> Workflow[..., Any]:
@@ -131,12 +137,13 @@ class WorkflowDeclarations(Declarations):
 
             run = await send_invoice.start(order.id)     # or send_invoice.sync.start(order.id)
 
-        An `async def` runs on the event loop, and a plain `def` on a thread. A node takes a run only if it
-        has a thread or a worker process for it, and runs at most 100 `async` tasks that have no queue. The
-        function runs at least once; what it does through handles happens once. A task has all the methods of
-        a workflow. See `TaskOptions`, and `workflow` for the other parameters.
+        An `async def` runs on the event loop, and a plain `def` on a thread. A node claims a run only if it
+        has a thread or a worker process free for it, and runs at most 100 `async` tasks that have no queue.
+        The function runs at least once, but the changes that it makes through handles happen once. A task has
+        all the methods of a workflow. See `TaskOptions`, and `workflow` for the other parameters.
 
-        After renaming a task, list its `former_names`. Runs that were started under them then call it too.
+        After renaming a task, list its `former_names`. Runs that were started under those names then call the
+        renamed function too.
         """
         if isinstance(former_names, str):
             raise InvalidConfiguration(f"former_names must be a tuple of names: ({former_names!r},)")
@@ -171,13 +178,14 @@ class WorkflowDeclarations(Declarations):
 
             app.on_failure(lambda error, run: sentry_sdk.capture_exception(error))
 
-        It is also called for each input of a batch that fails, and for a step that has used up its attempts,
-        even if the body catches the error. It is not called for attempts that are retried, for cancellations,
-        or for errors that the app declares. An error from a worker process arrives as a `RemoteError` that
-        has the original type and traceback as text.
+        The hook is also called for each input of a batch that fails, and for a step that has used up its
+        attempts, even if the body catches the error. It is not called for attempts that are retried, for
+        cancellations, or for errors that the app declares. An error from a worker process arrives as a
+        `RemoteError` that has the original type and traceback as strings.
 
         A plain `def` runs on a thread, and an `async def` or a lambda on the event loop. The run waits up to
-        ten seconds for it. What it raises is logged. If the node dies, it may be called again.
+        ten seconds for the hook. Errors that the hook raises are logged. If the node dies, the hook may be
+        called again.
         """
         self.state(FailureHooks).append(as_async(hook))
         return hook
@@ -195,8 +203,9 @@ class WorkflowDeclarations(Declarations):
     def signal(self, name: str, tp: type[R], *, validate: Callable[[R], object] | None = None) -> Signal[R]:
         """Declare a signal: a message of type `tp` that other code can send to a run.
 
-        `validate` sees each value before anything is stored. To refuse one, it raises an error, which the
-        sender gets, or returns something false. Only from a lambda does None count as false.
+        `validate` is called with each value before anything is stored. To reject a value, it can raise an
+        error, which the sender gets, or return a falsy value. None counts as a rejection only if `validate`
+        is a lambda.
         """
         return self.declare("signal", Signal(name, tp, validate))
 
@@ -205,7 +214,7 @@ class WorkflowDeclarations(Declarations):
     ) -> Update[A, R]:
         """Declare an update: a signal of type `tp` whose sender waits until the run gives an `answer`.
 
-        `validate` is as for `signal`.
+        `validate` works in the same way as for `signal`.
         """
         return self.declare("signal", Update(name, tp, answer, validate), Signal)
 
@@ -229,7 +238,8 @@ class WorkflowDeclarations(Declarations):
         """Declare a queue for the runs of tasks and workflows.
 
         At most `concurrency` runs are active in the whole cluster, at most `per_key` of them share a key, and
-        a node works on at most `per_node`. At most `per_s` start per second (`1 / 60` is one per minute), in
-        bursts of up to `per_s`. `coterie run --queues NAME` starts a node that takes no other runs.
+        one node works on at most `per_node` of them. At most `per_s` runs start per second (`1 / 60` is one
+        per minute), in bursts of up to `per_s`. `coterie run --queues NAME` starts a node that works only on
+        this queue.
         """
         return self.declare("queue", Queue(name, concurrency, per_key, per_s, per_node))

@@ -1,4 +1,4 @@
-"""`WorkflowDefinition`: the function of a workflow, and how its arguments and result are stored."""
+"""The definition of a workflow: its function, and how its arguments and its result are stored."""
 
 from __future__ import annotations
 
@@ -44,18 +44,18 @@ _NO_SELF = "leave it out: to retry, raise an error; for an id that each attempt 
 
 
 class WorkflowDefinition(Generic[P, R]):
-    """One version of a workflow, as the program declares it."""
+    """One version of a workflow, as the application declares it."""
 
     kind = "workflow"
-    """What messages call it."""
+    """The word for this kind of definition in messages."""
     pool = ""
-    """The pool of a node in which each run needs a slot, if any."""
+    """The per-node pool in which each run needs a slot, if any."""
     expires: float | datetime | None = None
     """The default for the option `expires`."""
     keep_s: float | None = None
-    """How long a run is kept after it has succeeded, if not for the node's default."""
+    """How long a run is retained after it succeeds. None means the node's default."""
     crashed: Literal["again", "fail"] = "again"
-    """What becomes of a step whose node has died."""
+    """Whether a step runs again or fails after its node has died."""
 
     def __init__(
         self,
@@ -79,9 +79,9 @@ class WorkflowDefinition(Generic[P, R]):
         """The name that all versions share."""
         self.payload_hook: PayloadHook = payload_hook
         self.queue: Queue | None = queue
-        """The default queue of its runs."""
+        """The default queue for the workflow's runs."""
         self.name: str = self.base + (f"@{version}" if version > 1 else "")
-        """Includes the version, unless that is 1: `checkout@2`."""
+        """The name, followed by the version unless that is 1: `checkout@2`."""
         self.patches: tuple[str, ...] = tuple(patches)
         """Changes to the body that apply only to newer runs; see `patched`."""
         self._function = function
@@ -92,7 +92,7 @@ class WorkflowDefinition(Generic[P, R]):
             each.kind is each.POSITIONAL_OR_KEYWORD for each in self._signature.parameters.values()
         )
         self.arguments: Codec[Any] = self._codec_of_arguments()
-        """For a Struct with a field for each parameter."""
+        """The codec for the arguments, which are stored as a Struct with a field for each parameter."""
         try:
             self.result: Codec[R] = result_codec(function)
         except InvalidConfiguration as error:
@@ -108,7 +108,7 @@ class WorkflowDefinition(Generic[P, R]):
         checked_function("a workflow", self._function)
 
     def of(self, head: RunHead) -> WorkflowDefinition[..., Any]:
-        """Return what defines one of its runs."""
+        """Return the definition that applies to the run `head`. A task has another for its chunks."""
         return self
 
     def body(
@@ -137,7 +137,7 @@ class WorkflowDefinition(Generic[P, R]):
         return msgspec.structs.asdict(given)
 
     def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
-        """Raise `InvalidArgument` if this version lacks one of the parameters, or a field inside of one."""
+        """Raise `InvalidArgument` if a run has a patch, parameter or nested field that this version lacks."""
         if not set(patches) <= set(self.patches):
             raise InvalidArgument(
                 f"it began with the patches {', '.join(patches)}, and not all are known here"
@@ -149,10 +149,11 @@ class WorkflowDefinition(Generic[P, R]):
 
     @functools.cached_property
     def _find_unknown(self) -> Find | None:
-        return field_finder(self.arguments.info)  # Not before a run: a model may name types that come later.
+        # Computed lazily, because a model may refer to types that are defined later.
+        return field_finder(self.arguments.info)
 
     def ending(self, head: RunHead, value: R) -> dict[str, Any]:
-        """Return the fields of the head of a run that has returned; raise `Stuck` for another type."""
+        """Return the head fields for a run that returned `value`. Raises `Stuck` if its type is wrong."""
         try:
             encoded = self.result.encode(value)
             self.result.decode(encoded)
@@ -161,11 +162,12 @@ class WorkflowDefinition(Generic[P, R]):
         return {"result": encoded}
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        """Return the arguments of a call as they are stored; raise `InvalidArgument` if they do not fit."""
+        """Encode the arguments of a call for storage; raise `InvalidArgument` if they do not fit."""
         return self._encode(self._bind(args, kwargs))
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        if not kwargs and len(args) == self._positional == len(self._defaults):  # The usual case is cheap.
+        # A fast path for the usual case.
+        if not kwargs and len(args) == self._positional == len(self._defaults):
             return dict(zip(self._defaults, args, strict=True))
         try:
             return self._signature.bind(*args, **kwargs).arguments
@@ -192,7 +194,7 @@ class WorkflowDefinition(Generic[P, R]):
         return encoded
 
     def _codec_of_arguments(self) -> Codec[Any]:
-        """Return how arguments are stored: by their names."""
+        """Return the codec for the arguments, which stores them by parameter name."""
         fields: list[tuple[Any, ...]] = []
         for name, parameter in self._signature.parameters.items():
             what = f"the parameter {name!r} of the {self.kind} {self.name}"

@@ -1,8 +1,8 @@
-"""`Dispatcher`: the one loop that takes runs from the ready queues.
+"""The loop with which a node claims runs from the ready queues.
 
-A node looks at a queue when somebody tells it of a run there, and when it has room again. Every few seconds
-it also searches the index for queues with runs, in case a message was lost. The queues take turns, one batch
-each. A node never reads a queue that it has no room for.
+A node checks a queue when it receives a hint about a run there, and when it has room again. Every few seconds
+it also scans the index for non-empty queues, in case a hint was lost. The queues are served round-robin, one
+batch each. A node never reads a queue for which it has no room.
 """
 
 from __future__ import annotations
@@ -35,56 +35,56 @@ _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
 PAGE = 500
-"""How many runs a node takes at once."""
-_AT_ONCE = 20
-"""How many runs of a queue with slots one commit takes, if the engine allows it."""
+"""The maximum number of runs that a node handles in one batch."""
+_MAX_CLAIMS_PER_COMMIT = 20
+"""How many runs one commit claims from a queue with slots, if the engine allows that many keys."""
 _KEYS_PER_RUN = 6
-"""To give a run a slot: its head and its slot, a check of each, and its old and its new index."""
+"""The keys in one claim with a slot: the head and slot, a check of each, and the old and new index entry."""
 _HEAD_START_S = 0.05
-"""How long this node leaves a queue to the one that it has told of it."""
+"""How long this node waits before it checks a queue that it has offered to another node."""
 
 
 class Dispatcher:
-    """Takes ready runs for `runner`."""
+    """Claims ready runs on behalf of `runner`."""
 
     def __init__(self, runner: NodeRuns) -> None:
         self._runner = runner
         self._store, self._keys, self._workload = runner.store, runner.keys, runner.workload
         self._time = runner.runtime.ports.clock.monotonic
         self._backlogs: dict[str, float] = {}
-        """The ready queues that may have runs for this node, each with the time at which to look at it."""
+        """The ready queues that may have runs for this node, each with the time at which to check it."""
         self._blocked: set[str] = set()
-        """The ready queues whose next run has had no room here."""
-        self._turns: dict[str, int] = {}
-        """By ready queue: the number of the turn in which this node last took one of its runs."""
+        """The ready queues whose next run did not fit on this node."""
+        self._last_served: dict[str, int] = {}
+        """By ready queue, the sequence number of the last round in which this node served the queue."""
         self._numbers = itertools.count(1)
         self._woken = asyncio.Event()
         self._names = {workflow.base for workflow in runner.workflows.values()}
 
     def wake(self) -> None:
-        """Note that the node has more room."""
+        """Check the blocked queues again, because the node has more room."""
         self._backlogs |= dict.fromkeys(sorted(self._blocked), 0.0)
         self._blocked.clear()
         self._woken.set()
 
     def look_at(self, name: str, in_s: float = 0.0) -> None:
-        """Note that a ready queue may have runs, and look at it in `in_s` seconds at the latest."""
+        """Schedule a check of a ready queue for `in_s` seconds from now at the latest."""
         if (at := in_s and self._time() + in_s) < self._backlogs.get(name, math.inf):
             self._backlogs[name] = at
             self._woken.set()
 
     def look_later(self, name: str) -> None:
-        """Look at a ready queue that another node was told of: perhaps that cannot take its runs."""
+        """Check a queue shortly, in case the node that it was offered to cannot claim its runs."""
         self.look_at(name, _HEAD_START_S)
 
     def has_room_for(self, name: str, workflow: str) -> bool:
-        """Return whether the node would take a run of a workflow, or of any, from a ready queue."""
+        """Return whether this node would claim a run of `workflow` (any, if empty) from a ready queue."""
         definition = self._runner.workflows.get(workflow)
         pool = definition.pool if definition and name in self._runner.queues else ""
         return self._workload.room_in(name) > 0 and (pool == ASYNC or self._workload.free(pool) > 0)
 
     async def run(self) -> NoReturn:
-        """Take runs, forever."""
+        """Claim ready runs, forever."""
         search_at = 0.0
         while True:
             self._woken.clear()
@@ -92,27 +92,27 @@ class Dispatcher:
                 await self._search()
                 search_at = self._time() + POLL_S * self._runner.timekeeping.rounds
             # Queues compete for threads and workers, so the one that was served longest ago goes first.
-            for name in sorted(self._backlogs, key=lambda each: self._turns.get(each, 0)):
+            for name in sorted(self._backlogs, key=lambda each: self._last_served.get(each, 0)):
                 if self._backlogs[name] <= self._time() and self._workload.room_in(name) > 0:
-                    del self._backlogs[name]  # Before the read, so that no later message is lost.
+                    del self._backlogs[name]  # Before the read, so that no later hint is lost.
                     queue = self._runner.queues.get(name)
-                    if await (self._take_in_order(name) if queue is None else self._give_slots(queue)):
-                        self._turns[name] = next(self._numbers)
+                    if await (self._take_in_order(name) if queue is None else self._take_with_slots(queue)):
+                        self._last_served[name] = next(self._numbers)
             times = (at for name, at in self._backlogs.items() if self._workload.room_in(name) > 0)
             await wait_at_most(self._woken, min([search_at, *times]) - self._time())
 
     async def _search(self) -> None:
-        """Find the ready queues that have runs, by one read for each. Without any, that is one read."""
+        """Find the non-empty ready queues. This costs one read for each of them, plus one."""
         prefix, after = self._keys.ready, ""
         while entries := (await self._store.scan(prefix, after=after, limit=1)).entries:
             name = entries[0].key[len(prefix) :].partition("/")[0]
             self._backlogs[name] = 0.0
             if self._workload.room_in(name) <= 0 and not name.startswith(ASIDE):
                 self._runner.notify(name, but=self._runner.runtime.id)
-            after = f"{prefix}{name}0"  # "0" comes after "/": on to the next queue.
+            after = f"{prefix}{name}0"  # "0" sorts right after "/", so this skips to the next queue.
 
     async def _take_in_order(self, name: str) -> bool:
-        """Take a batch of the oldest runs of a queue without slots. Return whether any has left the queue."""
+        """Claim a batch of the oldest runs in a queue without slots. Return whether any run left it."""
         runner, after, has_moved = self._runner, "", False
         ids = [node.id for node in runner.nodes]
         while (room := int(min(PAGE, self._workload.room_in(name)))) > 0:
@@ -129,7 +129,7 @@ class Dispatcher:
             if left or has_moved:
                 runner.notify(name, but=runner.runtime.id)
                 break
-            after = page.entries[-1].key  # These are all for other nodes.
+            after = page.entries[-1].key  # This node cannot claim any run in this page.
         self.look_at(name)
         return has_moved
 
@@ -138,20 +138,20 @@ class Dispatcher:
         if isinstance(found, bool):
             return found
         if not self._workload.fits(found[0]):
-            self._when_there_is_room(found[0])
+            self._defer_until_room(found[0])
             return False
         await self._runner.take([found])
         return True
 
-    def _when_there_is_room(self, head: RunHead) -> None:
+    def _defer_until_room(self, head: RunHead) -> None:
         """Leave a run to other nodes for now, because its pool or its queue is full here."""
         self._blocked.add(head.ready_queue)
         self._runner.notify(head.ready_queue, head.workflow, but=self._runner.runtime.id)
 
-    async def _give_slots(self, queue: Queue) -> bool:
-        """Take a batch of the runs that a queue has slots for. Return whether any has left the queue."""
+    async def _take_with_slots(self, queue: Queue) -> bool:
+        """Claim a batch of the runs that a queue has free slots for. Return whether any run left it."""
         runner, slots, has_moved = self._runner, Slots(self._store, self._keys, queue), False
-        at_once = min(_AT_ONCE, (self._store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN)
+        at_once = min(_MAX_CLAIMS_PER_COMMIT, (self._store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN)
         while len(slots.passed_over) < PAGE and not has_moved:
             most = int(min(at_once, self._workload.room_in(queue.name)))
             if most <= 0:
@@ -168,13 +168,13 @@ class Dispatcher:
                     has_moved |= bool(found)
                 elif self._workload.fits(found[0], [head for head, _ in taken.values()]):
                     taken[index] = found
-                else:  # It is the turn of a task whose pool is full here.
-                    self._when_there_is_room(found[0])
+                else:  # The next run is a task whose pool is full on this node.
+                    self._defer_until_room(found[0])
                     if not taken:
                         return has_moved
                     break
             if taken:
-                with suppress(Conflict):  # Another node was quicker, or one of them was cancelled.
+                with suppress(Conflict):  # Another node was quicker, or a run was cancelled.
                     await runner.take([*taken.values()], slots.commit([*taken]))
                 has_moved = True
         if has_moved:
@@ -182,14 +182,16 @@ class Dispatcher:
         return has_moved
 
     async def _read(self, index: str) -> tuple[RunHead, int] | bool:
-        """Return the run of an index entry with its version, if this node can take it.
+        """Return the head and version of the run in an index entry, if this node can claim the run.
 
-        Otherwise, return whether it has moved the run.
+        Otherwise, return whether this call moved the run out of the queue.
         """
         runner, path = self._runner, path_in_index(index)
         queue = index[len(self._keys.ready) :].partition("/")[0]
-        if path in runner.claiming or path in runner.runs:  # Then the runner looks again when that is over.
-            if path in runner.runs and runner.runs[path].stored is None:  # A start that is about to fail.
+        # The runner checks the run again when the claim or the run is over.
+        if path in runner.claiming or path in runner.runs:
+            # An in-memory start that is about to fail, because the id is taken.
+            if path in runner.runs and runner.runs[path].stored is None:
                 self.look_later(queue)
             await runner.refresh(path)
             return False
@@ -199,9 +201,10 @@ class Dispatcher:
         entry = await self._store.get(self._keys.head(path))
         if entry is None or self._keys.index(head := read_head(entry.value)) != index:
             return False
-        now = await runner.clock.now()  # Also so that the times in the run's records are the cluster's.
+        # This also syncs the clock, so that the run's records get cluster time.
+        now = await runner.clock.now()
         if head.can_time_out and head.ends_at <= now:
-            await runner.time_out(path)  # Before it begins another step.
+            await runner.time_out(path)  # Time the run out before it begins another step.
             return True
         if head.is_set_aside:
             return await self._bring_back(head, entry.version)
@@ -213,20 +216,20 @@ class Dispatcher:
         return any(may_take(node, queue, workflow) for node in self._runner.nodes)
 
     async def _set_aside(self, head: RunHead, version: int) -> bool:
-        """Move a run that this node cannot take out of the way of others. Return whether it has moved."""
+        """Move a run that this node cannot claim out of the way of other runs. Return whether it moved."""
         if head.workflow in self._runner.workflows:
-            if not head.needs_slot:  # Only a queue with slots is held up by its first runs.
+            if not head.needs_slot:  # Only a queue with slots is blocked by the runs at its front.
                 return False
         elif self._is_for_others(head.ready_queue, head.workflow):
             return False
-        if head.ready_queue == CANCELLED:  # It has not begun, so it can end without its code.
+        if head.ready_queue == CANCELLED:  # The run has not begun, so it can end without its code.
             await terminate(self._runner, head.path)
         else:
             await self._store.commit(self._keys.change(head, version, replace(head, is_set_aside=True)))
         return True
 
     async def _bring_back(self, head: RunHead, version: int) -> bool:
-        """Put a run that was set aside back into its queue, if this node can take it from there."""
+        """Return a run that was set aside to its queue, if this node can claim it from there."""
         if not (self._workload.serves(head.queue) and await self._can_run(head)):
             return False
         await self._store.commit(self._keys.change(head, version, ready := replace(head, is_set_aside=False)))
@@ -234,7 +237,7 @@ class Dispatcher:
         return True
 
     async def _can_run(self, head: RunHead) -> bool:
-        """Return whether this version of the program understands the arguments and patches of a run."""
+        """Return whether this version of the application understands a run's arguments and patches."""
         arguments = await self._runner.payloads(head.path).read(head.arguments)
         try:
             self._runner.workflows[head.workflow].of(head).check(arguments, head.patches)
@@ -246,7 +249,7 @@ class Dispatcher:
 
 
 def shares(indexes: Sequence[str], nodes: Sequence[str], me: str) -> list[list[str]]:
-    """Divide runs among the nodes with these ids, so that they rarely race. That of `me` comes first."""
+    """Divide index entries among `nodes`, so that they rarely conflict. The share of `me` comes first."""
     ids = sorted({me, *nodes})
     rank, divided = ids.index(me), [list[str]() for _ in ids]
     for index in indexes:
@@ -255,7 +258,10 @@ def shares(indexes: Sequence[str], nodes: Sequence[str], me: str) -> list[list[s
 
 
 async def for_each(work: Callable[[str], Awaitable[T]], indexes: Sequence[str]) -> list[T | None]:
-    """Work on index entries side by side. A result is None after a lost race, or for a corrupt run."""
+    """Call `work` for all index entries concurrently, and return the results.
+
+    A result is None if the call hit a conflict, or if the run is missing or corrupt.
+    """
     results: list[T | None] = []
     for index, result in zip(
         indexes, await asyncio.gather(*map(work, indexes), return_exceptions=True), strict=True

@@ -1,4 +1,4 @@
-"""Tells the log and the app's failure hooks about an error that no retry will mend."""
+"""Reports final errors, which no retry will fix, to the log and to the app's failure hooks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _HOOK_TIMEOUT_S = 10.0
 
 
 class FailureHooks(list[Callable[[BaseException, RunInfo], object]]):
-    """The functions that `App.on_failure` has added."""
+    """The hooks that were registered with `App.on_failure`."""
 
 
 async def report_failure(

@@ -63,19 +63,19 @@ _TERMINATE_S = 60.0
 
 
 class Filter(msgspec.Struct, frozen=True, kw_only=True):
-    """Which runs are wanted."""
+    """The criteria for selecting runs."""
 
     statuses: tuple[Status, ...] = (Status.PARKED, Status.RUNNING, Status.DUE)
     workflow: str = ""
     """A workflow, or one version of it: `checkout@1`."""
     attributes: Mapping[str, str] = {}
-    """What they were started with."""
+    """Attributes that a run must have been started with."""
     search: str = ""
-    """Text that the name of the run contains."""
+    """A string that the run's path must contain."""
     queue: str = ""
 
     def takes(self, head: RunHead) -> bool:
-        """Return whether a run is wanted."""
+        """Return whether a run matches the filter."""
         name, _, version = self.workflow.partition("@")
         return (
             head.status in self.statuses
@@ -90,7 +90,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
 async def find_runs(
     runs: Runs, wanted: Filter, *, limit: int = 100, may: Callable[[RunHead], bool] = lambda _head: True
 ) -> list[RunHead]:
-    """Return at most `limit` runs for which `may` holds. Of those that have ended, the latest come first."""
+    """Return up to `limit` matching runs that `may` accepts. Finished runs come most recent first."""
     found: list[RunHead] = []
     async with aclosing(runs_in_pages(runs, wanted)) as parts:
         async for page in parts:
@@ -101,13 +101,13 @@ async def find_runs(
 
 
 async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[RunHead], None]:
-    """Yield the runs in parts of up to 500, each run once, whatever becomes of it meanwhile.
+    """Yield the matching runs in pages of up to 500. No run appears twice, even if its status changes.
 
-    An index leads to those with a status or an attribute, without a look at all others.
+    The runs are found through the index for a status or an attribute, so other runs are not scanned.
     """
     keys = runs.keys
     indexes = [prefix for status in wanted.statuses for prefix in _indexes(runs, status, wanted.queue)]
-    if wanted.attributes:  # One index is enough: the filter looks at the others.
+    if wanted.attributes:  # One index is enough, because the filter checks the other attributes.
         indexes = [keys.attribute(*next(iter(wanted.attributes.items())))]
     beginning = f"{name}/" if (name := wanted.workflow.partition("@")[0]) else ""
     seen: set[str] = set()
@@ -123,7 +123,7 @@ async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[RunHe
 
 
 async def count_runs(runs: Runs, status: Status, *, limit: int) -> Counter[str]:
-    """Count the runs with a status by workflow, up to `limit` in all. This reads only their index."""
+    """Count the runs that have a status, by workflow, up to `limit` in total. Reads only the index."""
     counts: Counter[str] = Counter()
     for prefix in _indexes(runs, status):
         async for entries in _index_pages(runs, prefix):
@@ -146,11 +146,11 @@ async def _index_pages(runs: Runs, prefix: str) -> AsyncIterator[list[Entry]]:
     """Yield the index entries under a prefix, one for each run."""
     async for entries in pages(runs.store, prefix, size=_PAGE):
         yield [entry for entry in entries if not runs.keys.is_timeout(entry.key)]
-        await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
+        await asyncio.sleep(0)  # An embedded engine never yields, and the node has calls to serve.
 
 
 async def read_run(runs: Runs, path: str) -> tuple[RunHead, dict[str, StepRecord]]:
-    """Return a run with its arguments and its result, and the records of its last turn by position."""
+    """Return a run's head, with its arguments and result loaded, and its latest turn's records."""
     payloads = runs.payloads(path)
     async for _ in Attempts(runs.entropy):
         head = await runs.read(path)
@@ -163,9 +163,10 @@ async def read_run(runs: Runs, path: str) -> tuple[RunHead, dict[str, StepRecord
 
 
 async def _past_of(runs: Runs, head: RunHead) -> list[tuple[str, StepRecord]]:
-    """Return the records of a run, or of its last turn, with their positions, as `past_records` does."""
+    """Return the records of a run's latest turn with their positions, ordered by `past_records`."""
     records, _ = await read_records(runs, head)
-    if head.has_ended and not head.journal:  # A task: its head says all about its only step.
+    # A finished task has no journal, so build the record of its only step from the head.
+    if head.has_ended and not head.journal:
         detail = StepDetail(
             head.ended, cause=head.cause, attempts=head.attempts, took_s=head.ended - head.began, number=1
         )
@@ -182,18 +183,18 @@ async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
 
 
 async def last_step_at(runs: Runs, head: RunHead) -> float:
-    """Return when a run that is in progress has ended its last step, or when it began."""
+    """Return the time of the latest record of a run in progress, or when the run began."""
     records, _ = await read_records(runs, head)
-    # A fork has begun before it was created.
+    # A fork inherits `began` from the original run, so that time is earlier than its creation.
     return max(head.began, head.created, *(read_detail(record.detail).at for record in records.values()))
 
 
 async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
-    """Start a run that begins with what the run `path` has recorded before a step; return its path.
+    """Start a run that reuses the records of the run `path` from before `step`; return its path.
 
-    `step` is its name, or its number if the run has several of that name. The new run never undoes what the
-    other one has done. Raises `InvalidArgument` if there is no such step, and `Conflict` if something before
-    it was undone.
+    `step` is the step's name, or its number if the run has several steps of that name. The new run never
+    undoes the work of the original run. Raises `InvalidArgument` if there is no such step, and `Conflict` if
+    an earlier step was undone.
     """
     head, records = await read_run(runs, path)
     if head.chunk is not None:
@@ -208,10 +209,12 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
             hint=f"name one by its number: {there or 'it has done none'}",
         )
     fork_at = details[found[0]].number or math.inf
-    if CANCEL in details:  # The new run is not cancelled, so it cannot have what followed from that.
+    # The new run is not cancelled, so it must not get records from after the cancellation.
+    if CANCEL in details:
         fork_at = min(fork_at, details[CANCEL].number)
     before = {at: record for at, record in records.items() if 0 < details[at].number < fork_at}
-    # An undo before the fork is a part of the past, as for a loser of `first`. A later one is not.
+    # An undo from before the fork point, such as for a loser of `first`, is copied as part of the history. A
+    # later undo would leave the new run relying on a step that was undone.
     undos = (at + UNDO for at in before if at + UNDO in records and at + UNDO not in before)
     if undone := [records[at].name for at in undos]:
         raise Conflict(
@@ -241,7 +244,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         salt=now,
         timeout_s=head.timeout_s,
         deadline=head.timeout_s and await runs.clock.after(head.timeout_s),
-        began=head.began,  # What `now()` returned before the first step.
+        began=head.began,  # So that `now()` returns the same time before the first step.
         patches=head.patches,
         queue=head.queue,
         pool=head.pool,
@@ -261,7 +264,8 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
 async def restart(runs: Runs, path: str) -> bool:
     """Resume a parked run with empty journals for its unfinished steps; return whether it was parked.
 
-    If it was parked for a `RunHead.mismatch`, only the start of that step is erased. A child stays as it is.
+    If the run was parked because of a `RunHead.mismatch`, only the start record of that step is erased. The
+    entries of child runs are left unchanged.
     """
     head, version = await runs.find(path)
     if head.status is not Status.PARKED:
@@ -273,12 +277,13 @@ async def restart(runs: Runs, path: str) -> bool:
         stale = [name for name in inner if name.partition("/")[0] not in records]
     elif head.mismatch + CHILD in names:
         stale = []
-    else:  # The start may be in any page. So all other records move into the head, and the pages go.
+    # The start record may be in any page, so move all other records into the head and delete the pages.
+    else:
         records.pop(head.mismatch + UNTIL, None)
         rewritten = msgspec.structs.replace(head, journal=await runs.payloads(path).keep(encode(records)))
         version = await runs.store.commit(runs.keys.change(head, version, rewritten))
         stale = [name for name in names if "/" not in name]
-    # From the end, so that an interruption leaves no gap.
+    # Delete from the end, so that an interruption leaves no gap in a journal.
     keys = [prefix + name for name in sorted(stale, reverse=True)]
     await erase(runs.store, keys, (Check(runs.keys.head(path), version),))
     return await runs.resume(path)
@@ -323,7 +328,10 @@ async def _terminate(runs: Runs, path: str) -> bool:
 
 
 async def waiting_since(runs: Runs, prefixes: Iterable[str], limit: int) -> list[float]:
-    """Return since when each run in these indexes has waited. Reading an index stops after `limit` runs."""
+    """Return the time since which each run under `prefixes` has been waiting.
+
+    The scan of an index stops once `limit` runs have been found.
+    """
     since: list[float] = []
     for prefix in prefixes:
         async for entries in pages(runs.store, prefix, size=1000):

@@ -1,22 +1,22 @@
-"""Under which keys the Store keeps the runs of workflows.
+"""The layout of runs in the Store.
 
-What a caller may watch lies below `<app>/run/`: each run's head, its answers to queries, the tip of its
-outputs, and its mailbox. All else lies below `<app>/runs/`, so that an engine need not log its changes.
-There, one index entry says where a run is:
+Everything that a caller may watch is under `<app>/run/`: each run's head, its answers to queries, the tip of
+its outputs, and its mailbox. Everything else is under `<app>/runs/`, so that an engine need not log changes
+to it. There, each run has one index entry for its current state:
 
-    timer/<time>/<run>           it waits for that time
-    ready/<queue>/<time>/<run>   it waits for a node; see `RunHead.ready_queue`
-    ready/<queue>/<rank>/<key>/<time>/<run>   it waits for a slot; the lowest rank goes first
-    own/<member>/<run>           a node is working on it
-    parked/<run>                 it waits for a person
-    <status>/<time>/<run>        it has ended; the latest one comes first
+    timer/<time>/<run>           waiting for that time
+    ready/<queue>/<time>/<run>   waiting for a node; see `RunHead.ready_queue`
+    ready/<queue>/<rank>/<key>/<time>/<run>   waiting for a slot; the lowest rank goes first
+    own/<member>/<run>           being worked on by that node
+    parked/<run>                 waiting for a person
+    <status>/<time>/<run>        ended; the most recent run sorts first
 
-Further entries come and go with the head:
+A run may have further index entries, which are written and deleted in the same commit as its head:
 
-    by/<name>/<value>/<run>      it has this attribute
-    slot/<queue>/<key>/<run>     it has a slot in a queue; `/<lender>` follows if it has borrowed that
-    timer/<time>/timeout/<run>   it times out then
-    tally/<batch>/<first>/<inputs>/<failed>   it is a chunk of a batch, and has ended
+    by/<name>/<value>/<run>      the run has this attribute
+    slot/<queue>/<key>/<run>     the run holds a queue slot; `/<lender>` follows if it is borrowed
+    timer/<time>/timeout/<run>   the run times out at that time
+    tally/<batch>/<first>/<inputs>/<failed>   the run is a chunk of a batch, and has ended
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ __all__ = ["RunKeys", "path_in_index", "waits_since"]
 
 
 def path_in_index(key: str) -> str:
-    """Return the name of the run that an index entry is about."""
+    """Return the path of the run that an index entry refers to."""
     return "/".join(key.rsplit("/", 2)[1:])
 
 
@@ -43,11 +43,11 @@ def waits_since(key: str) -> float:
 
 
 class RunKeys:
-    """The keys of the runs of an app."""
+    """Builds the Store keys for the runs of an app."""
 
     def __init__(self, app: str) -> None:
         self.all: str = f"{app}/run"
-        """What all of them begin with."""
+        """The common prefix of all of these keys."""
         self.heads: str = f"{app}/run/"
         self._rest = f"{app}/runs/"
         self.owned: str = f"{self._rest}own/"
@@ -59,64 +59,64 @@ class RunKeys:
         """The prefixes of the index entries of ready runs that are in no named queue."""
 
     def head(self, path: str) -> str:
-        """Return the key of a head. It ends with a slash, so that it is not the beginning of another."""
+        """Return the key of a run's head. The trailing slash keeps it from being a prefix of another head."""
         return f"{self.heads}{path}/"
 
     def answers(self, path: str) -> str:
-        """Return the key of a run's answers to queries. A watch of the head covers it too."""
+        """Return the key of a run's answers to queries. A watch of the head covers this key too."""
         return f"{self.heads}{path}/answers"
 
     def output_tip(self, path: str) -> str:
-        """Return the key of the state of a run's outputs. A watch of the head covers it too."""
+        """Return the key of the `Tip` of a run's outputs. A watch of the head covers this key too."""
         return f"{self.heads}{path}/output"
 
     def output_pages(self, path: str) -> str:
-        """Return what the keys of the pages of a run's outputs begin with."""
+        """Return the key prefix of the pages of a run's outputs."""
         return f"{self._rest}output/{path}/"
 
     def output_page(self, path: str, last: int) -> str:
-        """Return the key of the page whose last item has this id."""
+        """Return the key of the output page whose last item has the id `last`."""
         return f"{self.output_pages(path)}{last:012}"
 
     def output_archive(self, path: str) -> str:
-        """Return what the keys of the pieces of a large archive of outputs begin with."""
+        """Return the key prefix of the pieces of a large output archive."""
         return f"{self._rest}archive/{path}/"
 
     def journal(self, path: str, turn: int) -> str:
-        """Return what the keys of the pages of a turn begin with."""
+        """Return the key prefix of the journal pages for one turn of a run."""
         return f"{self._rest}log/{path}{f'%{turn}' if turn else ''}/"
 
     def pieces(self, path: str) -> str:
-        """Return what the keys of the large values of a run begin with."""
+        """Return the key prefix of the pieces of a run's large values."""
         return f"{self._rest}large/{path}/"
 
     def mail(self, path: str) -> str:
-        """Return the key of the signals that a run has yet to take."""
+        """Return the key of a run's mailbox, which holds the signals that it has not received yet."""
         return f"{self.heads}~mail/{path}/"
 
     def receipt(self, head: RunHead, signal: str, id_: str) -> str:
-        """Return the key of the receipt for a signal. A retry, or a later run with this id, has others."""
+        """Return the key of a signal's receipt. A retry, or a later run with the same id, gets new keys."""
         which = hashlib.blake2b(f"{head.created}/{head.retries}/{signal}/{id_}".encode(), digest_size=16)
         return f"{self._rest}receipt/{head.path}/{which.hexdigest()}"
 
     def ready_queue(self, name: str) -> str:
-        """Return what the index entries of the runs in a ready queue begin with."""
+        """Return the key prefix of the index entries in a ready queue."""
         return f"{self.ready}{name}/"
 
     def slots(self, queue: str) -> str:
-        """Return what the keys of the taken slots of a queue begin with."""
+        """Return the key prefix of the occupied slots of a queue."""
         return f"{self._rest}slot/{queue}/"
 
     def slot(self, head: RunHead) -> str:
-        """Return the key of the slot that a run has in its queue, once it has one."""
+        """Return the key of the slot that a run holds in its queue, or will hold."""
         return f"{self.slots(head.queue)}{quoted(head.key)}/{head.path}"
 
     def served(self, queue: str) -> str:
-        """Return the key of the record that says whom a queue has served last."""
+        """Return the key of a queue's record, which holds its round-robin and rate limit state."""
         return f"{self._rest}served/{queue}"
 
     def shutdown(self, member: str) -> str:
-        """Return the key that says that a node was told to stop while it worked on runs."""
+        """Return the key that marks a node as having been told to stop while it worked on runs."""
         return f"{self._rest}shutdown/{member}"
 
     def latest(self, path: str) -> str:
@@ -124,28 +124,28 @@ class RunKeys:
         return f"{self._rest}latest/{path}"
 
     def ended(self, status: Status) -> str:
-        """Return what the index entries of the runs that have ended like this begin with."""
+        """Return the key prefix of the index entries of the runs that ended with `status`."""
         return f"{self._rest}{status}/"
 
     def attribute(self, name: str, value: str) -> str:
-        """Return what the index entries of the runs with an attribute begin with."""
+        """Return the key prefix of the index entries of the runs that have this attribute value."""
         return f"{self._rest}by/{name}/{quoted(value)}/"
 
     def tallies(self, batch: str) -> str:
-        """Return what the index entries of the chunks of a batch begin with."""
+        """Return the key prefix of the index entries of a batch's finished chunks."""
         return f"{self._rest}tally/{batch}/"
 
     def read_tally(self, key: str) -> tuple[int, int]:
-        """Return how many inputs the chunk of such an entry has, and how many of them have failed."""
+        """Parse a tally key into the chunk's number of inputs and its number of failed inputs."""
         _, inputs, failed = key.rsplit("/", 2)
         return int(inputs), int(failed)
 
     def is_timeout(self, index: str) -> bool:
-        """Return whether an index entry says when a run times out, and not where it is."""
+        """Return whether an index entry is a run's timeout rather than the entry for its state."""
         return index.startswith(self.timers) and index[len(self.timers) :].count("/") > 2
 
     def indexes(self, head: RunHead, path: str) -> list[str]:
-        """Return all keys that the run `path` has beside its head. The first says where it is."""
+        """Return the keys of all index entries of the run `path`. The entry for its state comes first."""
         status = head.status
         if status is Status.RUNNING:
             indexes = [f"{self.owned}{head.owner}/{path}"]
@@ -171,11 +171,11 @@ class RunKeys:
         return indexes
 
     def index(self, head: RunHead) -> str:
-        """Return the key that says where a run is."""
+        """Return the key of the index entry for a run's current state."""
         return self.indexes(head, head.path)[0]
 
     def change(self, before: RunHead | None, version: int, after: RunHead, *, lease: int = 0) -> Commit:
-        """Return the commit that replaces a head, if it still has this version, and all its indexes."""
+        """Return the commit that replaces a head and its index entries, if the head is still at `version`."""
         key = self.head(path := after.path)
         old, new = [] if before is None else self.indexes(before, path), self.indexes(after, path)
         puts, checks = [Put(key, encode(after), lease)], [Check(key, version)]
@@ -184,7 +184,8 @@ class RunKeys:
         for index in new:
             if index in old:
                 old.remove(index)
-                if not (before and before.ended) and not lease:  # Otherwise it loses or gets a lease.
+                # An unchanged entry is rewritten only if it gains or loses a lease.
+                if not (before and before.ended) and not lease:
                     continue
             puts.append(Put(index, b"", lease))
         return Commit(tuple(puts), tuple(old), tuple(checks))

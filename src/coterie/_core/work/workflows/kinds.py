@@ -1,4 +1,4 @@
-"""The kinds of step that the core has: a function, a transaction on maps, and a child."""
+"""The kinds of step in the core: a function, a transaction on maps, and a child run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["kind_of"]
 
 
 class _Function(StepKind):
-    """Any function: it runs at least once, and what it does through handles is journaled."""
+    """An ordinary function as a step. It runs at least once, and its calls through handles are journaled."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -37,7 +37,7 @@ class _Transaction(_Function):
 
 @lru_cache(maxsize=4096)
 def kind_of(function: Any) -> StepKind:
-    """Return how to execute a function as a step."""
+    """Return the `StepKind` that executes `function` as a step."""
     if isinstance(function, StepKind):
         return function
     if isinstance(function, Workflow):

@@ -1,4 +1,4 @@
-"""`DeterministicLoop`: the asyncio event loop on which the body of a workflow runs.
+"""The deterministic asyncio event loop on which the body of a workflow runs.
 
 The loop has no sockets and no clock of its own. It moves only when `advance` is called for a record of the
 run's journal, and then runs callbacks until all tasks wait again. The same records in the same order
@@ -35,25 +35,25 @@ _leave_task = asyncio.tasks._leave_task  # noqa: SLF001
 _MAX_CALLBACKS = 1_000_000
 """How many callbacks one record may cause before the body counts as spinning."""
 _MAX_REPEATS = 100
-"""How often a callback may reschedule itself before it has to wait for the next record."""
+"""How many times a callback may reschedule itself before it has to wait for the next record."""
 _MAX_THROWS = 100
-"""How often a coroutine may catch `Unloaded` and wait again before the loop gives up on it."""
+"""How many times a coroutine may catch `Unloaded` and wait again before the loop gives up on it."""
 _MAX_NEW_TASKS = 10_000
 """How many tasks the `finally` blocks of a body may create while it is being unloaded."""
 
 _abandoned: list[object] = []
-"""The coroutines that refused to end. If they were freed, Python would resume them outside of their run."""
+"""Coroutines that refused to finish. If they were freed, Python would resume them outside their run."""
 
 
 class Stuck(BaseException):
-    """The run must be parked, because it needs a person. The message says why, and what to do.
+    """Parks the run, because a person must intervene. The message says why, and what to do.
 
-    It is not an `Exception`, so a body that catches all errors cannot swallow it.
+    This class is not an `Exception`, so `except Exception` in a body cannot swallow it.
     """
 
 
 class Unloaded(BaseException):
-    """Raised in each coroutine of a body when its run leaves memory. It is not a cancellation."""
+    """Raised in each coroutine of a body when the run is unloaded from memory. This is not a cancellation."""
 
 
 # asyncio and anyio keep tasks and futures in sets, and iterate over those sets to cancel them. The default
@@ -79,10 +79,10 @@ class _Task(asyncio.Task[T]):
 
 
 class HeldFuture(_Future):
-    """A future that decides for itself whether it can be cancelled: only if `on_cancel` returns True.
+    """A future that can be cancelled only if `on_cancel` returns True.
 
-    If it refuses, asyncio lets the awaiting task go on waiting, and raises `CancelledError` in that task once
-    the future is done. So the cancellation takes the place of the result.
+    If the future refuses, asyncio lets the awaiting task keep waiting, and raises `CancelledError` in that
+    task once the future is done. The task therefore gets the cancellation instead of the result.
     """
 
     def __init__(self, loop: DeterministicLoop, on_cancel: Callable[[], bool] = lambda: False) -> None:
@@ -96,7 +96,7 @@ class HeldFuture(_Future):
 
 
 class _Handle:
-    """A scheduled callback. asyncio's own handles would hide its errors from the loop."""
+    """A scheduled callback. asyncio's own handles would hide the callback's errors from the loop."""
 
     def __init__(
         self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
@@ -114,7 +114,7 @@ class _Handle:
 
 
 class Timer(_Handle):
-    """A callback that waits for a time. It runs when the owner of the loop passes it to `fire`."""
+    """A callback that is scheduled for a time. It runs when the loop's owner passes it to `fire`."""
 
     deadline: float
     on_cancel: Callable[[], object] | None = None
@@ -126,12 +126,12 @@ class Timer(_Handle):
             on_cancel()
 
     def when(self) -> float:
-        """Return the deadline by the clock of the loop."""
+        """Return the deadline on the loop's clock."""
         return self.deadline
 
 
 class _WithoutIO(asyncio.AbstractEventLoop):
-    """Refuses every method of an event loop that a subclass does not implement."""
+    """A base class that rejects every event loop method which a subclass does not implement."""
 
     def fail(self, why: str, cause: BaseException | None = None) -> asyncio.Future[Any]:
         raise NotImplementedError
@@ -154,27 +154,27 @@ class DeterministicLoop(_WithoutIO):
 
     def __init__(self, now: float) -> None:
         self.mistake: Stuck | None = None
-        """The first thing that the code has done wrong. From then on the loop runs nothing."""
+        """The first programming error in the workflow's code. Once it is set, the loop runs nothing more."""
         self.tasks: dict[asyncio.Task[Any], Context] = {}
-        """The tasks that have not ended. They are held so that the garbage collector decides nothing."""
+        """The unfinished tasks. Strong references keep garbage collection from affecting the outcome."""
         self.has_cancelled_a_task: bool = False
         self.last_finished: asyncio.Task[Any] | None = None
         """The task that has returned or raised most recently."""
         self.new_timers: list[Timer] = []
-        """The timers that the owner of the loop has not taken yet."""
+        """The timers that the loop's owner has not collected yet."""
         self.task_serials: itertools.count[int] = itertools.count()
         self.future_serials: itertools.count[int] = itertools.count()
         self.outer: asyncio.AbstractEventLoop | None = None
-        """The loop from which `advance` was last called. The simulator finds its host by that."""
+        """The loop from which `advance` was last called. The simulator uses it to find the current host."""
         self._now = now
         self._generators: list[tuple[AsyncGenerator[Any, Any], Context]] = []
         self._closing: list[object] = []
-        """The generators that have been told to close. One that ignores that must never be resumed."""
+        """The generators that were asked to close. A generator that ignores this must never be resumed."""
         self._ready: deque[_Handle] = deque()
         self._polling: list[_Handle] = []
         self._is_closed = False
 
-    # For the owner of the loop.
+    # Methods for the loop's owner.
 
     @contextmanager
     def advance(self, to: float) -> Generator[None, None, None]:
@@ -197,14 +197,14 @@ class DeterministicLoop(_WithoutIO):
                 _enter_task(outer, task)
 
     def fire(self, timer: Timer) -> None:
-        """Schedule the callback of a timer whose time has come."""
+        """Schedule the callback of a timer that is due."""
         timer.on_cancel = None
         self._ready.append(timer)
 
     def fail(self, why: str, cause: BaseException | None = None) -> asyncio.Future[Any]:
-        """Stop the loop for good, and return a future that never ends.
+        """Stop the loop permanently, and return a future that never completes.
 
-        This raises nothing, because the code could catch the error and carry on.
+        This raises nothing, because the workflow's code could catch the error and continue.
         """
         if self.mistake is None and not self._is_closed:
             self.mistake = Stuck(why)
@@ -222,7 +222,7 @@ class DeterministicLoop(_WithoutIO):
         return False
 
     def unload(self) -> None:
-        """End all coroutines now. The garbage collector would end them at any time, in any other run."""
+        """Close all coroutines now. The garbage collector could do so at any time, inside another run."""
         self._is_closed = True
         if not (self.tasks or self._generators or self._closing):
             return
@@ -237,7 +237,7 @@ class DeterministicLoop(_WithoutIO):
                 (ended if self._unwind(task, context, start=is_generator) else stubborn).append(task)
             if alive := [*stubborn, *self.tasks, *filter(_is_unfinished, self._closing)]:
                 _abandon(alive)
-                self._ready.clear()  # Any callback might resume one of them.
+                self._ready.clear()  # Any callback might resume an abandoned coroutine.
                 self._polling.clear()
                 return
             for task in ended:  # anyio refers to a task until the task's done callbacks have run.
@@ -248,7 +248,8 @@ class DeterministicLoop(_WithoutIO):
         coroutine: Any = task.get_coro()
         _enter_task(self, task)
         try:
-            with suppress(BaseException):  # A `finally` may well miss the result of a step.
+            # A `finally` block may well fail, because it lacks a step's result.
+            with suppress(BaseException):
                 if start:
                     context.run(coroutine.send, None)
                 for _ in range(_MAX_THROWS):
@@ -259,9 +260,10 @@ class DeterministicLoop(_WithoutIO):
             _leave_task(self, task)
 
     def _run_until_idle(self) -> None:
-        """Run callbacks until none is left. One that keeps rescheduling itself waits for the next record.
+        """Run callbacks until none is left. A callback that keeps rescheduling itself is deferred.
 
-        That is how anyio cancels: again at each iteration until the task has ended, which takes a record.
+        Such a callback waits for the next record. anyio cancels in this way: it cancels a task again on every
+        iteration until the task has ended, and the task cannot end before a record arrives.
         """
         ready = self._ready
         ready.extend(self._polling)
@@ -283,7 +285,7 @@ class DeterministicLoop(_WithoutIO):
                     self._polling.append(ready.pop())
         self.fail("the body spins without waiting for a step, a timer or a signal")
 
-    def _forget(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self.tasks.pop(task, None)
         if task.cancelled():
             self.has_cancelled_a_task = True
@@ -293,7 +295,7 @@ class DeterministicLoop(_WithoutIO):
     def _hold_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         self._generators.append((generator, copy_context()))
 
-    # For asyncio. The signatures are those of `AbstractEventLoop`, with this module's handles.
+    # Methods for asyncio. The signatures are those of `AbstractEventLoop`, with this module's handles.
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -327,7 +329,7 @@ class DeterministicLoop(_WithoutIO):
         context = copy_context() if context is None else context
         task = _Task(coro, self, context=context, **options)
         self.tasks[task] = context
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def create_future(self) -> asyncio.Future[Any]:

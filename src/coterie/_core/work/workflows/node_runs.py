@@ -1,4 +1,4 @@
-"""`NodeRuns`: what the `Dispatcher` and the `Requeuer` need of the `Runner` that they work for."""
+"""The interface that the `Dispatcher` and the `Requeuer` need from the `Runner` that they work for."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ class NodeRuns(Runs, ABC):
     def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
         super().__init__(runtime, workflows)
         self.runs: dict[str, Run] = {}
-        """Those that it works on, by path."""
+        """The runs that this node works on, by path."""
         self.claiming: set[str] = set()
-        """The paths of the runs that it is about to work on, if a commit succeeds."""
+        """The paths of the runs that this node is claiming, while the commit is in flight."""
         self.workload: RunLoad = RunLoad(self.runs, runtime, workflows)
 
     @abstractmethod
     async def take(self, found: Sequence[tuple[RunHead, int]], also: Commit | None = None) -> None:
-        """Take ready runs, in one commit with `also`. Raises `Conflict` unless they have these versions."""
+        """Claim ready runs in one commit with `also`. Raises `Conflict` if a head's version has changed."""
 
     @abstractmethod
     async def refresh(self, path: str) -> None:
-        """Interrupt a run that this node works on, if somebody else has changed its head."""
+        """Interrupt a run that this node works on, if another party has changed its head."""
 
     @abstractmethod
     def share(self, ready_queue: str, workflow: str = "") -> None:
-        """Let any node take from a ready queue, so that all take part."""
+        """Offer a ready queue to any node, to spread the load."""

@@ -20,7 +20,7 @@ _MAX_NAME = 100
 
 
 class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options that `Workflow.options` describes. Raises `InvalidArgument` for what makes no sense."""
+    """The options that `Workflow.options` documents. Raises `InvalidArgument` if they are invalid."""
 
     id: str = ""
     after_s: float = 0.0
@@ -47,7 +47,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidArgument(f"the time {at} has no time zone", hint="datetime.now(UTC) has one")
         if type(self.priority) is not int or not -HIGHEST <= self.priority <= HIGHEST:
             raise InvalidArgument(
-                f"a priority is a whole number from -{HIGHEST} to {HIGHEST}, not {self.priority!r}",
+                f"a priority is an integer from -{HIGHEST} to {HIGHEST}, not {self.priority!r}",
                 hint="the higher one goes first",
             )
         if queue is None and (self.key or self.priority):
@@ -57,7 +57,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         if queue is not None and queue.per_key is not None and not self.key:
             raise InvalidArgument(
                 f"the queue {queue.name!r} has a limit for each key, and this run has none",
-                hint="start(..., key=customer)",
+                hint="options(key=customer).start(...)",
             )
         if self.timeout_s is not None and not (_is_time(self.timeout_s) and 0 < self.timeout_s <= FOREVER_S):
             raise InvalidArgument(f"timeout_s must be above 0 s and up to 100 years, not {self.timeout_s!r}")
@@ -100,7 +100,7 @@ def _is_time(seconds: object) -> bool:
 
 
 def check_attributes(attributes: Any) -> None:
-    """Raise `InvalidArgument` unless attributes of a run can be parts of keys."""
+    """Raise `InvalidArgument` unless the attributes of a run are valid as parts of Store keys."""
     if not isinstance(attributes, Mapping) or len(attributes) > _MAX_ATTRIBUTES:
         raise InvalidArgument(f"a run has up to {_MAX_ATTRIBUTES} attributes, not {attributes!r:.60}")
     for name, value in attributes.items():

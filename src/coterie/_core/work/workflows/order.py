@@ -1,9 +1,9 @@
-"""`Order`: in which order the body of a run gets its records.
+"""Fixes the order in which the body of a run receives its records.
 
-A call takes a number when it is about to commit its record, and the body gets the records in the order of
-their numbers: the first time, and in every replay. So calls run and commit side by side, and a record only
-waits for the commits with lower numbers. If one of those is lost in a crash, the body has not seen a later
-record yet, and the number stays unused.
+A call takes a sequence number when it is about to commit its record. The body receives the records in the
+order of these numbers, both the first time and in every replay. Calls can therefore run and commit
+concurrently, and a record waits only for the commits with lower numbers. If one of those commits is lost in a
+crash, the body has not seen any later record yet, and the number simply stays unused.
 """
 
 from __future__ import annotations
@@ -15,41 +15,44 @@ __all__ = ["Order"]
 
 
 class Order:
-    """The calls that have a number, and whose records the body has yet to get, by position."""
+    """The sequence numbers, by position, of the calls whose records the body has not received yet."""
 
     def __init__(self) -> None:
         self.last: int = 0
-        """The highest number so far."""
+        """The highest sequence number assigned so far."""
         self._numbers: OrderedDict[str, int] = OrderedDict()
-        self._changed: asyncio.Event | None = None  # Most runs never wait for a turn.
+        self._changed: asyncio.Event | None = None  # Created lazily: most runs never wait for their turn.
 
     def __contains__(self, position: str) -> bool:
         return position in self._numbers
 
     @property
     def next(self) -> str:
-        """The position of the call whose turn it is, or nothing."""
+        """The position of the call whose record the body receives next, or an empty string."""
         return next(iter(self._numbers), "")
 
     def number(self, position: str) -> int:
-        """Return the number of a call. It keeps its first one: a commit with it may still arrive."""
+        """Return a call's sequence number, assigning one if necessary.
+
+        A call keeps its first number, because a commit with that number may still arrive.
+        """
         if position not in self._numbers:
             self.last += 1
             self._numbers[position] = self.last
         return self._numbers[position]
 
     def drop(self, position: str) -> None:
-        """Let the next call have its turn: the body has the record, or there is none with this number."""
+        """Remove a call whose record was delivered or never committed, so that the next call can proceed."""
         self._numbers.pop(position, None)
         self.notify()
 
     def notify(self) -> None:
-        """Wake those who wait in `changed`."""
+        """Wake the tasks that are waiting in `changed`."""
         if self._changed is not None:
             self._changed.set()
             self._changed = None
 
     async def changed(self) -> None:
-        """Wait until it may be another call's turn, or somebody calls `notify`."""
+        """Wait until `next` may have changed, or until `notify` is called."""
         self._changed = self._changed or asyncio.Event()
         await self._changed.wait()

@@ -1,9 +1,9 @@
 """How the outputs of a run are stored, written and read.
 
 All outputs of a run share one append-only log. The owner writes each batch of items as a page, under the
-run's fence. The same commit updates the `Tip`, which lies beside the head, so that a watch of the head wakes
-readers. They then read the pages from the Store, so a slow reader costs the run nothing. When the run ends,
-the pages are merged into one archive, which expires with the head.
+run's fence. The same commit updates the `Tip`, whose key is under the head's key, so that a watch of the head
+wakes the readers. Readers then fetch the pages from the Store, so a slow reader costs the run nothing. When
+the run ends, the pages are merged into one archive, which expires with the head.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ __all__ = ["OutputRecord", "OutputWriter", "Tip", "follow_output", "read_items",
 
 _MAX_BYTES = 16 * 1024 * 1024
 _BATCH_S = 0.05
-"""The shortest time between two batches, unless a step waits for one."""
+"""The minimum time between two batches, unless a step is waiting for a flush."""
 _ITEM_BYTES = 10
-"""What an item needs beside its value and its names."""
+"""The overhead of a stored item in bytes, in addition to its value and its names."""
 
 
 class OutputRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An item as it is stored. Without a value, it is a retraction."""
+    """The stored form of an output item. A record without a value is a retraction."""
 
     id: int
     output: str
@@ -44,14 +44,14 @@ class OutputRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Tip(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state of a run's log."""
+    """The stored state of a run's output log."""
 
     last: int = 0
     """The id of the last item."""
     size: int = 0
-    """About how many bytes the items have."""
+    """The approximate total size of the items, in bytes."""
     open: tuple[tuple[str, str], ...] = ()
-    """The outputs and steps whose items would have to be retracted if the step had no record."""
+    """The pairs of output and step whose items must be retracted if the step turns out to have no record."""
     dropped: int = 0
     """The id of the last item that a retry of the run has deleted."""
     archive: bytes = b""
@@ -63,7 +63,7 @@ _read_page = record_decoder(list[OutputRecord], "the output of a run")
 
 
 class _Owner(Protocol):
-    """What a writer needs of its run."""
+    """The part of a run that an `OutputWriter` needs."""
 
     runs: Runs
     path: str
@@ -74,22 +74,22 @@ class _Owner(Protocol):
 
 
 class OutputWriter:
-    """Appends to the log of a run that this node owns."""
+    """Appends to the output log of a run that this node owns."""
 
     def __init__(self, run: _Owner, tip: Tip) -> None:
         self.tip: Tip = tip
-        """As it was stored last."""
+        """The tip as it was last stored."""
         self._run = run
         self._last, self._size, self._open = tip.last, tip.size, dict.fromkeys(tip.open)
         self._pending: list[OutputRecord] = []
         self._batched_size = tip.size
-        self._batch: asyncio.Task[None] | None = None  # The latest one. It waits for the one before.
-        self._hurry = asyncio.Event()
+        self._batch: asyncio.Task[None] | None = None  # The latest batch, which awaits the previous one.
+        self._flush_requested = asyncio.Event()
         self._next_batch_at = 0.0
 
     @property
     def is_full(self) -> bool:
-        """Whether a writer has to `flush` first."""
+        """Whether the buffer is full, so that the caller must `flush` before it writes more."""
         return self._size - self._batched_size >= INLINE_BYTES
 
     def write(self, output: str, step: str, value: bytes) -> None:
@@ -103,7 +103,7 @@ class OutputWriter:
         self._append(output, step, value)
 
     async def retract(self, step: str = "") -> None:
-        """Store a retraction in each output that a step has written to; by default, each unfinished step."""
+        """Store a retraction in each output that `step` wrote to. By default, for every unfinished step."""
         for output, writer in list(self._open):
             if writer == step if step else not self._run.is_finished(writer):
                 del self._open[output, writer]
@@ -121,7 +121,7 @@ class OutputWriter:
     async def flush(self) -> None:
         """Return once all items are stored. Raises `Lost` if the run has another owner."""
         if self._pending:
-            self._hurry.set()
+            self._flush_requested.set()
         if self._batch is not None:
             await asyncio.shield(self._batch)
 
@@ -142,20 +142,20 @@ class OutputWriter:
         if previous is not None:
             await previous
         if (pause_s := self._next_batch_at - loop.time()) > 0:
-            await wait_at_most(self._hurry, pause_s)
-        self._hurry.clear()
+            await wait_at_most(self._flush_requested, pause_s)
+        self._flush_requested.clear()
         self._next_batch_at = loop.time() + _BATCH_S
         items, self._pending, self._batched_size = self._pending, [], self._size
         self._open = {each: None for each in self._open if not run.is_finished(each[1])}
         tip = Tip(self._last, self._size, tuple(self._open), self.tip.dropped)
         page = Put(runs.keys.output_page(run.path, tip.last), runs.payload_hook.encode(encode(items)))
-        # The check refuses a copy of this commit that arrives late, and would set the tip back.
+        # The check rejects a delayed duplicate of this commit, which would move the tip backwards.
         await run.commit((page, Put(runs.keys.output_tip(run.path), encode(tip))), Check(page.key, ABSENT))
         self.tip = tip
 
 
 async def read_items(runs: Runs, path: str, tip: Tip, after: int = 0) -> list[OutputRecord]:
-    """Return the items after an id, without a gap. Some are missing at the end if the run has just ended."""
+    """Return consecutive items after the id `after`. The last may be missing if the run has just ended."""
     items: list[OutputRecord] = []
     if tip.archive:
         items = _read_page(await runs.payloads(path).read(tip.archive))
@@ -178,7 +178,7 @@ async def stored_items(runs: Runs, path: str) -> list[OutputRecord]:
 
 
 async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[OutputRecord], None]:
-    """Yield the items after an id, as they are stored, until the run has ended or is parked."""
+    """Yield the items after the id `after` as they are stored, until the run ends or is parked."""
     async with aclosing(runs.changes(path)) as changes:
         async for change in changes:
             if change.value is None:
@@ -186,12 +186,12 @@ async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[lis
             if change.key == runs.keys.head(path) and read_head(change.value).is_settled:
                 return
             if change.key == runs.keys.output_tip(path) and (tip := read_tip(change.value)).last > after:
-                items = await _read_patiently(runs, path, tip, after)
+                items = await _read_with_retries(runs, path, tip, after)
                 after = items[-1].id if items else after
                 yield items
 
 
-async def _read_patiently(runs: Runs, path: str, tip: Tip, after: int) -> list[OutputRecord]:
+async def _read_with_retries(runs: Runs, path: str, tip: Tip, after: int) -> list[OutputRecord]:
     while True:
         with suppress(Unavailable):
             return await read_items(runs, path, tip, after)

@@ -1,4 +1,4 @@
-"""`app.output`: a stream of values that the steps of a run write, such as the tokens of a language model."""
+"""Outputs, declared with `app.output`: streams of values that steps write, such as a model's tokens."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ class OutputItem(msgspec.Struct, Generic[R], frozen=True):
     """A value that a step has written, or the retraction of all values that the step has written so far."""
 
     id: int
-    """It grows with each item of the run. Pass it as `after` to continue reading from here."""
+    """Increases with each item of the run. Pass it as `after` to continue reading from this item."""
     step: str
     """Identifies the step within the run. It is the same in each attempt."""
     value: R | None
-    """None if this is a retraction."""
+    """The value that the step wrote, or None if this item is a retraction."""
     retracts: bool = False
-    """Whether the step's attempt has failed. The reader then drops the earlier items with this `step`."""
+    """Whether the step's attempt has failed. If so, the reader should drop earlier items with this `step`."""
 
 
 class Output(Synchronous, Generic[R]):
@@ -50,9 +50,9 @@ class Output(Synchronous, Generic[R]):
     async def write(self, value: R) -> None:
         """Append a value of up to 32 KiB to the output of the run, from within a step or a task.
 
-        This usually returns at once. The value is stored within about 50 ms, and always before the step's
-        result. Raises `TooLarge` once the outputs of the run have 16 MiB together, and `InvalidArgument` in
-        the body of a workflow, in a transaction and in a worker process.
+        This usually returns immediately. The value is stored within about 50 ms, and always before the step's
+        result. Raises `TooLarge` once the run's outputs total 16 MiB. Raises `InvalidArgument` in the body of
+        a workflow, in a transaction and in a worker process.
         """
         here = CURRENT.get(None)
         if here is None or not isinstance(step := here.work, RunningStep):

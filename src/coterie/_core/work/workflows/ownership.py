@@ -1,13 +1,16 @@
-"""A run as its owner stores it: one entry, with the journal inside.
+"""How the owning node stores a run: normally as one entry, the head, with the journal inside it.
 
-The version of the head is the fence. So a node that was replaced, or whose run was cancelled, cannot write.
+The version of the head is the fence. A node that has been replaced, or whose run has been cancelled, holds an
+old version and therefore cannot write.
 
-New records wait in memory for the next commit. The run commits before an outside effect, before a wait, and
-at its end. A transaction is such a commit itself, and takes along all that waits, even the run's start.
+New records are buffered in memory until the next commit. The run commits before an external effect, before a
+wait, and when it ends. A transaction step is itself such a commit, and carries everything that is buffered,
+even the creation of the run.
 
-A commit writes all records into the head, as long as they are small and no other call is in progress: calls
-depend on the head's version. Otherwise the run spills. From then on, each commit writes its new records as a
-page of their own, and leaves the head alone. The journal is the union of the head's records and all pages.
+A commit writes all records into the head as long as they are small and no other call is in progress. (Calls
+in progress depend on the head's version, which such a commit would change.) Otherwise the journal spills:
+from then on, each commit writes its new records to a separate entry, a page, and leaves the head alone. The
+journal is the union of the records in the head and in all pages.
 """
 
 from __future__ import annotations
@@ -53,15 +56,18 @@ _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
 _MAX_INLINE_BYTES = 1500
-"""How large the arguments and the journal in a head may be. PostgreSQL compresses rows of over 2 kB."""
+"""The limit on the arguments plus the journal in a head. PostgreSQL compresses rows of over 2 kB."""
 _MANY_RECORDS = 10_000
 """A node that takes over a run needs about a second to read this many records."""
 _REPORT = "-report/"
-"""After the key of a step. With the slash, these entries are deleted with the pages, but are no pages."""
+"""Follows a step's key in the entries that hold the query answers which the step has reported.
+
+These entries are deleted with the journal's pages, but the slash keeps them from being read as pages.
+"""
 
 
 class _Write(NamedTuple):
-    """A commit that stores `records`, and with them `head`, unless that is None."""
+    """A commit that stores `records`, and also `head` unless that is None."""
 
     commit: Commit
     head: RunHead | None
@@ -69,13 +75,13 @@ class _Write(NamedTuple):
 
 
 class OwnedRun:
-    """A run, for the node that owns it. If `version` is `ABSENT`, its first commit will create it."""
+    """The owner's copy of a run's stored state. If `version` is `ABSENT`, the first commit creates it."""
 
     fences: tuple[Fence, ...] = ()
     is_branching: bool = False
-    """Whether calls are in progress in tasks of their own."""
+    """Whether calls are in progress in separate asyncio tasks."""
     output: OutputWriter | None = None
-    """What appends to the run's outputs, once a step has written to one."""
+    """The writer for the run's outputs. None until a step has written to an output."""
     _has_warned = False
 
     def __init__(self, runs: Runs, head: RunHead, version: int) -> None:
@@ -83,28 +89,28 @@ class OwnedRun:
         self.path: str = head.path
         self.key: str = runs.keys.head(self.path)
         self.head: RunHead = head
-        """The run's state. The next commit stores it, if it is not `stored`."""
+        """The run's current state. If this object is not `stored`, the next commit stores it."""
         self.stored: RunHead | None = head if version else None
         self.version: int = version
         self.checks: tuple[Check, ...] = (Check(self.key, version),)
-        """What only the owner's commits pass."""
+        """The fence: checks that only the current owner's commits pass."""
         self.records: dict[str, StepRecord] = {}
         """The records of the body's calls and their undos, by position."""
         self.answers: dict[str, bytes] = {}
         """The run's answers to queries, by name."""
         self.writing: asyncio.Lock = asyncio.Lock()
-        """Held while this node stores records or the head, or finds out whether it still owns the run."""
+        """Held while this node stores records or the head, or checks whether it still owns the run."""
         self.created: asyncio.Future[bool] | None = None
-        """For the caller who starts a run that is not stored yet. False means that nothing was stored."""
+        """Tells the caller that starts an unstored run whether it was created. False: nothing was stored."""
         self.is_in_doubt: bool = False
-        """Whether a write of the head has got no answer, and so may still arrive."""
+        """Whether a write of the head got no response, and so may still be applied."""
         self.has_stray_keys: bool = False
-        """Whether a failed attempt may have left entries that `journal.keys` does not have."""
+        """Whether a failed attempt may have left entries that are missing from `journal.keys`."""
         self.payloads: Payloads = runs.payloads(self.path, self)
         self.journal: Journal = self._open_journal()
-        """Where the executions of steps keep their own pages."""
+        """The journal in which the executions of steps store their own pages."""
         self._unstored: dict[str, StepRecord] = {}
-        self._pages = 0  # How many this owner has drafted, or 1 if only earlier owners have spilled.
+        self._pages = 0  # How many pages this owner has drafted, or 1 if only earlier owners spilled.
         self._stored_answers: Mapping[str, bytes] = {}
 
     def _open_journal(self) -> Journal:
@@ -112,7 +118,7 @@ class OwnedRun:
         return RunJournal(self.runs.store, prefix, owner=self, payloads=self.payloads)
 
     async def load(self) -> None:
-        """Read what earlier owners have stored."""
+        """Read the records that earlier owners have stored."""
         self.payloads.has_pieces = True
         self.records, entries = await self.answer(partial(read_records, self.runs, self.head))
         self.journal.keys.update(entry.key for entry in entries)
@@ -127,21 +133,21 @@ class OwnedRun:
 
     @property
     def is_saved(self) -> bool:
-        """Whether the Store has all that this node knows of the run."""
+        """Whether the head and all records in memory have been committed to the Store."""
         return not self._unstored and self.head is self.stored
 
     def add(self, position: str, record: StepRecord) -> None:
-        """Add a record, which the next commit stores. It replaces the record of the call's start."""
+        """Buffer a record for the next commit. It replaces the call's start record."""
         self.records[position] = self._unstored[position] = record
         self.records.pop(position + UNTIL, None)
 
     async def save(self) -> None:
-        """Store all that waits for a commit. Raises `Lost` if this node is not the owner."""
+        """Commit the head and all buffered records. Raises `Lost` if this node is not the owner."""
         if not self.is_saved:
             await self.store({})
 
     async def move(self, **changes: Any) -> None:
-        """Change fields of the head, and `save`."""
+        """Change fields of the head, and commit it with all buffered records."""
         await self.store(changes)
 
     async def store(
@@ -150,19 +156,22 @@ class OwnedRun:
         also: Commit | None = None,
         new: tuple[str, StepRecord] | None = None,
     ) -> bool:
-        """Do as `move`, in one commit with `also` and with a `new` record. Return False if a check fails.
+        """Like `move`, but commit `also` and a `new` record too. Return False if a check fails.
 
-        Then nothing has changed. A `new` record fails if a transaction has committed one for its position.
+        If a check fails, nothing has changed. A `new` record is rejected if a transaction has already
+        committed a record at its position.
         """
         async with self.writing:
             if self.is_in_doubt:
-                await self._settle()
+                await self._resolve_doubt()
             if new is not None and new[0] in self.records:
                 return False
-            if not (changes or also or new) and self.is_saved:  # Another branch was faster.
+            if not (changes or also or new) and self.is_saved:  # Another branch has already saved.
                 return True
             write = await self._draft(replace(self.head, **changes) if changes else self.head, new)
-            version = await self._insist(write.commit if also is None else joined(write.commit, also))
+            version = await self._commit_with_retries(
+                write.commit if also is None else joined(write.commit, also)
+            )
             if version is not None:
                 self._note_stored(write, version)
             return version is not None
@@ -170,8 +179,9 @@ class OwnedRun:
     async def transact(
         self, position: str, record: StepRecord, send: Callable[[Commit], Awaitable[int]]
     ) -> int:
-        """Let a transaction store its record. `send` adds the transaction's writes, and commits once."""
-        if self._pages and self.is_saved:  # The head stays as it is, so transactions can commit side by side.
+        """Store a transaction's record. `send` adds the transaction's own writes and commits once."""
+        # The head does not change, so transactions can commit concurrently.
+        if self._pages and self.is_saved:
             return await self._transact(position, record, send)
         async with self.writing:
             return await self._transact(position, record, send)
@@ -193,10 +203,10 @@ class OwnedRun:
         return version
 
     async def committed(self, position: str) -> StepRecord | None:
-        """Return the record of a transaction that has committed although it got no answer, or None."""
+        """Return the record of a transaction that committed although its response was lost, or None."""
         if self.is_in_doubt:
             async with self.writing:
-                await self._settle()
+                await self._resolve_doubt()
         if self._pages and position not in self.records:
             entry = await self.answer(partial(self.runs.store.get, self.journal.prefix + position))
             if entry is not None:
@@ -204,7 +214,7 @@ class OwnedRun:
         return self.records.get(position)
 
     async def _draft(self, head: RunHead, new: tuple[str, StepRecord] | None) -> _Write:
-        """Return the write of `head`, of the records that wait, and of a `new` one."""
+        """Build the commit that stores `head`, the buffered records, and a `new` record."""
         records, change = dict(self._unstored), self.runs.keys.change
         if new is not None:
             records[new[0]] = new[1]
@@ -221,7 +231,7 @@ class OwnedRun:
                     return _Write(change(self.stored, self.version, head), head, records)
                 return _Write(Commit((Put(self.key, encode(head)),), (), self.checks), head, records)
         self._pages += 1
-        # The page of a `new` record is named after its position, so that only one of them can ever land.
+        # The page for a `new` record is named after its position, so that at most one such page is stored.
         key = self.journal.prefix + (f"{head.claims}-{self._pages}" if new is None else new[0])
         self.journal.keys.add(key)
         page = Put(key, await self._keep(encode(records), "the results of the run's steps"))
@@ -242,22 +252,22 @@ class OwnedRun:
             _log.warning(text, self.path, _MANY_RECORDS)
 
     def adopt(self, head: RunHead, version: int) -> None:
-        """Note that the Store has this head, and that the run still belongs to this node."""
+        """Record that the Store has `head` at `version`, and that this node still owns the run."""
         self.head = self.stored = head
         self.version, self.checks = version, (Check(self.key, version),)
         if self.created is not None and not self.created.done():
             self.created.set_result(True)
 
-    # Commits without an answer.
+    # Commits whose response was lost.
 
-    async def _insist(self, commit: Commit) -> int | None:
-        """Make a commit however long the Store is away. Return its revision, or None if a check has failed.
+    async def _commit_with_retries(self, commit: Commit) -> int | None:
+        """Commit, retrying for as long as an outage lasts. Return the revision, or None if a check failed.
 
-        It must have `checks`. Its first write shows whether it has landed. Raises `Lost` if the run has
-        another owner.
+        The commit must include `self.checks`. After a lost response, its first write is read back to tell
+        whether it was applied. Raises `Lost` if the run has another owner.
         """
         try:
-            return await self.runs.store.commit(commit)  # Almost always, that is all.
+            return await self.runs.store.commit(commit)  # The first attempt almost always succeeds.
         except (asyncio.CancelledError, CoterieError) as error:
             if is_cancelled():
                 self.is_in_doubt |= bool(commit.puts) and commit.puts[0].key == self.key
@@ -269,7 +279,7 @@ class OwnedRun:
         return await self.answer(partial(self._commit_again, commit))
 
     async def _commit_again(self, commit: Commit) -> int | None:
-        with suppress(Conflict):  # Perhaps with an earlier attempt whose answer was lost.
+        with suppress(Conflict):  # The conflict may be with an earlier attempt whose response was lost.
             return await self.runs.store.commit(commit)
         key, value = (commit.puts[0].key, commit.puts[0].value) if commit.puts else (commit.deletes[0], None)
         entry = await self.runs.store.get(key)
@@ -279,7 +289,7 @@ class OwnedRun:
         return version_of(entry) if has_landed else None
 
     def _fail_to_create(self, error: BaseException) -> Lost:
-        """Tell the caller of an outage, rather than wait it out with a run that nobody else knows."""
+        """Report an outage to the starter, rather than wait it out with a run that exists only here."""
         if not isinstance(error, Conflict | InvalidArgument | LeaseLost):
             self.is_in_doubt = True
             if self.created is not None and not self.created.done():
@@ -288,8 +298,8 @@ class OwnedRun:
                 )
         return Lost()
 
-    async def _settle(self) -> None:
-        """Give the head a new version, so that a write without an answer has either landed or never will."""
+    async def _resolve_doubt(self) -> None:
+        """Bump the head's version, so that a write in doubt has either been applied or never will be."""
         store, stored = self.runs.store, self.stored
         while (entry := await self.answer(partial(store.get, self.key))) and entry.version == self.version:
             with suppress(Conflict):
@@ -317,39 +327,39 @@ class OwnedRun:
             raise Lost
 
     async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
-        """Await the end of a child, which is the step at `position`."""
+        """Await the end of the child run that is the step at `position`."""
         return await waiting
 
     async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Return what the Store answers to `ask`. While it does not answer, the run waits."""
+        """Call `ask` and return its result, retrying for as long as the Store is unavailable."""
         return await patiently(ask, self.runs.entropy.random)
 
     # Other entries.
 
     async def commit(self, puts: tuple[Put, ...], *checks: Check) -> bool:
-        """Write entries beside the head, and return False if one of `checks` fails. Raises `Lost`."""
+        """Write entries other than the head. Return False if one of `checks` fails. Raises `Lost`."""
         await self.save()
         async with self.writing:
-            return await self._insist(Commit(puts, (), (*self.checks, *checks))) is not None
+            return await self._commit_with_retries(Commit(puts, (), (*self.checks, *checks))) is not None
 
     async def delete(self, keys: Sequence[str]) -> None:
-        """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
+        """Delete entries. Raises `Lost` if this node is not the owner, since the new owner may need them."""
         try:
             await self.answer(partial(erase, self.runs.store, keys, self.checks))
         except Conflict:
             raise Lost from None
 
     async def store_answers(self, *extra: Put) -> None:
-        """Store the run's answers to queries, if they have changed or there is more to write."""
+        """Store the run's answers to queries, if they have changed or there are `extra` writes."""
         if extra or self.answers != self._stored_answers:
             await self.save()
             async with self.writing:
                 answers = dict(self.answers)
-                await self._insist(Commit((self._put_answers(), *extra), (), self.checks))
+                await self._commit_with_retries(Commit((self._put_answers(), *extra), (), self.checks))
                 self._stored_answers = answers
 
     async def report(self, key: str, query: str, answer: bytes) -> None:
-        """Store the answer to a query, and note that the step with this key has given it."""
+        """Store the answer to a query, and record that it came from the step with this key."""
         put = await self.journal.put(f"{key}{_REPORT}{query}", StepRecord(query, answer))
         self.answers[query] = answer
         await self.store_answers(put)
@@ -360,7 +370,7 @@ class OwnedRun:
         return None if entry is None else (await self.journal.open(entry.value)).result
 
     async def load_answers(self) -> None:
-        """Read the stored answers: a replay cannot rebuild those of steps and of earlier turns."""
+        """Read the stored query answers. A replay cannot rebuild answers set by steps or earlier turns."""
         entry = await self.answer(partial(self.runs.store.get, self.runs.keys.answers(self.path)))
         if entry is not None:
             self.answers = {
@@ -372,7 +382,7 @@ class OwnedRun:
         return Put(self.runs.keys.answers(self.path), encode(encoded), lease)
 
     async def load_output(self) -> None:
-        """Continue the run's outputs, and retract what unfinished steps have written. Call `load` first."""
+        """Reopen the run's outputs, and retract the items of unfinished steps. Call `load` first."""
         entry = await self.answer(partial(self.runs.store.get, self.runs.keys.output_tip(self.path)))
         if entry is not None:
             self.output = OutputWriter(self, tip := read_tip(entry.value))
@@ -384,7 +394,7 @@ class OwnedRun:
                 await self.output.retract()
 
     def step_id(self, position: str) -> str:
-        """Return what identifies a step in the run's outputs."""
+        """Return the id that identifies a step in the run's outputs."""
         return f"{self.head.turn}:{position}"
 
     def is_finished(self, step: str) -> bool:
@@ -393,7 +403,7 @@ class OwnedRun:
         return int(turn) != self.head.turn or (position in self.records and position not in self._unstored)
 
     async def _archive_output(self, tip: Tip, lease: int) -> Put:
-        """Return the write of the run's outputs as one value that expires."""
+        """Return the write that stores all of the run's outputs as one value that expires with `lease`."""
         keys, items = self.runs.keys, await self.answer(partial(read_items, self.runs, self.path, tip))
         archive = await self._keep(encode(items), "the output", lease, keys.output_archive(self.path))
         return Put(keys.output_tip(self.path), encode(replace(tip, open=(), archive=archive)), lease)
@@ -405,7 +415,7 @@ class OwnedRun:
         return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
 
     async def _keep(self, value: bytes, what: str, lease: int = 0, under: str = "") -> bytes:
-        """Return what to keep of a value; raise `Stuck` if it is too large."""
+        """Return the stored form of a value; raise `Stuck` if the value is too large."""
         if self.payloads.is_plain(value):
             return value
         try:
@@ -415,7 +425,7 @@ class OwnedRun:
         except Conflict:
             raise Lost from None
 
-    # The end of a turn, and of the run.
+    # Ending a turn, and ending the run.
 
     async def next_turn(self, **changes: Any) -> None:
         """Start the next turn, with an empty journal."""
@@ -429,19 +439,19 @@ class OwnedRun:
         await self.delete(old)
 
     def history(self) -> bytes:
-        """Return the journal for the head of a run that has ended. A huge one is cut."""
+        """Return the encoded journal for a finished run's head, truncated if it is huge."""
         journal, count = encode(self.records), len(self.records)
         while len(journal) > MAX_BYTES // 2:
             journal = encode(dict(past_records(self.records)[: (count := count // 2)]))
         return journal
 
     async def end(self, **changes: Any) -> None:
-        """Store how the run has ended, in a head that expires, and delete its pages."""
+        """Store the run's outcome in a head that expires, and delete the run's pages."""
         runs = self.runs
-        mailbox = Check(runs.keys.mail(self.path), ABSENT)  # Most runs end without mail: spare the read.
+        mailbox = Check(runs.keys.mail(self.path), ABSENT)  # Most mailboxes are empty, so skip the read.
         async with self.writing:
             if self.is_in_doubt:
-                await self._settle()
+                await self._resolve_doubt()
             ended = replace(self.head, ended=runs.clock.time(), slot="", address="", **changes)
             while not await self._try_to_end(ended, mailbox):
                 mail, mailbox = await self.mailbox()
@@ -450,7 +460,7 @@ class OwnedRun:
             _log.warning("the run %s %s", self.path, ended.left_unread)
 
     async def _try_to_end(self, ended: RunHead, mailbox: Check) -> bool:
-        """Return False if the run's mailbox has changed, or the lease for its head was lost."""
+        """Commit the final head. Return False if the mailbox has changed or the head's lease was lost."""
         retention = self.runs.retention_of(ended)
         try:
             is_unwanted = ended.keep_s == 0 and ended.status is Status.DONE and self.output is None
@@ -459,7 +469,7 @@ class OwnedRun:
             else:
                 lease = retention.at_hand() or await self.answer(retention.lease)
                 ended, ending, later = await self._retain(ended, mailbox, lease)
-            version = await self._insist(ending)
+            version = await self._commit_with_retries(ending)
         except LeaseLost:
             retention.forget()
             return False
@@ -472,7 +482,7 @@ class OwnedRun:
         return True
 
     async def _discard(self, mailbox: Check) -> Commit | None:
-        """Return the commit that deletes all of the run, or None if that takes more than one."""
+        """Return a commit that deletes the whole run, or None if the run does not fit in one commit."""
         keys = self.runs.keys
         indexes = [] if self.stored is None else keys.indexes(self.stored, self.path)
         others = [keys.answers(self.path)] * bool(self.answers) + [mailbox.key] * bool(mailbox.version)
@@ -482,7 +492,7 @@ class OwnedRun:
     async def _retain(
         self, ended: RunHead, mailbox: Check, lease: int
     ) -> tuple[RunHead, Commit, Sequence[str]]:
-        """Return the last head as it is stored, its commit, and the keys that have to be deleted later."""
+        """Return the final head in stored form, its commit, and the keys to delete afterwards."""
         keys, result, arguments = self.runs.keys, ended.result, ended.arguments
         if pieces_of(arguments):
             whole = await self.answer(partial(self.payloads.read, arguments))
@@ -493,7 +503,7 @@ class OwnedRun:
         if self.output is not None:
             entries = await self.answer(partial(read_all, self.runs.store, keys.output_pages(self.path)))
             garbage += (entry.key for entry in entries)
-        # While there may be pages to delete, the owner says under which index entry.
+        # While there may be pages to delete, `owner` stays set, so that the `own/` index entry can be found.
         ended = replace(
             ended, arguments=arguments, result=kept, journal=journal, owner=ended.owner if garbage else ""
         )
@@ -506,16 +516,17 @@ class OwnedRun:
         if mailbox.version != ABSENT:
             deletes += (mailbox.key,)
         if ended.parent is not None:
-            copy = await self.answer(partial(self._copy_for, ended.parent, ended, result))
+            copy = await self.answer(partial(self._copy_to_parent, ended.parent, ended, result))
             puts, checks = puts + copy.puts, checks + copy.checks
         room = self.runs.store.guarantees.max_commit_keys - len(puts) - len(deletes) - len(checks)
         if len(garbage) <= room or self.stored is None:
             return ended, Commit(puts, (*deletes, *garbage), checks), ()
-        # The index goes last: while it exists, another node would finish the deletion.
+        # Delete the `own/` index entry last. While it exists, another node will finish the cleanup if this
+        # node dies.
         return ended, Commit(puts, deletes[1:], checks), [*garbage, deletes[0]]
 
-    async def _copy_for(self, parent: Parent, head: RunHead, result: bytes) -> Commit:
-        """Return the write of the run's last head to its parent's journal, if that still has the entry."""
+    async def _copy_to_parent(self, parent: Parent, head: RunHead, result: bytes) -> Commit:
+        """Return the commit that copies the final head to the parent's journal, if the entry still exists."""
         entry = await self.runs.store.get(parent.key)
         if entry is None or read_record(entry.value).name != self.path:
             return Commit()
@@ -524,7 +535,7 @@ class OwnedRun:
         return Commit((Put(parent.key, encode(copy)),), (), (Check(parent.key, entry.version),))
 
     async def _garbage(self, *kept: bytes) -> list[str]:
-        """Return the keys of the turn's pages, and of the large values that none of `kept` needs."""
+        """Return the keys of this turn's pages, and of the pieces that no value in `kept` refers to."""
         store, keys = self.runs.store, self.journal.keys
         if self.has_stray_keys:
             keys.update(
@@ -538,7 +549,7 @@ class OwnedRun:
 
 
 async def read_records(runs: Runs, head: RunHead) -> tuple[dict[str, StepRecord], list[Entry]]:
-    """Return the records of a run's last turn by position, and all entries that its journal has."""
+    """Return the records of a run's latest turn by position, and all Store entries of its journal."""
     payloads, prefix = runs.payloads(head.path), runs.keys.journal(head.path, head.turn)
     entries = [] if head.has_ended else await read_all(runs.store, prefix)
     records: dict[str, StepRecord] = {}
@@ -549,12 +560,12 @@ async def read_records(runs: Runs, head: RunHead) -> tuple[dict[str, StepRecord]
 
 
 def _is_page(entry: Entry, prefix: str) -> bool:
-    """Return whether an entry of a journal has records of the body. Those within a step have a slash."""
+    """Return whether a journal entry is a page of the body's records. Keys within a step have a slash."""
     return "/" not in entry.key[len(prefix) :]
 
 
 async def stale_pieces(store: Store, keys: RunKeys, path: str, *kept: bytes) -> list[str]:
-    """Return the keys of the large values of a run that none of `kept` needs."""
+    """Return the keys of a run's large-value pieces that no value in `kept` refers to."""
     needed = tuple(filter(None, map(pieces_of, kept)))
-    pieces = pages(store, keys.pieces(path), size=8)  # Each may have 256 KiB.
+    pieces = pages(store, keys.pieces(path), size=8)  # Each piece may be as large as 256 KiB.
     return [entry.key async for page in pieces for entry in page if not entry.key.startswith(needed)]

@@ -1,6 +1,7 @@
-"""How the values of a run are kept: encoded by the payload codec, and large ones in pieces of their own.
+"""How a run's values are stored: encoded by the payload codec, and split into pieces if they are large.
 
-Then a large value does not travel with each write of the record or the head that it belongs to.
+The pieces are separate Store entries, so a large value is not sent again with every write of the record or
+the head that it belongs to.
 """
 
 from __future__ import annotations
@@ -21,16 +22,16 @@ from .keys import RunKeys
 __all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "check_size", "is_verbatim", "pieces_of"]
 
 MAX_BYTES = 64 * 1024 * 1024
-"""How large an argument or a result may be."""
+"""The size limit for an argument or a result."""
 INLINE_BYTES = 32 * 1024
-"""Larger values have pieces of their own."""
+"""Values larger than this are stored in separate pieces."""
 _PIECE_BYTES = 256 * 1024
 _PIECES = b"\xc1p"
-"""Marks a reference to pieces. No value in MessagePack begins with this."""
+"""The prefix that marks a reference to pieces. No MessagePack value begins with these bytes."""
 
 
 class _Pieces(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where a large value is."""
+    """A reference to the pieces of a large value."""
 
     prefix: str
     count: int
@@ -40,12 +41,12 @@ _read = record_decoder(_Pieces, "a large value of a workflow")
 
 
 def pieces_of(kept: bytes) -> str:
-    """Return what the keys of the pieces of a value begin with, or nothing if it has none."""
+    """Return the key prefix of a stored value's pieces, or an empty string if it has none."""
     return _read(kept[len(_PIECES) :]).prefix if kept.startswith(_PIECES) else ""
 
 
 def is_verbatim(kept: bytes) -> bool:
-    """Return whether a value was kept as it is, so that there is no need to call `Payloads.read`."""
+    """Return whether a value was stored unchanged, so that there is no need to call `Payloads.read`."""
     return not kept.startswith(b"\xc1")
 
 
@@ -59,10 +60,10 @@ def check_size(value: bytes) -> None:
 
 
 class Payloads:
-    """The values of the run `path`, and the pieces of large ones. Writes of pieces are fenced by `owner`."""
+    """Stores and reads the values of the run `path`. Writes of pieces are fenced by `owner`."""
 
     has_pieces: bool = False
-    """Whether a value was kept in pieces."""
+    """Whether the run may have a value that is stored in pieces."""
 
     def __init__(
         self, store: Store, keys: RunKeys, path: str, hook: PayloadHook, owner: Owner | None
@@ -73,18 +74,21 @@ class Payloads:
         self._hook = hook
         self._owner = owner
         self.encode: Callable[[bytes], bytes] = hook.encode
-        """Does as `keep` for a small value."""
+        """The synchronous equivalent of `keep`, for a small value."""
 
     def is_plain(self, value: bytes) -> bool:
-        """Return whether a value is stored as it is, so that there is no need to call `keep`."""
+        """Return whether a value can be stored unchanged, so that there is no need to call `keep`."""
         return not self._hook.is_active and len(value) <= INLINE_BYTES
 
     async def keep(self, value: bytes, lease: int = 0, under: str = "") -> bytes:
-        """Return what to keep of a value; write its pieces, if it is large. `TooLarge` above 64 MiB.
+        """Return the stored form of a value, first writing its pieces if it is large.
 
-        The pieces belong to this run, unless `under` is the prefix of another one's.
+        The pieces belong to this run, unless `under` gives another key prefix. Raises `TooLarge` above 64
+        MiB.
         """
-        if len(value) <= INLINE_BYTES:  # Before it is encoded: callers rely on that not to need pieces.
+        # Compare the size before encoding, because callers rely on that size to know that no pieces are
+        # needed.
+        if len(value) <= INLINE_BYTES:
             return self._hook.encode(value)
         check_size(value)
         kept, self.has_pieces = self._hook.encode(value), True
@@ -99,7 +103,7 @@ class Payloads:
         return _PIECES + msgspec.msgpack.encode(_Pieces(prefix, len(starts)))
 
     async def read(self, kept: bytes) -> bytes:
-        """Return the value that `keep` was given. Raises `UndecodablePayload`."""
+        """Return the original value for a result of `keep`. Raises `UndecodablePayload`."""
         if is_verbatim(kept):
             return kept
         if kept.startswith(_PIECES):
@@ -115,7 +119,7 @@ class Payloads:
 
 
 class RunJournal(Journal):
-    """Where the steps of a run keep their pages. Their results are kept like the run's other values."""
+    """The journal in which a run's steps store their pages. Results are stored through `Payloads`."""
 
     def __init__(self, store: Store, prefix: str, *, owner: Owner, payloads: Payloads) -> None:
         super().__init__(store, prefix, owner=owner, payload_hook=PLAIN_PAYLOADS)

@@ -1,4 +1,4 @@
-"""`Playback`: gives a body the records of its run, and checks that they match its calls. No I/O."""
+"""Replays a run's records into a body, and checks that they match the body's calls. No I/O."""
 
 from __future__ import annotations
 
@@ -17,18 +17,19 @@ from .records import CANCEL, UNDO, Cause, RunHead, StepDetail, read_detail, step
 
 __all__ = ["Playback"]
 
-_UNFINISHED = (
+_UNFINISHED_STEP_ADVICE = (
     "It had only begun, but may have had an effect. Bring back the code or the item, and resume. In a new "
     "version, read lists in a step. To go on without that step, use `coterie workflows restart`, unless it "
     "is a child"
 )
-"""The remedy if the start of a step does not match."""
+"""The advice for users when the start record of a step does not match the body."""
 
 
 class Playback:
-    """A body that has got the `records` of its run, as far as they match.
+    """A body that has been fed the `records` of its run, as far as they match its calls.
 
-    `records` are by position, in the order of `past_records`. `make_body` gets their details.
+    `records` maps positions to records, in the order of `past_records`. `make_body` is called with the
+    records' details.
     """
 
     def __init__(
@@ -41,17 +42,17 @@ class Playback:
         details = {position: read_detail(record.detail) for position, record in records.items()}
         self.body: Body = make_body(details)
         self.past_pivot: bool = False
-        """Whether a pivot has succeeded."""
+        """Whether a pivot step has succeeded."""
         self.divergence: Stuck | None = None
-        """Why the first record that does not match the body differs. Then no new call may begin."""
+        """Describes the first record that does not match the body. Once this is set, no call may begin."""
         self.mismatch: str = ""
-        """The position of that record, if it only says that a step has begun."""
+        """The position of the first mismatched record, if that is only the start record of a step."""
         self.stranded: list[str] = []
-        """The recorded steps that need an undo, which the body does not give any more."""
+        """Descriptions of the recorded steps that need an undo which the body no longer provides."""
         self.undone: list[str] = []
         """The positions of the steps that were undone after the body had ended."""
         self.last: int = max((detail.number for detail in details.values()), default=0)
-        """The highest number of a record."""
+        """The highest sequence number among the records."""
         self._errors = errors
         self._head = head
         self._records = records
@@ -60,16 +61,16 @@ class Playback:
 
     @property
     def problem(self) -> Stuck | None:
-        """Why the body cannot go on, if anything keeps it from that."""
+        """Why the body cannot continue, or None if it can."""
         return self.divergence or self.body.mistake
 
     def begun(self) -> list[StepCall]:
-        """Return the open steps that the journal knows to have begun."""
+        """Return the open steps that have a start record in the journal."""
         calls = self.body.open.values()
         return [call for call in calls if isinstance(call, StepCall) and call.position in self._records]
 
     def note_effect(self, call: StepCall) -> None:
-        """Note that a step may have had an effect."""
+        """Mark a step as possibly having had an effect, so that its `undo` runs if the run is undone."""
         if call.undo is not None:
             self.body.undoable[call.position] = call
 
@@ -91,7 +92,7 @@ class Playback:
         self._answer(call, record, detail)
 
     def _has_copied_undo(self, position: str) -> bool:
-        """Return whether a fork has copied the undo of a step too. Otherwise it never undoes that step."""
+        """Return whether a fork copied a step's undo record too. If not, the fork never undoes the step."""
         return position + UNDO in self._records
 
     def _answer(self, call: Recorded, record: StepRecord, detail: StepDetail) -> None:
@@ -102,12 +103,12 @@ class Playback:
 
     def _error_of(self, cause: Cause) -> Exception:
         if cause.preserved:
-            with suppress(Diverged):  # This version of the program no longer has its class.
+            with suppress(Diverged):  # This version of the application no longer has the error's class.
                 return revive(cause.preserved)
         return self._errors.from_failure(cause.failure)
 
     def _match(self, position: str, record: StepRecord, detail: StepDetail) -> None:
-        """Deliver a record, or note how it differs. Later ones may still match, and need their undo."""
+        """Deliver a record, or note how it diverges. Later records may still match and need an undo."""
         body, target = self.body, position.removesuffix(UNDO)
         call = body.open.get(target)
         try:
@@ -126,7 +127,7 @@ class Playback:
             self.divergence = self.divergence or stuck
 
     def _note_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
-        """Note a record that no open call has. A call that differs only in its arguments gets it anyway."""
+        """Note a record that matches no open call. A call that differs only in arguments still gets it."""
         unrecorded = [call for call in self.body.open.values() if call.position not in self._records]
         similar = next((call for call in unrecorded if call.name == record.name), None)
         if isinstance(similar, StepCall):
@@ -155,7 +156,7 @@ class Playback:
                 f"If the code of {head.title} has changed, restore it and declare the new code with "
                 f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
             )
-            stuck = Stuck(f"{step}{difference}. {_UNFINISHED if detail.is_start else remedy}")
+            stuck = Stuck(f"{step}{difference}. {_UNFINISHED_STEP_ADVICE if detail.is_start else remedy}")
             self.divergence = self.body.mistake or stuck
             self.mismatch = position if detail.is_start and self.body.mistake is None else ""
 

@@ -1,4 +1,4 @@
-"""`Player`: executes the calls of a body that have no record yet, and gives it the records in `Order`."""
+"""Executes a body's calls that have no record yet, and delivers their records in the order of `Order`."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ __all__ = ["Left", "Player"]
 
 
 class Left(Exception):
-    """The run continues later, or on another node."""
+    """Raised to stop working on a run here. The run continues later, or on another node."""
 
 
 class _Timers:
-    """The open timers of a body, by their deadlines."""
+    """The open timers of a body, ordered by deadline."""
 
     def __init__(self) -> None:
         self.positions: set[str] = set()
-        self._heap: list[tuple[float, int, str]] = []  # It may still have some that have ended.
+        self._heap: list[tuple[float, int, str]] = []  # May still contain timers that have ended.
         self._serials = itertools.count()
 
     def add(self, position: str, deadline: float) -> None:
@@ -37,14 +37,14 @@ class _Timers:
         heapq.heappush(self._heap, (deadline, next(self._serials), position))
 
     def earliest(self) -> str:
-        """Return the position of the timer that is due first, or nothing."""
+        """Return the position of the timer that is due first, or an empty string."""
         while self._heap and self._heap[0][2] not in self.positions:
             heapq.heappop(self._heap)
         return self._heap[0][2] if self._heap else ""
 
 
 class Player:
-    """Plays a body from where its records end. A subclass says how to execute and to interrupt a call."""
+    """Drives a body onward from its last record. A subclass defines how to execute and interrupt a call."""
 
     def reset(self) -> None:
         """Prepare for a new body. Call this first."""
@@ -55,19 +55,19 @@ class Player:
         self._timers = _Timers()
         self._served_timer = ""
         self.tasks: dict[str, asyncio.Task[StepRecord]] = {}
-        """What will return the record of each open call, by position."""
+        """By position, the asyncio task that will return the record of each open call."""
         self._interrupted: dict[str, asyncio.Task[StepRecord] | None] = {}
-        """The open calls that are being interrupted, each with the task that it had before."""
+        """The open calls that are being interrupted, each with the task that was executing it."""
         self._halts: list[BaseException] = []
 
     @property
     def halted(self) -> bool:
-        """Whether a branch has found that the run cannot continue here."""
+        """Whether a branch has found that the run cannot continue on this node."""
         return bool(self._halts)
 
     @property
     def is_alone(self) -> bool:
-        """Whether the body waits for one call, and nothing happens before it gets the record of that."""
+        """Whether the body waits for a single call, and no other call is in progress."""
         return self._waits_for_one and not self.tasks
 
     def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
@@ -79,15 +79,15 @@ class Player:
         raise NotImplementedError
 
     async def prepare(self, calls: list[Recorded], to_interrupt: set[str]) -> None:
-        """Do what has to precede some calls. Those at the positions `to_interrupt` are only interrupted."""
+        """Do the work that must precede `calls`. Calls in `to_interrupt` are interrupted, not executed."""
         raise NotImplementedError
 
     def deadline(self, call: SleepCall) -> Coro[float]:
-        """Return when a timer is due, once that is recorded."""
+        """Record a timer's deadline, unless it is already recorded, and return the deadline."""
         raise NotImplementedError
 
     async def take_turn(self, call: Recorded) -> None:
-        """Wait until the body has got all earlier records. Then it cannot withdraw the call any more."""
+        """Wait until the body has received all earlier records, after which it cannot withdraw `call`."""
         self.order.number(call.position)
         while self.order.next != call.position and not self.halted:
             await self.order.changed()
@@ -97,9 +97,13 @@ class Player:
     async def drive(
         self, playback: Playback, *, adopted: bool, cancel: Coro[StepRecord] | None = None
     ) -> None:
-        """Play a body until it has ended or made a mistake. `cancel` writes a record that it gets first."""
+        """Drive a body until it ends or hits a programming error.
+
+        If `cancel` is given, it writes the cancellation record, which the body receives first.
+        """
         body = playback.body
-        unsure = set(body.open) if adopted else set()  # What follows a new record is new.
+        # Only calls that are open now can have been begun by an earlier owner.
+        unsure = set(body.open) if adopted else set()
         self.order.last = playback.last
         try:
             if cancel is not None:
@@ -112,13 +116,13 @@ class Player:
                     return
                 calls = await self._take_changes(body)
                 await self.prepare(calls, body.to_interrupt)
-                if self.is_alone:  # The usual case needs no task.
+                if self.is_alone:  # The usual case needs no asyncio task.
                     ((position, call),) = body.open.items()
                     if position in body.to_interrupt:
                         record = await self.interrupt(cast("StepCall", call), unsure=position in unsure)
                     else:
                         record = await self.act(call, unsure=position in unsure)
-                    if self.tasks:  # The run was cancelled meanwhile, and that may come first.
+                    if self.tasks:  # The run was cancelled meanwhile, and that record may come first.
                         self._run_in_task(position, asyncio.sleep(0, record))
                         position, record = await self._next()
                 else:
@@ -131,7 +135,7 @@ class Player:
             self.tasks, self._interrupted, self._halts = {}, {}, []
 
     def add_cancel(self, writing: Coro[StepRecord]) -> None:
-        """Give the body the record of the run's cancellation before those of the steps in progress."""
+        """Deliver the run's cancellation record before the records of the steps in progress."""
         self.order.number(CANCEL)
         self._run_in_task(CANCEL, writing)
 
@@ -141,10 +145,10 @@ class Player:
         playback.deliver(position, record, read_detail(record.detail))
 
     async def _take_changes(self, body: Body) -> list[Recorded]:
-        """Stop serving the waits that the body has withdrawn, and return its new and its to_interrupt calls.
+        """Stop the waits that the body has withdrawn. Return the calls that are new or to be interrupted.
 
-        The body has just got a record, and no other task has run since. So no wait has its turn, and none
-        can be in the middle of a commit.
+        The body has just received a record, and no other task has run since. So no wait has reached its turn,
+        and no wait can be in the middle of a commit.
         """
         changed = body.take_changes()
         if len(body.open) == 1 and not (self.tasks or self._timers.positions):  # The usual case.
@@ -154,7 +158,7 @@ class Player:
         if self.tasks or self._timers.positions:
             stale = [call.position for call in changed if call.position not in body.open]
             self._timers.positions.difference_update(stale)
-            if any(isinstance(call, SleepCall) for call in calls):  # One of them may be due earlier.
+            if any(isinstance(call, SleepCall) for call in calls):  # A new timer may be due earlier.
                 stale.append(self._served_timer)
             if tasks := [self.tasks.pop(position) for position in stale if position in self.tasks]:
                 await cancel_and_wait(tasks)
@@ -166,7 +170,7 @@ class Player:
         return calls
 
     async def _start_all(self, body: Body, calls: list[Recorded], unsure: set[str]) -> None:
-        """Begin the new calls and the earliest timer. A timer begins last, so that a signal can beat it."""
+        """Begin the new calls and the earliest timer. The timer begins last, so that a signal can win."""
         timers = [call for call in calls if isinstance(call, SleepCall)]
         for call in calls:
             if not isinstance(call, SleepCall):
@@ -186,7 +190,7 @@ class Player:
             self._start(body.open[self._served_timer], to_interrupt=False, unsure=False)
 
     def _start(self, call: Recorded, *, to_interrupt: bool, unsure: bool) -> None:
-        """Begin a call, or interrupt it, unless that has happened already."""
+        """Begin or interrupt a call, unless that has already happened."""
         position, acting = call.position, self.tasks.get(call.position)
         if to_interrupt and position not in self._interrupted:
             self._interrupted[position] = acting
@@ -208,20 +212,21 @@ class Player:
     ) -> StepRecord:
         if acting is not None:
             await asyncio.wait([acting])
-            if not acting.cancelled() and acting.exception() is None:  # It has ended after all.
+            if not acting.cancelled() and acting.exception() is None:  # The step finished after all.
                 return acting.result()
         return await self.interrupt(call, unsure=unsure or acting is not None)
 
     def _finished(self, position: str, task: asyncio.Task[StepRecord]) -> None:
         if self.tasks.get(position) is task:
             if (error := asyncio.CancelledError() if task.cancelled() else task.exception()) is None:
-                self.order.number(position)  # It has one, unless it has found its record in the journal.
+                # The call already has a number, unless it found its record in the journal.
+                self.order.number(position)
             else:
                 self._halts.append(error)
             self.order.notify()
 
     async def _next(self) -> tuple[str, StepRecord]:
-        """Wait for the record whose turn it is, and return it with its position."""
+        """Wait for the next record in sequence, and return its position and the record."""
         while not self.halted:
             position = self.order.next
             task = self.tasks.get(position)
@@ -232,7 +237,7 @@ class Player:
         raise await self._halt()
 
     async def _halt(self) -> BaseException:
-        """Let the steps in progress end, and return the most serious reason why the run cannot continue."""
+        """Let the steps in progress finish, and return the most serious reason why the run must stop."""
         self.order.notify()
         if self.tasks and not isinstance(self._halts[0], Lost):
             await asyncio.wait(self.tasks.values())

@@ -1,11 +1,12 @@
-"""`Positions`: gives each call of a body the key under which the journal has its record.
+"""Assigns each call of a body its position: the key of the call's record in the journal.
 
-A position says what a call is, and not where in the body it is made. Which task makes a call, and in which
-order tasks begin, depends on the versions of Python and of libraries. The positions are:
+A position describes the call itself, not the point in the body where it is made, because the order in which
+tasks begin, and which task makes a call, depend on the versions of Python and of libraries. The positions
+are:
 
     <digest>.<n>        the nth step with this name, key and arguments
     signal.<name>.<n>   the nth wait for this signal
-    timer.<turn>.<n>    the nth timer that the body has set after getting `turn` records
+    timer.<turn>.<n>    the nth timer that the body has set after receiving `turn` records
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ __all__ = ["Positions"]
 
 
 class Positions:
-    """The positions for one play of a body. `recorded` has the details of its records so far, by position."""
+    """Assigns positions for one pass through a body. `recorded` has the existing records' details."""
 
     def __init__(self, recorded: Mapping[str, StepDetail]) -> None:
         self._recorded = recorded
@@ -27,7 +28,7 @@ class Positions:
         self._steps = {
             each.arguments: at.partition(".")[0] for at, each in recorded.items() if each.arguments
         }
-        """The first digest of each recorded step, by its last one."""
+        """Maps the last digest of each recorded step to its first digest."""
         self._known = {*self._steps.values()}
 
     def of_step(self, digests: Sequence[bytes]) -> str:
@@ -40,10 +41,11 @@ class Positions:
         return self._next(f"signal.{signal}")
 
     def of_timers(self, turn: int, delays: Sequence[float]) -> list[str]:
-        """Return the positions of the timers of a turn, given their delays in seconds.
+        """Return the positions of the timers that were set in one turn, given their delays in seconds.
 
-        A delay may differ from the recorded one, for example by jitter, so timers go by their order. But if
-        the same delays come in another order, each keeps its own record.
+        A delay may differ from the recorded delay, for example because of jitter, so timers are matched by
+        their order. But if the same delays appear in another order, each timer is matched to the record with
+        its delay.
         """
         positions = [f"timer.{turn}.{number}" for number in range(1, len(delays) + 1)]
         recorded = sorted(

@@ -1,9 +1,10 @@
-"""`Predecessors`: whether the owner of a run is still at it, although it has left the cluster.
+"""Decides whether the owner of a run is still working on it, although the owner has left the cluster.
 
-That happens in two ways. The engine was away for longer than a lease, and the node of a task is not the
-first to be back. Or a step holds the GIL or blocks the loop until its node's lease expires. Once, that looks
-like any other failure. But if the next node falls silent too, the step is the likely cause, and would stall
-every node in turn. So the others wait for that node, which can still finish the run when it wakes.
+This happens in two ways. Either the engine was down for longer than a lease, and the node that runs a task is
+not the first to rejoin. Or a step holds the GIL or blocks the event loop until its node's lease expires. The
+first time, a blocked node looks like any other failure. But if the next owner goes silent too, the step is
+the likely cause, and it would stall every node in turn. So the other nodes wait for that second owner, which
+can still finish the run when it wakes up.
 """
 
 from __future__ import annotations
@@ -22,20 +23,23 @@ __all__ = ["Predecessors"]
 _log = logging.getLogger("coterie.workflows")
 
 _WORKS_ON = NodeRequest[str, bool]("works on")
-_PATIENCE_S = 60.0
-"""How long the second node that has fallen silent in a run may take to wake."""
+_SILENT_OWNER_WAIT_S = 60.0
+"""How long to wait for the second owner in a row that has gone silent during a run."""
 _REJOIN_S = 10.0
-"""How long a node that has lost its lease, and still answers, may take to join the cluster again."""
+"""How long to wait for a node that has lost its lease, but still responds, to rejoin the cluster."""
 
 
 class Predecessors:
-    """Asks other nodes about runs, and answers them with `works_on`, which gets the path of a run."""
+    """Asks departed owners whether they still work on a run, and responds to the same request.
+
+    `works_on` provides this node's response. It is called with the path of the run.
+    """
 
     def __init__(self, runtime: Runtime, works_on: Callable[[str], Awaitable[bool]]) -> None:
         self._runtime = runtime
         self._time = runtime.ports.clock.monotonic
         self._waiting_since: dict[str, float] = {}
-        """By owner and run, the oldest first."""
+        """When this node began to wait for each owner and run, oldest first."""
         _WORKS_ON.answer(runtime, works_on)
 
     async def is_at_work(self, head: RunHead) -> bool:
@@ -44,7 +48,7 @@ class Predecessors:
             return False
         claim = f"{head.owner}/{head.path}"
         now, since = self._time(), self._waiting_since
-        if now > since.get(claim, now) + (_PATIENCE_S if head.takeovers else _REJOIN_S):
+        if now > since.get(claim, now) + (_SILENT_OWNER_WAIT_S if head.takeovers else _REJOIN_S):
             return False
         if (answer := await self._ask(head)) is False or (answer is None and not head.takeovers):
             return False
@@ -56,7 +60,7 @@ class Predecessors:
                 head.node,
             )
         since.setdefault(claim, now)
-        while now > since[oldest := next(iter(since))] + 10 * _PATIENCE_S:
+        while now > since[oldest := next(iter(since))] + 10 * _SILENT_OWNER_WAIT_S:
             del since[oldest]
         return True
 

@@ -1,4 +1,4 @@
-"""`app.query`: values that a run publishes about itself."""
+"""Queries, declared with `app.query`: values that a run publishes about itself."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ class Query(Synchronous, Generic[R]):
         await step.run.report(step.key, self.name, self._encode(value))
 
     async def reported(self) -> R | None:
-        """Return what the running step has last reported, also in an earlier attempt or on another node.
+        """Return the value that the running step last reported, even in an earlier attempt on any node.
 
-        So a long step can continue where it was. What other steps or the body have set does not count.
+        A long step can use this to continue where it left off. Values set by other steps or by the body are
+        ignored.
         """
         step = step_here(f"{self.name}.reported()")
         read = partial(step.run.reported, step.key, self.name)

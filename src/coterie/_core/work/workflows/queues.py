@@ -1,4 +1,4 @@
-"""`app.queue`: cluster-wide limits on how many runs are active."""
+"""Queues, declared with `app.queue`, put cluster-wide limits on how many runs are active."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = [
 ]
 
 DEFAULT = "default"
-"""Stands for the runs without a queue, in the setting `queues`."""
+"""The name that selects runs without a queue in the setting `queues`."""
 HIGHEST = 9
 """The highest priority. The lowest is -9."""
 _MAX_SLOTS = 10_000
@@ -33,8 +33,8 @@ class Queue:
     """Limits runs: `concurrency` in total, `per_key` for each key, `per_node`, and `per_s` starts a second.
 
     A run holds its slot until it ends or is parked, even while it sleeps or if its node dies. A task frees
-    its slot during the backoff before a retry. While a run waits for another one in the same queue, it lends
-    that one its slot. See `app.queue`.
+    its slot during the backoff before a retry. A run that waits for another run in the same queue lends that
+    run its slot. See `app.queue`.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Queue:
 
 
 TICKS = Queue("schedules", _MAX_SLOTS, per_key=1)
-"""The queue of scheduled functions whose ticks must not overlap. The key of a run is its schedule."""
+"""The queue for scheduled functions whose ticks must not overlap. A run's key is its schedule."""
 TICKS.name = ".schedules"  # No app can declare this name.
 
 
@@ -75,14 +75,15 @@ class OwnDeclarations(dict[str, Any]):
 class ImplicitQueues(dict[str, Queue]):
     """The queues that an app has used without declaring them. They have no limits.
 
-    An app accepts those only if `are_allowed`, as it must for Celery, where a sender can name any queue.
+    An app accepts undeclared queues only if `are_allowed` is set. Celery needs this, because a sender can
+    name any queue.
     """
 
     are_allowed: bool = False
 
 
 class _AnyQueues(Mapping[str, Queue]):
-    """Has a queue for each valid name. It lists only those that are `declared`."""
+    """A mapping that creates a queue for any valid name on demand, but iterates only over `declared`."""
 
     def __init__(self, declared: Mapping[str, Queue], implicit: ImplicitQueues) -> None:
         self._declared, self._implicit = declared, implicit
@@ -105,12 +106,12 @@ class _AnyQueues(Mapping[str, Queue]):
 
 
 def run_queues_of(app: Declarations) -> Mapping[str, Queue]:
-    """Return the queues of an app: those that it declares, `TICKS` if it needs that, and implicit ones."""
+    """Return an app's queues: the declared queues, `TICKS` if it is needed, and any implicit queues."""
     own = {task.queue.name: task.queue for task in app.state(OwnDeclarations).values() if task.queue}
     declared, implicit = {**app.declared(Queue), **own}, app.state(ImplicitQueues)
     return _AnyQueues(declared, implicit) if implicit.are_allowed else declared
 
 
 def served_as(queue: str) -> str:
-    """Return the name by which the setting `queues` selects the runs of a queue, or those without one."""
+    """Return the name by which the setting `queues` selects the runs of `queue`, which may be empty."""
     return DEFAULT if queue in {"", TICKS.name} else queue

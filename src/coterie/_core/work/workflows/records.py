@@ -1,7 +1,7 @@
-"""What the Store keeps of the runs of workflows.
+"""The records that the Store holds for runs of workflows and tasks.
 
-A run is one entry, its `RunHead`. The version of that entry is the fence of the run: each write of the owner
-demands that it has not changed.
+The state of a run is one Store entry, its head (`RunHead`). The version of that entry is the run's fence:
+every commit by the owning node checks that the version has not changed.
 """
 
 from __future__ import annotations
@@ -52,21 +52,24 @@ __all__ = [
 ]
 
 FOREVER_S = 100 * 366 * 86400.0
-"""The longest sleep, and the timeout of a wait that has none."""
+"""The longest allowed sleep. Also used as the timeout of a wait that has no timeout."""
 LATEST = 10**10
-"""A time in seconds that no run reaches: so all have ten digits, and `LATEST` less a time sorts backwards."""
+"""A timestamp, in seconds since 1970, that no run ever reaches.
+
+Every timestamp in a key therefore fits in ten digits, and `LATEST` minus a timestamp sorts newest first.
+"""
 UNTIL = "-until"
-"""The suffix of the key of a record that only says that a call has begun, and until when it may last."""
+"""The position suffix of a start record, which says only that a call has begun and gives its deadline."""
 CHILD = "-child/"
-"""The suffix of the key that names the child of a step. With the slash, the journal does not replay it."""
+"""The key suffix of the journal entry that names a step's child run. The slash excludes it from replay."""
 UNDO = "-undo"
-"""The suffix of the key of a record that says that a step was undone."""
+"""The position suffix of the record that says that a step was undone."""
 CANCEL = "cancel"
-"""The position of the record that says when the body was told of the run's cancellation."""
+"""The position of the record that marks when the body was notified of the run's cancellation."""
 TASK_STEP = "step"
 """The position of the only step of a task."""
 ASIDE = "?"
-"""With the name of a workflow, the ready queue of its runs while no node declares it."""
+"""Prefixed to a workflow's name, the ready queue for its runs that wait for a node with matching code."""
 CANCELLED = "~cancelled"
 """The ready queue of runs that were cancelled before they began. Any node may end them."""
 
@@ -77,25 +80,25 @@ _MAX_TRACEBACK = 8000
 
 
 class Status(enum.StrEnum):
-    """Where a run is."""
+    """The lifecycle state of a run."""
 
     DUE = "due"
-    """It waits for its time, or for a node."""
+    """The run is waiting for a timer, a signal or a node."""
     RUNNING = "running"
     PARKED = "parked"
-    """It needs a person."""
+    """The run cannot continue until a person intervenes."""
     DONE = "done"
     FAILED = "failed"
-    """It ended with an error, and its steps were undone."""
+    """The run ended with an error, and its steps were undone."""
     CANCELLED = "cancelled"
-    """It was cancelled and its steps were undone, or it was terminated."""
+    """The run was cancelled and its steps were undone, or it was terminated."""
 
 
 _ENDED = frozenset({Status.DONE, Status.FAILED, Status.CANCELLED})
 
 
 class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An error as it is kept."""
+    """The stored form of an error."""
 
     code: str
     message: str
@@ -103,14 +106,14 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcome: Outcome
     detail: bytes = b""
     after_effect: bool = False
-    """Whether the step may have had an effect before, although a declared error keeps its own outcome."""
+    """Whether the step may have had an effect before the error. A declared error keeps its own `outcome`."""
     traceback: str = ""
-    """The end of its traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
+    """The end of the traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
     preserved: bytes = b""
-    """The error with its type and attributes, if a step has raised it as a `FinalError`."""
+    """The serialized exception, with its type and attributes, if a step raised it as a `FinalError`."""
 
     def preserving(self, error: Exception) -> Cause:
-        """Return this cause with a copy of the error, unless that is too large."""
+        """Return this cause with a serialized copy of `error`, unless the copy is too large."""
         preserved = preserve(error)
         return (
             msgspec.structs.replace(self, preserved=preserved)
@@ -120,10 +123,10 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:
-        """Return the stored form of an error, given the form in which it would be sent.
+        """Convert an error from its wire form to its stored form.
 
-        Of one that is too large, the type, the beginning of the message and the end of the traceback
-        are kept.
+        An oversized error is truncated to its type, the beginning of its message and the end of its
+        traceback.
         """
         detail = failure.detail if len(failure.detail) <= _MAX_DETAIL_BYTES else b""
         message, hint, traceback = clipped(failure.message), clipped(failure.hint), failure.traceback
@@ -132,13 +135,13 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
     def __str__(self) -> str:
-        # All errors that the app does not declare have one code, and their type as the detail.
+        # Errors that the app does not declare all share one code, and carry their type name in `detail`.
         type_name = self.code == RemoteError.code and self.detail and msgspec.msgpack.decode(self.detail)
         return f"{type_name or self.code}: {self.message}"
 
     @property
     def failure(self) -> Failure:
-        """The error in the form in which it would be sent."""
+        """The error in its wire form."""
         return Failure(
             self.code,
             self.message,
@@ -150,62 +153,65 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """What a workflow adds to the record of a step."""
+    """The workflow-specific metadata in a journal record, stored in `StepRecord.detail`."""
 
     at: float
     """When the record was made, in seconds since 1970."""
     arguments: bytes = b""
-    """The last of `StepCall.digests`. Empty if the call is no step."""
+    """The last of `StepCall.digests`. Empty if the call is not a step."""
     cause: Cause | None = None
-    """The error that it ended with."""
+    """The error that the call failed with, if any."""
     attempts: int = 1
-    """How often the last node has tried it."""
+    """The number of attempts made by the last node that worked on the step."""
     took_s: float = 0.0
-    """How long it took there, with all attempts."""
+    """How long the call took on the last node that worked on it, including all attempts."""
     copied: bool = False
-    """Whether another run has done the step: this one never undoes it."""
+    """Whether a fork copied the record from another run. The new run never undoes a copied step."""
     number: int = 0
-    """The body gets the records of a run in the order of their numbers."""
+    """The record's sequence number. The body receives a run's records in this order."""
     needs_undo: bool = False
-    """Whether the step has an `undo`, and may have had an effect."""
+    """Whether the step has an `undo` and may have had an effect."""
     interrupted: bool = False
-    """Whether a cancellation has interrupted the step. In its own record: whether it interrupts all steps."""
+    """Whether a cancellation interrupted the step.
+
+    In the `CANCEL` record, this says instead whether the cancellation interrupts all open steps.
+    """
     until: float = 0.0
-    """In a record that only says that a wait or a step has begun: when it ends at the latest."""
+    """In a start record, the deadline of the wait or step. In any other record, 0."""
     delay_s: float = 0.0
-    """The delay that the body has asked for, if the call is a timer."""
+    """The delay that the body requested, if the call is a timer."""
 
     @property
     def is_start(self) -> bool:
-        """Whether the record only says that a step has begun, and for which item."""
+        """Whether this is the start record of a step, which says only that the step has begun."""
         return bool(self.until and self.arguments)
 
 
 class SignalReceipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """Says that a run was given the signal with an id."""
+    """Proof that a run was sent the signal with a particular id. Used to drop duplicates."""
 
     digest: bytes
-    """Of its value; empty if the receipt had expired when the answer came."""
+    """The digest of the signal's value. Empty if the receipt had expired when the run answered."""
     answer: bytes = b""
     """The run's answer, if the signal is an update."""
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The run that a child is a step of."""
+    """A child run's reference to the run that started it as a step."""
 
     path: str
     key: str
-    """Of the entry in its journal that gets a copy of the child's last head."""
+    """The key of the entry in the parent's journal that receives a copy of the child's final head."""
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The inputs of a batch that a run has: so many, from the number `first` on."""
+    """The part of a batch that one run processes: `inputs` inputs, starting at index `first`."""
 
     batch: str
     first: int
     inputs: int
     failed: int = 0
-    """How many of them have failed, once the run is done."""
+    """How many of the inputs failed. Set when the run is done."""
 
 
 _SHORT_NAMES = {
@@ -224,112 +230,115 @@ _SHORT_NAMES = {
     "result": "r",
     "ended": "e",
 }
-"""How the fields that most runs keep after their end are stored. Full names would double their size."""
+"""Stored names for the fields that most finished runs have. Full names would double the size of a head."""
 
 
 class RunHead(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, rename=_SHORT_NAMES.get
 ):
-    """The state of a run. Times are in seconds since 1970.
+    """The stored state of a run. Times are in seconds since 1970.
 
-    A time that is not set is the integer 0. The encoder leaves that out, but would store a float 0.0.
+    An unset time is the integer 0, because the encoder omits that value but would store the float 0.0.
     """
 
-    # What its start has said.
+    # Set when the run is started.
     workflow: str
-    """Its name, and its version unless that is 1: `checkout@2`."""
+    """The workflow's name, followed by its version unless that is 1: `checkout@2`."""
     id: str
     arguments: bytes
     digest: bytes
-    """Of the arguments that the run was started with."""
+    """The digest of the arguments that the run was started with."""
     created: float
     salt: float = 0
-    """What tells the keys of its steps from those of an earlier run with this id."""
+    """Makes the run's step keys differ from those of an earlier run with the same id."""
     parent: Parent | None = None
     chunk: Chunk | None = None
     patches: tuple[str, ...] = ()
     """The patches that the workflow declared when the run began."""
     attributes: Mapping[str, str] = {}
-    """What it can be found by."""
+    """Names and values by which the run can be searched."""
     context: Carrier | None = None
-    """What it inherits from the code that started it, such as the trace and the principal."""
+    """The context inherited from the code that started the run, such as the trace and the principal."""
     timeout_s: float = 0
-    """How long it may take, or 0."""
+    """How long the run may take, or 0 for no limit."""
     deadline: float = 0
-    """When that time is up, or 0."""
+    """When `timeout_s` runs out, or 0."""
     expires: float = 0
-    """When it times out if it has not begun by then, or 0."""
+    """When the run times out if it has not begun by then, or 0."""
     keep_s: float | None = None
-    """How long it is kept once it has succeeded, if not for the node's default."""
+    """How long the run is retained after it succeeds. None means the node's default."""
     unique: bool = False
-    """Whether it was started with that option, so that a later start may replace it."""
+    """Whether the run was started with `unique=True`, so that a later start may replace it."""
     pool: str = ""
-    """The pool of a node in which it needs a slot, if it is a task."""
+    """For a task, the per-node pool (`ASYNC`, `THREADS` or `WORKERS`) in which the run needs a slot."""
     queue: str = ""
-    """The queue that it needs a slot in."""
+    """The queue in which the run needs a slot, if any."""
     key: str = ""
-    """On whose behalf it runs, for the limits of the queue."""
+    """The key, such as a customer's name, that the run counts against in the queue's `per_key` limit."""
     priority: int = 0
     lenders: Mapping[str, str] = {}
-    """By queue, the run with a slot in it that waits for this one: its parent, or a further ancestor."""
+    """By queue name, the path of the ancestor run that holds a slot there while it waits for this run."""
 
-    # Where it is.
+    # Scheduling and ownership.
     status: Status
     due: float = 0
-    """When it continues, while it is due."""
+    """When the run continues, while its status is `DUE`."""
     ready: bool = False
-    """Whether it waits in a ready queue, and not for a timer. `due` then only decides the order."""
+    """Whether the run waits in a ready queue rather than for a timer. `due` then only sets the order."""
     is_set_aside: bool = False
-    """Whether it is ready, but waits for a node that has its code."""
+    """Whether the run is ready, but waits for a node that has its code."""
     signals: tuple[str, ...] = ()
-    """The signals that wake it, while it is due."""
+    """The names of the signals that wake the run, while its status is `DUE`."""
     slot: str = ""
-    """The key of its slot in the queue, while it has one."""
+    """The Store key of the run's slot in its queue, while it holds a slot."""
     owner: str = ""
-    """The member that is working on it, while it is running."""
+    """The member id of the node that owns the run, while its status is `RUNNING`."""
     node: str = ""
-    """The name of the node that worked on it last."""
+    """The name of the node that last worked on the run."""
     address: str = ""
-    """Where the owner listens."""
+    """The network address of the owner."""
     claims: int = 0
-    """How often a node has taken it."""
+    """How many times a node has claimed the run."""
     is_orphaned: bool = False
-    """Whether its last owner has stopped without handing it over, perhaps in the middle of a step."""
+    """Whether the last owner stopped without handing the run over, perhaps in the middle of a step."""
     takeovers: int = 0
-    """How many nodes in a row have died without having recorded a step."""
+    """How many owners in a row have died without recording a step."""
     recorded: int = 0
-    """How many records it had when `takeovers` was counted from 0."""
+    """How many records the run had when the count in `takeovers` last restarted."""
 
-    # What it has done.
+    # Progress and outcome.
     idle: bool = False
-    """Whether it is certain that its body has not begun."""
+    """Whether it is certain that the run's body has not begun."""
     began: float = 0.0
-    """When a node took it for the first time, or when its last turn began."""
+    """When a node first claimed the run, or when its latest turn began."""
     turn: int = 0
-    """How often it has restarted with a new journal, by `continue_as_new` or `retry`."""
+    """How many times the run has restarted with an empty journal, by `continue_as_new` or `retry`.
+
+    The stretch between two such restarts is called a turn.
+    """
     retries: int = 0
-    """How many of those turns were retries."""
+    """How many of the restarts counted in `turn` were caused by `retry`."""
     journal: bytes = b""
-    """Its records, as a payload. Until it has ended, there may be more in pages: see `ownership`."""
+    """The run's records, as a payload. Until the run ends, there may be more in pages: see `ownership`."""
     pivot: str = ""
-    """The name of the point of no return, once that step has started."""
+    """The name of the pivot step (the point of no return), once that step has started."""
     cause: Cause | None = None
-    """Why it is being undone, or was."""
+    """The error or cancellation for which the run is being undone, or was undone."""
     error: str = ""
-    """Why it is parked, or that it was terminated."""
+    """Why the run is parked, or a note that it was terminated."""
     mismatch: str = ""
-    """The position of a step that had begun, if it is parked because the body does not call it any more."""
+    """The position of a step that had begun, if the run is parked because the body no longer calls it."""
     was_parked: bool = False
-    """Whether it was cancelled while parked. Then its open steps are interrupted, and not tried again."""
+    """Whether the run was cancelled while parked. If so, its open steps are interrupted, not retried."""
     result: bytes = b""
     attempts: int = 1
-    """How many attempts a task has made. A task that has ended keeps this in place of a journal."""
+    """How many attempts a task has made. A finished task stores this count instead of a journal."""
     unread: Mapping[str, int] = {}
-    """How many signals of each kind it had not taken when it ended."""
+    """By signal name, how many signals the run had not received when it ended."""
     ended: float = 0.0
 
     def released(self, due: float) -> RunHead:
-        """Return this head without an owner, ready for any node to take. `due` is its place in the order."""
+        """Return this head without an owner, ready for any node to claim. `due` sets its queue order."""
         return msgspec.structs.replace(
             self,
             status=Status.DUE,
@@ -345,80 +354,82 @@ class RunHead(
         )
 
     def has_claim_of(self, other: RunHead) -> bool:
-        """Return whether the run has had no other owner since it was as in `other`."""
+        """Return whether this head and `other` belong to the same claim, so the owner has not changed."""
         return (self.owner, self.claims, self.created) == (other.owner, other.claims, other.created)
 
     def info(self, attempt: int) -> RunInfo:
-        """Return the run as its own code sees it."""
+        """Return the description of the run that user code sees."""
         return RunInfo(self.workflow.partition("@")[0], self.id, attempt)
 
     @property
     def is_settled(self) -> bool:
-        """Whether it has ended or is parked."""
+        """Whether the run has ended or is parked."""
         return self.status in _ENDED or self.status is Status.PARKED
 
     @property
     def has_ended(self) -> bool:
-        """Whether nothing more will happen."""
+        """Whether the run is done, failed or cancelled."""
         return self.status in _ENDED
 
     @property
     def is_over(self) -> bool:
-        """Whether it has ended, or is only being undone."""
+        """Whether the run has ended or is being undone."""
         return self.has_ended or self.cause is not None
 
     @property
     def can_time_out(self) -> bool:
-        """Whether it is cancelled at `ends_at`."""
+        """Whether the run will be cancelled at `ends_at`."""
         return bool(self.ends_at) and self.cause is None and not self.pivot and not self.has_ended
 
     @property
     def ends_at(self) -> float:
-        """When it expires or its time is up, whichever comes first; or 0."""
+        """When the run expires or reaches its deadline, whichever comes first, or 0 for never."""
         return (
             min(self.expires, self.deadline or LATEST) if self.expires and not self.began else self.deadline
         )
 
     @property
     def has_borrowed(self) -> bool:
-        """Whether its slot in the queue is that of a run which waits for it."""
+        """Whether the run's queue slot is borrowed from a run that is waiting for it."""
         return bool(self.slot) and self.slot.endswith(f"/{self.lenders.get(self.queue)}")
 
     @property
     def ready_queue(self) -> str:
-        """The queue in which it waits while it is ready. The name says which nodes can take it.
+        """The name of the queue in which the run waits while it is ready.
 
-        `mail`          it needs a slot in that queue
-        `mail~threads`  it has that slot, and needs a thread on a node that serves the queue
-        `~threads`      it has no queue, and needs a thread
-        `~`             it needs only a node
+        The name says what the run needs, and therefore which nodes can claim it:
 
-        There are also `ASIDE` and `CANCELLED`.
+        `mail`          a slot in the queue `mail`
+        `mail~threads`  a thread on a node that serves `mail`; the run already has its slot
+        `~threads`      a thread; the run has no queue
+        `~`             only a node
+
+        See also `ASIDE` and `CANCELLED`.
         """
         if self.is_set_aside:
             return ASIDE + self.workflow
-        if self.cause is not None:  # To be undone, it needs no slot.
+        if self.cause is not None:  # A run needs no slot to be undone.
             return CANCELLED if self.idle else f"{self.queue}~"
         return self.queue if self.queue and not self.slot else self.queue + (self.pool or "~")
 
     @property
     def is_untouched(self) -> bool:
-        """Whether it has neither begun nor been cancelled."""
+        """Whether the run has neither begun nor been cancelled."""
         return self.status is Status.DUE and not self.began and self.cause is None
 
     @property
     def is_new(self) -> bool:
-        """Whether it is as its start has left it: with no journal, no answers and no earlier arguments."""
+        """Whether the run is unchanged since its start: no journal, query answers or earlier arguments."""
         return self.is_untouched and self.idle and not self.turn and self.due <= self.created
 
     @property
     def needs_slot(self) -> bool:
-        """Whether it cannot go on before its queue has a slot for it."""
+        """Whether the run cannot continue until it gets a slot in its queue."""
         return bool(self.queue) and not self.slot and self.cause is None
 
     @property
     def left_unread(self) -> str:
-        """A sentence about `unread` that continues the name of the run, or nothing."""
+        """A description of `unread` that follows the run's name in a message, or an empty string."""
         signals = ", ".join(f"{name!r} ({count})" for name, count in self.unread.items())
         return signals and f"has ended without taking the signals {signals}"
 
@@ -429,7 +440,7 @@ class RunHead(
 
     @property
     def title(self) -> str:
-        """The workflow for people: `checkout version 2`."""
+        """The workflow's name and version for display: `checkout version 2`."""
         return f"{self.workflow.partition('@')[0]} version {self.version}"
 
     @property
@@ -439,14 +450,15 @@ class RunHead(
 
 
 def clipped(text: str) -> str:
-    """Return the beginning of the text of an error: others may be megabytes long."""
+    """Truncate an error message, because messages from other code can be megabytes long."""
     return text if len(text) <= _MAX_TEXT else f"{text[:_MAX_TEXT]}..."
 
 
 def past_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRecord]]:
-    """Return the latest record of each call and undo with its position.
+    """Return the latest record of each call and each undo, paired with its position.
 
-    They are in the order in which the body gets them. The calls that have only begun come last.
+    The records are in the order in which the body receives them. Calls that have only a start record come
+    last.
     """
     begun = {key.removesuffix(UNTIL): record for key, record in records.items() if key.endswith(UNTIL)}
     ended = {key: record for key, record in records.items() if not key.endswith(UNTIL)}
@@ -459,7 +471,7 @@ def _order_of(item: tuple[str, StepRecord]) -> tuple[bool, int, float, str]:
 
 
 def step_numbers(positions: Iterable[str]) -> dict[str, int]:
-    """Return the numbers by which people know the calls of a run, given the positions of `past_records`."""
+    """Map the positions from `past_records` to the step numbers that are shown to users."""
     calls = (each for each in positions if each != CANCEL and not each.endswith(UNDO))
     return {position: number for number, position in enumerate(calls, 1)}
 
@@ -483,12 +495,12 @@ def checked_id(of: str, id_: str) -> str:
 
 read_head: Callable[[bytes], RunHead] = record_decoder(RunHead, "a run of a workflow")
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
-"""Returns the encoding of one of the records of this module."""
+"""Encodes any of the record types in this module."""
 read_detail: Callable[[bytes], StepDetail] = record_decoder(StepDetail, "a step of a workflow")
 read_journal: Callable[[bytes], dict[str, StepRecord]] = record_decoder(
     dict[str, StepRecord], "what a workflow has done"
 )
-"""Returns the records in a head or in a page, by position."""
+"""Decodes the journal records in a head or a page, by position."""
 read_answers: Callable[[bytes], dict[str, bytes]] = record_decoder(
     dict[str, bytes], "the answers of a workflow to queries"
 )
@@ -496,4 +508,4 @@ read_receipt: Callable[[bytes], SignalReceipt] = record_decoder(SignalReceipt, "
 read_signals: Callable[[bytes], list[tuple[str, bytes]]] = record_decoder(
     list[tuple[str, bytes]], "the signals to a workflow"
 )
-"""Returns names and values, the earliest one first."""
+"""Decodes a run's mailbox into pairs of signal name and value, oldest first."""

@@ -1,4 +1,4 @@
-"""`replay`: checks a recorded run against the current code, without executing any step."""
+"""Checks a recorded run against the current code, without executing any step."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ __all__ = ["Replayed", "replay"]
 
 
 class Replayed(msgspec.Struct):
-    """What the code makes of a run."""
+    """The result of replaying a recorded run with the current code."""
 
     problem: str = ""
-    """Why a run with these records cannot continue under this code, or nothing."""
+    """Why a run with these records cannot continue under this code. Empty if it can."""
     open: list[tuple[str, str]] = []
-    """What it is at: positions and names of the calls that have not ended."""
+    """The positions and names of the calls that the run is waiting for."""
     undo: list[str] = []
-    """What is undone if it is cancelled or fails now, in this order."""
+    """The names of the steps that would be undone, in order, if the run failed or were cancelled now."""
 
 
 def replay(
@@ -38,9 +38,10 @@ def replay(
     head: RunHead,
     records: Mapping[str, StepRecord],
 ) -> Replayed:
-    """Play the body of a run as far as its records go.
+    """Replay the body of a run as far as its records go.
 
-    `head` has the arguments as they were given, and `records` the results, as `past_records` orders them.
+    `head.arguments` must be the arguments themselves, not their stored payload. `records` holds the results,
+    in the order of `past_records`.
     """
     if head.workflow not in workflows:
         return Replayed(f"the program does not declare {head.title} any more")
@@ -66,7 +67,7 @@ def replay(
 
 
 def _problem(workflow: WorkflowDefinition[..., Any], head: RunHead, playback: Playback) -> str:
-    """Return why the body does not fit the records or the end of a run, or nothing."""
+    """Return why the body does not match a run's records or outcome, or an empty string."""
     if (stuck := playback.problem) is not None:
         return str(stuck)
     if (ended := playback.body.ended) is None or isinstance(ended.value, Continue):
@@ -83,7 +84,7 @@ def _problem(workflow: WorkflowDefinition[..., Any], head: RunHead, playback: Pl
 
 
 def _missing_undo(playback: Playback, records: Mapping[str, StepRecord]) -> str:
-    """Return what the run has undone and the code cannot undo any more, or nothing."""
+    """Describe a step that the run has undone but that has no `undo` now, or return an empty string."""
     for position in playback.undone:
         if position not in playback.body.undoable:
             name = records[position + UNDO].name.removeprefix("undo ")

@@ -1,7 +1,7 @@
-"""`Requeuer`: moves runs to the ready queues when their timers fire, or when their owners are gone.
+"""Moves runs to the ready queues when their timers fire or their owners are gone.
 
-That needs no knowledge of a run's code, so any node can do it. In a large cluster only a few nodes, the
-timekeepers, wake for timers.
+Requeuing needs none of a run's code, so any node can do it. In a large cluster only a few nodes, the
+timekeepers, wake up for timers.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ __all__ = ["Requeuer"]
 _log = logging.getLogger("coterie.workflows")
 
 _GRACE_S = 0.02
-"""When a timer fires, the other nodes leave it to the timekeeper that it is assigned to for this long."""
+"""How long other nodes leave a due timer to the timekeeper that it is assigned to."""
 _FIRST_PAGE = 32
-"""Most polls find only a few timers that are due, ahead of many later ones."""
+"""The size of a poll's first read. Most polls find only a few due timers ahead of many later ones."""
 _SEARCHERS = 3
-"""How many nodes search all owners in the time of a poll, on average."""
+"""How many nodes, on average, scan for departed owners in each poll interval."""
 _IDLE_S = 60.0
-"""After this time without a run, a node asks only at this interval whether the Store assigns it any."""
+"""A node that has had no run for this long checks only at this interval whether the Store assigns it any."""
 
 
 class Requeuer:
@@ -57,32 +57,33 @@ class Requeuer:
         self._has_timers = asyncio.Event()
         self._has_orphans = asyncio.Event()
         self._gone: dict[str, None] = {}
-        """The nodes that have left the cluster, and may still own runs."""
+        """The ids of the nodes that have left the cluster and may still own runs."""
         self._doubtful: dict[str, int] = {}
-        """The runs that this node may own, although it does not work on them. See `check`."""
+        """The runs that this node may own although it is not working on them. See `check`."""
         self._worked_at = -math.inf
 
     def look_for_timers(self) -> None:
-        """Note that there may be a timer before the next poll."""
+        """Wake the timer loop, because a timer may be due before the next poll."""
         self._has_timers.set()
 
     def check(self, path: str, *, unused_claim: int = 0) -> None:
-        """Soon release a run if the Store assigns it to this node, and it does not work on it.
+        """Release a run soon if the Store assigns it to this node, but the node is not working on it.
 
-        `unused_claim` is the `RunHead.claims` of a claim that got no answer, so that no work has followed it.
+        `unused_claim` is the `RunHead.claims` value of a claim whose response was lost. No work was done
+        under such a claim.
         """
         self._doubtful[path] = unused_claim or self._doubtful.get(path, 0)
         self._has_orphans.set()
 
     def note_work(self) -> None:
-        """Note that this node has just taken or left a run."""
+        """Record that this node has just claimed a run or stopped working on one."""
         self._worked_at = self._time()
 
     def note_event(self, event: MemberEvent) -> None:
-        """Follow the membership of the cluster."""
+        """React to a change in the cluster's membership."""
         if event.kind is EventKind.LEFT and event.member.workflows:
             self._gone[event.member.id] = None
-        if self._gone:  # This node itself may have joined again.
+        if self._gone:  # The event may be that this node itself has rejoined.
             self._has_orphans.set()
         if self._runner.timekeeping.is_mine:
             self._has_timers.set()
@@ -90,7 +91,7 @@ class Requeuer:
     # Timers.
 
     async def fire_timers(self) -> NoReturn:
-        """Make runs ready when their time has come, and cancel those that time out, forever."""
+        """Make runs ready when their timers are due, and cancel runs that time out, forever."""
         runner = self._runner
         timers = Timers(self._store, runner.clock, self._keys.timers)
         while True:
@@ -100,7 +101,10 @@ class Requeuer:
             await wait_at_most(self._has_timers, min(POLL_S * runner.timekeeping.rounds, wait_s))
 
     async def _fire_due(self, timers: Timers) -> float:
-        """Fire this node's share of the due timers, and those that others leave. Return when to go on."""
+        """Fire this node's share of the due timers, and any that other nodes have left overdue.
+
+        Returns the time at which to check again.
+        """
         runner, wake_at, after = self._runner, math.inf, ""
         while True:
             due = await timers.due(PAGE, after=after, first=PAGE if after else _FIRST_PAGE)
@@ -129,13 +133,14 @@ class Requeuer:
         await self._store.commit(self._keys.change(head, version, ready))
         self._runner.share(ready.ready_queue, ready.workflow)
 
-    # Runs whose owner does not work on them.
+    # Orphans: runs whose owner is not working on them.
 
     async def release_orphans(self) -> NoReturn:
-        """Release the runs of nodes that have left the cluster, and those that this node has lost, forever.
+        """Release the runs of departed nodes, and runs that this node owns but has dropped, forever.
 
-        A node sees most departures. It searches for the others when it starts, and then at intervals that
-        grow with the number of nodes, so that the cluster as a whole does not search more often.
+        A node learns of most departures from membership events. To find the rest, it scans the owners when it
+        starts, and then at intervals that grow with the number of nodes, so that the cluster as a whole scans
+        at a constant rate.
         """
         runner, search_at, compared_at = self._runner, 0.0, self._time()
         while True:
@@ -149,7 +154,7 @@ class Requeuer:
                 raise
             is_idle = not runner.runs and compared_at > now - _IDLE_S > self._worked_at
             if now >= compared_at + POLL_S and not is_idle:
-                await self._compare_own()
+                await self._reconcile_owned()
                 compared_at = now
             if self._membership.membership.joined:
                 for owner in tuple(self._gone):
@@ -160,10 +165,10 @@ class Requeuer:
                     search_at = now + POLL_S * max(1.0, spread)
             await wait_at_most(self._has_orphans, POLL_S)
 
-    async def _compare_own(self) -> None:
-        """Compare the runs in memory with those that the Store assigns to this node.
+    async def _reconcile_owned(self) -> None:
+        """Reconcile the runs in memory with the runs that the Store assigns to this node.
 
-        They differ if a claim has landed late, or if a run was changed and the message about it got lost.
+        The two differ if a claim was applied late, or if a run was changed and the hint about it was lost.
         """
         runner = self._runner
         known = {*runner.runs}
@@ -183,7 +188,7 @@ class Requeuer:
             await self._release(
                 head, version, has_died=False, has_begun=unused_claims.get(path) != head.claims
             )
-        elif head.ready:  # The dispatcher has passed it over while this node was still at it.
+        elif head.ready:  # The dispatcher skipped the run while this node was still working on it.
             runner.announce(head)
 
     async def _search_owners(self) -> None:
@@ -191,10 +196,10 @@ class Requeuer:
         while entries := (await self._store.scan(self._keys.owned, after=after, limit=1)).entries:
             owner = entries[0].key[len(self._keys.owned) :].partition("/")[0]
             await self._release_all_of(owner)
-            after = f"{self._keys.owned}{owner}0"  # "0" comes after "/": on to the next owner.
+            after = f"{self._keys.owned}{owner}0"  # "0" sorts right after "/": skip to the next owner.
 
     async def _release_all_of(self, owner: str) -> None:
-        """Release the runs of `owner` if it is no member. It stays in `_gone` until it has none."""
+        """Release the runs of `owner` if it is not a member. It stays in `_gone` until it owns no runs."""
         self._gone.pop(owner, None)
         if owner == self._me or owner in self._membership.membership.view.members:
             return
@@ -219,7 +224,7 @@ class Requeuer:
             await self._release(head, version, has_died=has_died)
 
     async def _release(self, head: RunHead, version: int, *, has_died: bool, has_begun: bool = True) -> None:
-        """Take a run from its owner. It goes ahead of the runs that have started since it began."""
+        """Take a run from its owner and make it ready, ahead of the runs started since it began."""
         if head.has_ended:
             await self._clean_up(head, version)
         elif head.status is Status.RUNNING:
@@ -229,7 +234,7 @@ class Requeuer:
             await self._make_ready(head, version, ready)
 
     async def _clean_up(self, head: RunHead, version: int) -> None:
-        """Delete what a run that has ended does not need any more. Its owner had begun to do that."""
+        """Delete the leftover entries of a finished run, completing a cleanup that its owner began."""
         keys, path = self._keys, head.path
         prefixes = keys.journal(path, head.turn), keys.output_pages(path)
         pages = [entry.key for prefix in prefixes for entry in await read_all(self._store, prefix)]

@@ -1,6 +1,7 @@
-"""A run on the node that owns it: how it executes a step, and how it leaves the node.
+"""A run on the node that owns it: how steps are executed and retried, and how the run leaves the node.
 
-`TaskRun` is all that a task needs. `WorkflowRun` adds a body.
+`Run` has the logic that tasks and workflows share. `TaskRun` executes the single step of a task, and
+`WorkflowRun` (in `workflow_run.py`) adds a body that is replayed.
 """
 
 from __future__ import annotations
@@ -73,24 +74,26 @@ _log = logging.getLogger("coterie.workflows")
 INTERRUPTED = Cause(Cancelled.code, "it was interrupted", "", Outcome.NOT_APPLIED)
 _RETRY = RetryPolicy()
 _UNDO = RetryPolicy(attempts=100, longest_s=60.0)
-"""An undo is retried for most of an hour. Then the run is parked."""
+"""The retry policy for an undo. It retries for most of an hour, and then the run is parked."""
 _MANY_FAILURES = 5
-"""A step that gets no answer this many times is worth a warning."""
+"""After this many outages, the retries of a step are logged as warnings."""
 _MAX_TAKEOVERS = 20
-"""A run is parked after this many takeovers in a row without a new record. It is for a body that kills its
-node: the supervisor finds a step that does much sooner."""
+"""A run is parked after this many takeovers in a row without a new record.
+
+This limit catches a body that kills its node. The supervisor detects a step that kills its node much sooner.
+"""
 _MAX_UNSAVED_S = 0.05
-"""How long records wait for the commit of a transaction, before they get a commit of their own."""
+"""How long unsaved records wait to share a transaction's commit before they are committed separately."""
 
 
 class Run(OwnedRun):
-    """One run on the node that owns it. If `adopted`, another node may have worked on it before."""
+    """A run on the node that owns it. If `adopted` is true, another node may have worked on it before."""
 
     busy: int = 0
     """How many steps are in progress, not counting those that only wait for a child."""
     _uninterruptible = 0  # How many of the steps in progress are not `interruptible`.
     last_failure: Cause | None = None
-    """The latest final error of a step on this node that the app does not declare."""
+    """The latest undeclared error with which a step finally failed on this node."""
     _trace: Carrier | None = None
     _saving: asyncio.Task[None] | None = None
     _reported: tuple[tuple[str, str], ...] = ()  # The code and the message of the latest reported errors.
@@ -110,7 +113,7 @@ class Run(OwnedRun):
         self.workload: RunLoad = workload
         self.adopted: bool = adopted
         self.must_save: bool = False
-        """Whether a caller waits for the run's first commit, so that it must not wait for a transaction."""
+        """Whether a caller awaits the run's first commit, which must then not wait for a transaction."""
         self.over: asyncio.Event = asyncio.Event()
         """Set once this node has stopped working on the run."""
         self.task: asyncio.Task[None] = asyncio.create_task(
@@ -118,10 +121,10 @@ class Run(OwnedRun):
         )
         self._runtime = runs.runtime
 
-    # What a subclass says.
+    # Hooks for subclasses.
 
     async def play(self) -> bool:
-        """Work until the run has ended. Return True if it has only ended a turn."""
+        """Work on the run until it ends. Return True if only the turn ended, by `continue_as_new`."""
         raise NotImplementedError
 
     def number(self, position: str) -> int:
@@ -129,31 +132,31 @@ class Run(OwnedRun):
         return 1
 
     def has_number(self, position: str) -> bool:
-        """Return whether the call has taken a number."""
+        """Return whether the call at `position` has been assigned a sequence number."""
         return False
 
     def drop_number(self, position: str) -> None:
-        """Note that the call has certainly committed no record with its number."""
+        """Release the sequence number of a call that has certainly committed no record with it."""
 
     async def suspend(self) -> None:
-        """Store what the next owner needs, after `Left` was raised."""
+        """Store the state that the next owner needs. Called after `Left` was raised."""
         await self.save()
 
     def carry_on_cancelled(self, head: RunHead, version: int) -> bool:
-        """Go on under `head`, which says that the run is cancelled, if a step has to finish first."""
+        """Adopt the cancelled `head` if a step must finish first. Return False to stop the run now."""
         return False
 
     @property
     def mismatch(self) -> str:
-        """The value for `RunHead.mismatch`, if the run is parked now."""
+        """The value to store in `RunHead.mismatch` if the run is parked now."""
         return ""
 
     @property
     def past_pivot(self) -> bool:
-        """Whether a pivot has succeeded."""
+        """Whether a pivot step has succeeded."""
         return False
 
-    # The life of a run on this node.
+    # The lifecycle of a run on this node.
 
     @property
     def is_leaving(self) -> bool:
@@ -181,7 +184,7 @@ class Run(OwnedRun):
         except Lost:
             if self.stored is not None:
                 _log.info("the run %s was cancelled or has moved to another node", self.path)
-        finally:  # The task's context would keep the run alive through its last step.
+        finally:  # Otherwise the task's context would keep the run alive through its last step.
             CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
             if self._saving is not None:
                 await cancel_and_wait([self._saving])
@@ -189,7 +192,7 @@ class Run(OwnedRun):
                 await self.output.close()
 
     async def _recover(self) -> None:
-        """Load what earlier owners recorded, and finish what they left half done."""
+        """Load the state that earlier owners stored, and finish any work that they left half done."""
         if self.head.turn:
             previous = self.runs.keys.journal(self.path, self.head.turn - 1)
             entries = await self.answer(partial(read_all, self.runs.store, previous))
@@ -204,7 +207,7 @@ class Run(OwnedRun):
                 raise Stuck(f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run")
             await self.move(takeovers=1, recorded=recorded)
         for record in self.records.values():
-            await self._concluded(record)
+            await self._conclude_pending(record)
 
     async def _play_traced(self) -> bool:
         with playing(self.head) as span:
@@ -219,15 +222,15 @@ class Run(OwnedRun):
             return continued
 
     async def fail(self, cause: Cause, error: BaseException | None, **changes: Any) -> None:
-        """End the run as failed or cancelled. `error` is the exception behind `cause`, if it is at hand."""
+        """End the run as failed or cancelled. `error` is the exception behind `cause`, if available."""
         status = Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED
         if status is Status.FAILED and (cause.code, cause.message) not in self._reported:
             await self._report(f"the {self.workflow.kind} {self.path}", error or self.runs.error_of(cause), 1)
         await self.end(status=status, cause=cause, **changes)
 
     async def _report(self, subject: str, error: BaseException, attempt: int) -> None:
-        """Report a final error. One that the app declares is an expected outcome, and only noted."""
-        if self.stored is None:  # It may turn out that there is another run with this id.
+        """Report a final error. A declared error is an expected outcome, so it is only logged at INFO."""
+        if self.stored is None:  # Saving may reveal that another run already has this id.
             await self.save()
         text = f"{subject} failed: {text_of(error)}"
         if self._is_declared(error):
@@ -235,9 +238,9 @@ class Run(OwnedRun):
         else:
             await report_failure(self._runtime, self.head, attempt, text, error)
 
-    async def _concluded(self, record: StepRecord) -> StepRecord:
-        """Return a record once the resource that the step's transaction has enlisted has committed too."""
-        # A later version of the program may no longer have such a resource.
+    async def _conclude_pending(self, record: StepRecord) -> StepRecord:
+        """Return `record` once any external resource enlisted in its transaction has also committed."""
+        # A newer version of the application may no longer have such a resource.
         if record.pending and (commits := self._runtime.bindings.get(PendingCommits)) is not None:
             try:
                 await self.answer(partial(commits.conclude, record.pending))
@@ -246,12 +249,12 @@ class Run(OwnedRun):
         return record
 
     async def pause(self, seconds: float) -> None:
-        """Wait in memory, or raise `Left` if the node is shutting down."""
+        """Save the run and sleep in memory. Raises `Left` if the node is shutting down."""
         await self.save()
         if self.is_leaving:
             raise Left
         try:
-            await self._runtime.ports.clock.sleep(seconds)  # `run_workflow` jumps over this.
+            await self._runtime.ports.clock.sleep(seconds)  # The test helper `run_workflow` skips this.
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
@@ -276,12 +279,12 @@ class Run(OwnedRun):
         if self.output is not None:
             await self.output.retract(self.step_id(position))
 
-    # One step.
+    # Executing one step.
 
     async def execute(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
         """Execute a step or its undo until it succeeds or runs out of attempts; return its record.
 
-        If `unsure`, an earlier owner may have begun it.
+        `unsure` means that an earlier owner may have begun the step.
         """
         kind = kind_of(call.undo if undoes else call.function)
         position = call.position + UNDO if undoes else call.position
@@ -303,9 +306,9 @@ class Run(OwnedRun):
                 repeatable=call.repeatable or kind.is_a_run or kind.commits_elsewhere,
             )
             attempt = _Attempt(self, call, kind, position, execution, began=began)
-            verdict = await self._supervised(attempt, policy, after, unsure=unsure or undoes)
+            verdict = await self._attempt_supervised(attempt, policy, after, unsure=unsure or undoes)
             if isinstance(verdict, StepRecord):
-                if self.is_branching:  # Otherwise the body goes on at once, up to its next commit.
+                if self.is_branching:  # With one branch, the record can wait for the body's next commit.
                     await self.save()
                 return verdict
             if isinstance(error := verdict.error, Lost | Left | Stuck):
@@ -313,7 +316,7 @@ class Run(OwnedRun):
             await self._retract_output(position)
             self.has_stray_keys |= execution.has_called
             if kind.records_itself and (found := await self.committed(position)) is not None:
-                return await self._concluded(found)
+                return await self._conclude_pending(found)
             unsure = (
                 unsure or error is None or execution.may_have_acted or outcome_of(error) is Outcome.UNKNOWN
             )
@@ -324,10 +327,10 @@ class Run(OwnedRun):
             else:
                 after = Again(0.0, verdict.tries)
 
-    async def _supervised(
+    async def _attempt_supervised(
         self, attempt: _Attempt, policy: RetryPolicy, after: Again | None, *, unsure: bool
     ) -> StepRecord | Again | Failed:
-        """Make one attempt if the supervisor admits it. Return the step's record, or what follows."""
+        """Make one attempt if the supervisor admits it. Return the step's record, or the verdict."""
         call, kind, supervisor = attempt.call, attempt.kind, self._runtime.supervisor
         if after is None and self.head.is_orphaned and self.workflow.crashed == "fail":
             hint = "see what it has done, and retry it"
@@ -337,14 +340,15 @@ class Run(OwnedRun):
         async with supervisor.admit(attempt.execution, policy, after=after, deaths=deaths) as verdict:
             if verdict is not None:
                 return verdict
-            if call.timeout_s is not None and busy and not attempt.undoes:  # A child has its own deadline.
+            # A child run enforces its own deadline.
+            if call.timeout_s is not None and busy and not attempt.undoes:
                 until = asyncio.get_running_loop().time() + call.timeout_s
             is_uninterruptible = attempt.undoes or not call.interruptible
             self.busy += busy
             self._uninterruptible += is_uninterruptible
             timer = None
             if kind.records_itself and not self.is_saved:
-                timer = asyncio.get_running_loop().call_later(_MAX_UNSAVED_S, self._save_beside)
+                timer = asyncio.get_running_loop().call_later(_MAX_UNSAVED_S, self._save_in_background)
             try:
                 return await attempt.make(self._trace, until)
             except BaseException as error:  # noqa: BLE001 - even `sys.exit()`, which would kill node after node
@@ -355,13 +359,13 @@ class Run(OwnedRun):
                 if timer is not None:
                     timer.cancel()
             if not (attempt.is_final(failure) or is_cancelled()):
-                await self.save()  # The supervisor stores its count under the run's fence.
+                await self.save()  # The supervisor stores its attempt count under the run's fence.
             return await supervisor.judge(
                 attempt.execution, failure, policy, after=after, deadline=until, is_final=attempt.is_final
             )
 
-    def _save_beside(self) -> None:
-        """Begin to store the records that wait for a transaction, because that takes its time."""
+    def _save_in_background(self) -> None:
+        """Commit the unsaved records in the background, because the transaction is taking too long."""
         self._saving = asyncio.create_task(self.save(), context=Context())
 
     async def _back_off(self, attempt: _Attempt, verdict: Again) -> None:
@@ -370,16 +374,17 @@ class Run(OwnedRun):
             text = "%s of %s failed and will be retried: %s"
             _log.log(level, text, attempt.call.name, self.path, text_of(error), exc_info=unexpected(error))
         await self.before_retry(attempt.execution, verdict)
-        await self.check_owned()  # Otherwise the retry could follow another node's undo.
+        await self.check_owned()  # Otherwise the retry could run after another node has undone the step.
 
     async def before_retry(self, execution: Execution, verdict: Again) -> None:
-        """Wait for the backoff of a step."""
+        """Wait out the backoff before a step's next attempt."""
         await self.workload.rest(self.head, self.pause(verdict.pause_s))
 
     async def _give_up(self, attempt: _Attempt, verdict: Failed, *, unsure: bool) -> StepRecord | None:
-        """Record a step's last error, or raise `Stuck` if it needs a person.
+        """Record a step's final error, or raise `Stuck` if the run must be parked.
 
-        Returns None if it has committed in another database after all. One more attempt gets its result.
+        Returns None if the step turns out to have committed in another database. One more attempt then
+        fetches its result.
         """
         call, kind = attempt.call, attempt.kind
         failure = verdict.error.error if isinstance(verdict.error, FinalError) else verdict.error
@@ -387,7 +392,7 @@ class Run(OwnedRun):
             if isinstance(failure, Parked) and not verdict.tries.deaths:
                 raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
             remedy = (
-                ". If no change of the code can make it match, `coterie workflows restart` lets it begin anew"
+                ". If no change of the code can make it match, `coterie workflows restart` starts it over"
             )
             why = text_of(failure) + remedy * isinstance(failure, Diverged)
             raise Stuck(f"the step {call.name!r} cannot go on: {why}") from failure
@@ -399,7 +404,8 @@ class Run(OwnedRun):
         has_acted = await self.settle(call, cause)
         if has_acted and kind.commits_elsewhere:
             return None
-        # The body of a workflow may expect a declared or built-in error. If it does not, the run reports it.
+        # A workflow body may expect and catch a declared or built-in error, so such an error is not reported
+        # here. If the body does not catch it, the run reports it when it fails.
         if call.is_of_a_task or (unexpected(failure) is not None and not self._is_declared(failure)):
             self._reported = (*self._reported[-_MANY_FAILURES:], (cause.code, cause.message))
             subject = f"the task {self.path}" if call.is_of_a_task else f"{call.name} of {self.path}"
@@ -412,18 +418,21 @@ class Run(OwnedRun):
         )
 
     def note_step_error(self, cause: Cause, error: BaseException) -> None:
-        """Note the original of an error that is recorded as `cause`."""
+        """Remember the original exception for an error that is recorded as `cause`."""
 
     async def interrupt(self, call: StepCall, *, unsure: bool) -> StepRecord:
-        """Record that a step was interrupted, unless it has a record after all. If `unsure`, it has begun."""
+        """Record that a step was interrupted, unless the step turns out to have a record already.
+
+        `unsure` means that the step may have begun.
+        """
         if call.is_transaction:
             await self.committed(call.position)
         if (found := self.records.get(call.position)) is not None:
             await self.save()
-            return await self._concluded(found)
+            return await self._conclude_pending(found)
         await self._retract_output(call.position)
         self.has_stray_keys |= unsure
-        if unsure and not call.is_transaction:  # None of its commits may land after its undo.
+        if unsure and not call.is_transaction:  # No commit of the step may be applied after its undo.
             await self.save()
             execution = Execution(self.journal, f"{self.journal.prefix}{call.position}/")
             await self._runtime.supervisor.fence(execution)
@@ -436,7 +445,7 @@ class Run(OwnedRun):
     async def settle(self, call: StepCall, cause: Cause) -> bool:
         """Give up a step that will not finish, and return whether it may have left an effect."""
         kind, step = kind_of(call.function), RunningStep(self.journal.prefix + call.position, self, call)
-        if kind.commits_elsewhere:  # Only the owner may keep it from ever committing.
+        if kind.commits_elsewhere:  # Only the owner may prevent the step from ever committing.
             await self.check_owned()
         return await self.answer(partial(kind.settle, step, cause))
 
@@ -450,24 +459,26 @@ class Run(OwnedRun):
         has_acted: bool,
         interrupted: bool = False,
     ) -> StepRecord:
-        """Record that a step has failed, unless a commit without an answer has recorded it after all."""
+        """Record that a step failed, unless a commit whose response was lost has already recorded it."""
         cause = replace(cause, outcome=Outcome.UNKNOWN if has_acted else Outcome.NOT_APPLIED)
         record = StepRecord(
             call.name, b"", self.detail(call, attempts, began, cause, interrupted=interrupted)
         )
-        changes = {"pivot": ""} if call.pivot and not self.past_pivot else {}  # There is a way back again.
+        # A failed pivot makes the run undoable again.
+        changes = {"pivot": ""} if call.pivot and not self.past_pivot else {}
         if not (changes or call.is_transaction or self.is_branching):
             self.add(call.position, record)
         elif not await self.store(changes, new=(call.position, record)):
             if (found := await self.committed(call.position)) is None:
                 raise Lost
-            return await self._concluded(found)
+            return await self._conclude_pending(found)
         return record
 
     def _cause(self, call: StepCall, kind: StepKind, failure: BaseException, *, unsure: bool) -> Cause:
-        """Return a step's final error as it is recorded; raise `Stuck` if a pivot forbids going back."""
+        """Return a step's final error in stored form. Raises `Stuck` if a pivot forbids undoing."""
         is_atomic = kind.records_itself or kind.commits_elsewhere
-        # A handle's error only speaks for that operation, and not for what the function has done before.
+        # An error from a handle gives the outcome of that one operation. It says nothing about what the
+        # function did before.
         after_effect = came_through_a_handle(failure) and not is_atomic
         unsure = (unsure and not is_atomic) or (after_effect and not self._is_declared(failure))
         pivot_did_nothing = call.pivot and not self.past_pivot and not unsure
@@ -490,7 +501,10 @@ class Run(OwnedRun):
         *,
         interrupted: bool = False,
     ) -> bytes:
-        """Return the detail of a record that is about to be committed. Later records wait for it."""
+        """Return the encoded `StepDetail` for a record that is about to be committed.
+
+        This assigns the record its sequence number, so the body receives no later record before this one.
+        """
         now = self.runs.clock.time()
         detail = StepDetail(
             now,
@@ -509,7 +523,7 @@ class Run(OwnedRun):
 
 
 class _Attempt:
-    """One attempt at a step, or at its undo. `position` is that of its record."""
+    """One attempt at a step or at its undo. `position` is the position of the resulting record."""
 
     def __init__(
         self, run: Run, call: StepCall, kind: StepKind, position: str, execution: Execution, *, began: float
@@ -524,7 +538,7 @@ class _Attempt:
         self.name = f"undo {call.name}" if self.undoes else call.name
 
     async def make(self, trace: Carrier | None, until: float | None) -> StepRecord:
-        """Call the function, until a time of the loop's clock at the latest. Return the step's record."""
+        """Call the function and return the step's record. `until` is a deadline on the loop's clock."""
         run, call, execution, runtime = self.run, self.call, self.execution, self.run.runs.runtime
         number = execution.pages.tries.failures + 1
         step = RunningStep(execution.pages.prefix[:-1], run, call, number, execution)
@@ -553,18 +567,18 @@ class _Attempt:
 
     def _work(self, step: RunningStep, until: float | None) -> Awaitable[Any]:
         given = (self.call.undo_arguments if self.undoes else self.call.arguments).isolated()
-        # In a context of its own, so that no retry or later step sees what it sets.
+        # Use a separate context, so that no retry or later step sees context variables that the step sets.
         working = Isolated(self.kind.attempt(step, given))
-        return working if until is None else within(_awaited(working), until, self._late)
+        return working if until is None else within(_awaited(working), until, self._timeout_error)
 
-    def _late(self) -> DeadlineExceeded:
+    def _timeout_error(self) -> DeadlineExceeded:
         return DeadlineExceeded(f"the step {self.call.name!r} took longer than {self.call.timeout_s:g} s")
 
     def _is_answer(self, error: BaseException) -> bool:
         return self.is_final(error) and not isinstance(error, Lost | Left | Parked)
 
     def is_final(self, error: BaseException) -> bool:
-        """Return whether another attempt would end in the same way, as after any end of a child."""
+        """Return whether a retry would fail in the same way. Every error from a child run is final."""
         if isinstance(error, Lost | Left | Stuck) or self.kind.is_a_run or self.run.runs.errors.find(error):
             return True
         if isinstance(error, RemoteError | FinalError):
@@ -573,7 +587,7 @@ class _Attempt:
 
 
 class _RecordingStep(Step):
-    """The scope of a transaction that is a step. Its commit also stores the step's record."""
+    """The scope of a transaction that runs as a step. The transaction's commit also stores the record."""
 
     is_final = keeps_answers = True
 
@@ -591,16 +605,18 @@ class _RecordingStep(Step):
 
     async def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> int:
         attempt, run = self._attempt, self._attempt.run
-        is_first = not run.has_number(attempt.call.position)  # Otherwise a commit with it may still arrive.
+        # If the call already has a number, an earlier commit with that number may still arrive.
+        is_first = not run.has_number(attempt.call.position)
 
         async def send_both(recording: Commit) -> int:
             try:
                 return await send(joined(commit, recording))
             except Conflict as error:
-                if is_first:  # No other record is to wait while the function runs again.
+                if is_first:  # Don't hold up other records while the function runs again.
                     run.drop_number(attempt.call.position)
                 self._conflicts += 1
-                # Most conflicts are lost races, so only a second one is worth a look at the run's own checks.
+                # Most conflicts come from concurrent writers, so check the run's fence only from the second
+                # conflict on.
                 conditions = Commit(checks=recording.checks)
                 if self._conflicts > 1 and (lost := await ownership_lost(run.runs.store, conditions, error)):
                     await run.check_owned()
@@ -614,7 +630,7 @@ class _RecordingStep(Step):
 
 
 class TaskRun(Run):
-    """A run of a task. It has no body, and ends as its only step does."""
+    """A run of a task. It has no body, and its outcome is the outcome of its only step."""
 
     workflow: Task[..., Any]
 
@@ -640,7 +656,7 @@ class TaskRun(Run):
         return False
 
     async def before_retry(self, execution: Execution, verdict: Again) -> None:
-        """Give up the task's slot in its queue, and let a timer bring it back. Otherwise wait in memory."""
+        """Release the task's queue slot and let a timer requeue the run, or else back off in memory."""
         if not self.head.slot or self.head.has_borrowed or self.head.queue == TICKS.name:
             await super().before_retry(execution, verdict)
             return
@@ -651,7 +667,7 @@ class TaskRun(Run):
 
 
 def text_of(error: BaseException) -> str:
-    """Return an error as logs and heads show it."""
+    """Format an error for logs and heads, with secrets redacted and long messages truncated."""
     if isinstance(error, RemoteError) and error.type_name:
         return clipped(redact(f"{error.type_name}: {error.message}"))
     return clipped(redact(str(error) if isinstance(error, Stuck) else f"{type(error).__name__}: {error}"))

@@ -1,7 +1,8 @@
-"""`Runner`: the runs that one node works on.
+"""Claims runs for one node, starts working on them, and hands them over when the node shuts down.
 
-A node that starts a run begins it at once if it has room. Every other run waits in a ready queue, from which
-the `Dispatcher` takes it. The `Requeuer` puts runs there when their timers fire or their owners are gone.
+A node that starts a run begins it immediately if the node has room. Every other run waits in a ready queue
+until a `Dispatcher` claims it. The `Requeuer` moves runs to the ready queues when their timers fire or their
+owners are gone.
 """
 
 from __future__ import annotations
@@ -55,16 +56,16 @@ RUNS: WorkKind = WorkKind(
     buckets_s=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1200, 3600, 21_600, 86_400, 604_800, 2_592_000),
 )
 
-_LOOK_S = 0.5
-"""How long a node that is asked about a run waits for the Store."""
-_STOP_S = 0.05
-"""How long it then waits for the run to stop."""
-_LEND_S = 1.0
-"""How often a run tries to lend its slot, while something prevents that."""
+_STORE_TIMEOUT_S = 0.5
+"""How long a node waits for the Store when another node asks whether it is still working on a run."""
+_STOP_TIMEOUT_S = 0.05
+"""How long a node waits for a run to stop before it responds that it is still working on the run."""
+_LEND_RETRY_S = 1.0
+"""The interval at which a run retries lending its slot while the loan is not possible."""
 
 
 class Runner(NodeRuns):
-    """The runs that this node works on."""
+    """Extends `Runs` with the execution of runs on this node."""
 
     def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
         super().__init__(runtime, workflows)
@@ -77,16 +78,19 @@ class Runner(NodeRuns):
         self._dispatcher = Dispatcher(self)
         self._requeuer = Requeuer(self, Predecessors(runtime, self._is_still_working))
         self._context = copy_context()
-        """What each run starts with. A run that begins at once must not see the variables of its caller."""
-        self._loans: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By lender: whose turn it is to borrow its slot."""
+        """The context in which runs begin.
+
+        A run that begins immediately must not see its caller's variables.
+        """
+        self._loan_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By lender path, the lock that lets one run at a time borrow the lender's slot."""
         self._retired: tuple[Run, ...] = ()
         self._has_recorded_shutdown = False
 
-    # Runs that start here.
+    # Runs that are started on this node.
 
     async def start(self, start: Start, step: Step = PLAIN) -> str:
-        """Do as `Runs.start`. If possible, the run begins in memory, and its first commit creates it."""
+        """Like `Runs.start`, but if possible the run begins in memory, and its first commit creates it."""
         options = start.options
         is_plain = step is PLAIN and start.message is None and len(start.arguments) <= INLINE_BYTES
         if is_plain and not options.debounce_s and options.queue is None:
@@ -144,11 +148,11 @@ class Runner(NodeRuns):
             return await waiting
 
     async def _lend(self, path: str, lenders: Mapping[str, str]) -> None:
-        """If a run waits in a queue, give it the slot of the run that waits for it. Ends by cancellation."""
+        """Lend the caller's slot to the run `path` if it waits in the same queue. Runs until cancelled."""
         queue = self.queues.get((await self.read(path)).queue)
         if queue is None or (lender := lenders.get(queue.name)) is None:
             return
-        slots, turn = Slots(self.store, self.keys, queue), self._loans.setdefault(lender, asyncio.Lock())
+        slots, turn = Slots(self.store, self.keys, queue), self._loan_locks.setdefault(lender, asyncio.Lock())
         while True:
             with suppress(Conflict):
                 async with turn:
@@ -159,12 +163,13 @@ class Runner(NodeRuns):
                     if is_queued and (loan := await slots.lend(self.clock.time(), lender, head, version)):
                         await self.store.commit(loan)
                         self.announce(replace(head, slot=lender))
-                        await asyncio.Event().wait()  # The next borrower's turn comes when this one ends.
-            await asyncio.sleep(_LEND_S)  # One with a slot of its own may give that up for a backoff.
+                        await asyncio.Event().wait()  # Hold the lock until the borrower ends.
+            # Keep checking even if the run has its own slot, because it may release that slot for a backoff.
+            await asyncio.sleep(_LEND_RETRY_S)
 
-    # Telling nodes of work.
+    # Notifying nodes of work.
 
-    def _offer(self, head: RunHead) -> None:
+    def _offer_run(self, head: RunHead) -> None:
         if head.queue:
             self.share(head.ready_queue, head.workflow)
         else:
@@ -173,32 +178,32 @@ class Runner(NodeRuns):
                 self.notify(head.ready_queue, head.workflow, but=self.runtime.id)
 
     def share(self, ready_queue: str, workflow: str = "") -> None:
-        """Let any node take from a ready queue, so that all take part. This one looks a moment later."""
+        """Offer a ready queue to any node, to spread the load. This node checks it a moment later."""
         if not self.workload.leaving:
             self.notify(ready_queue, workflow)
             self._dispatcher.look_later(ready_queue)
 
-    def _expect_timer(self) -> None:
+    def _wake_timekeeper(self) -> None:
         if self.timekeeping.is_mine:
             self._requeuer.look_for_timers()
         else:
-            super()._expect_timer()
+            super()._wake_timekeeper()
 
-    async def _ask_to_look(self, node: Member, wanted: tuple[str, str]) -> bool:
-        return self.wake(*wanted) if node.id == self.runtime.id else await super()._ask_to_look(node, wanted)
+    async def _send_wake(self, node: Member, wanted: tuple[str, str]) -> bool:
+        return self.wake(*wanted) if node.id == self.runtime.id else await super()._send_wake(node, wanted)
 
     def wake(self, ready_queue: str = "", workflow: str = "") -> bool:
-        """Look at a ready queue, and return whether there is room for its runs. See `WAKE`."""
+        """Check a ready queue, and return whether this node has room for its runs. See `WAKE`."""
         if not ready_queue:
             self._requeuer.look_for_timers()
             return not self.workload.leaving
         self._dispatcher.look_at(ready_queue)
         return self._dispatcher.has_room_for(ready_queue, workflow)
 
-    # The life of a node.
+    # The lifecycle of the node.
 
     def prepare(self) -> None:
-        """Let others tell this node that there is work."""
+        """Register the handlers through which other nodes notify this node of work."""
         WAKE.answer(self.runtime, lambda wanted: self.wake(*wanted))
         REFRESH.answer(self.runtime, self.refresh)
         PACE.answer(self.runtime, self.workload.pace)
@@ -206,14 +211,14 @@ class Runner(NodeRuns):
         self._membership.followers.append(self._requeuer.note_event)
 
     def run(self) -> None:
-        """Begin to look for work."""
-        self._context = copy_context()  # A lifespan may have set variables.
+        """Start the background loops that find work."""
+        self._context = copy_context()  # A lifespan may have set context variables.
         self._background.run("runs that are ready", self._dispatcher.run)
         self._background.run("the timers of runs", self._requeuer.fire_timers)
         self._background.run("runs without a node", self._requeuer.release_orphans)
 
     async def retire(self) -> None:
-        """Take no new runs. Steps in progress may finish; runs that only wait are stopped."""
+        """Stop claiming runs. Steps in progress may finish; runs that are only waiting are stopped."""
         self.workload.leaving = True
         await self._background.stop()
         self._retired = tuple(self.runs.values())
@@ -231,19 +236,20 @@ class Runner(NodeRuns):
                     await super().close()
 
     async def _release(self, run: Run) -> None:
-        """Hand a run over. Unlike a takeover from a dead node, this does not count against the run."""
+        """Release a run to other nodes. Unlike a takeover from a dead node, this counts as no crash."""
         await run.over.wait()
         if (head := run.stored) is not None and head.status is Status.RUNNING:
-            with suppress(CoterieError):  # Then another node takes it over once this one has left.
+            with suppress(CoterieError):  # On failure, another node takes over after this node has left.
                 released = replace(head.released(head.began), is_orphaned=head.is_orphaned)
                 await self.store.commit(self.keys.change(head, run.version, released))
                 self.announce(released)
 
     async def _record_shutdown(self, runs: Collection[Run]) -> None:
-        """Store that this node was told to stop, so that taking over its runs does not count as a death.
+        """Record that this node was told to stop, so that a takeover of its runs counts as no crash.
 
-        This precedes the wait for the steps, because the process may be killed during that wait. The runs
-        cannot simply be released: nothing can stop a thread, and no other node may work beside it.
+        This happens before waiting for the steps, because the process may be killed during that wait. The
+        runs cannot simply be released: a thread cannot be stopped, and no other node may work on a run while
+        its thread is still running.
         """
         if runs and not self._has_recorded_shutdown:
             with suppress(CoterieError):
@@ -262,12 +268,12 @@ class Runner(NodeRuns):
         self.workload.leaving = True
         await self._background.stop()
         await cancel_and_wait([run.task for run in self.runs.values()])
-        await self._background.stop()  # Their ends may have been announced.
+        await self._background.stop()  # Stopping the runs may have queued new notifications.
 
-    # Runs that this node takes.
+    # Claiming runs.
 
     def owned(self, head: RunHead) -> RunHead:
-        """Return a run that is ready with this node as the owner, and with a slot in its queue."""
+        """Return the head of a ready run with this node as its owner, and with a slot in its queue."""
         return replace(
             head,
             status=Status.RUNNING,
@@ -283,7 +289,7 @@ class Runner(NodeRuns):
         )
 
     async def take(self, found: Sequence[tuple[RunHead, int]], also: Commit | None = None) -> None:
-        """Take ready runs, in one commit with `also`. Raises `Conflict` unless they have these versions."""
+        """Claim ready runs in one commit with `also`. Raises `Conflict` if a head's version has changed."""
         heads = [self.owned(head) for head, _ in found]
         commits = [self.keys.change(*before, head) for before, head in zip(found, heads, strict=True)]
         adopted = {head.path for head, _ in found if not head.is_new}
@@ -298,7 +304,8 @@ class Runner(NodeRuns):
     ) -> bool:
         """Await the commit of `heads`, which name this node as their owner, and start working on them.
 
-        `adopted` has the paths of those with a past. Returns False if `committing` gives no revision.
+        `adopted` has the paths of the runs that may have stored state to recover. Returns False if
+        `committing` returns no revision.
         """
         needs = {head.path: self.workload.needs(head) for head in heads}
         self.claiming.update(needs)
@@ -321,7 +328,7 @@ class Runner(NodeRuns):
         if version is None:
             return False
         for head, (path, taken) in zip(heads, needs.items(), strict=True):
-            if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
+            if (other := self.runs.get(path)) is not None:  # Two claims overlapped. The later claim wins.
                 if other.version > version:
                     self.workload.count(taken, -1)
                     continue
@@ -330,15 +337,15 @@ class Runner(NodeRuns):
         return True
 
     def _begin(self, head: RunHead, version: int, taken: Sequence[str], *, adopted: bool) -> Run:
-        """Start working on a run. Its end gives back the room that it has `taken`."""
+        """Start working on a run. When it stops, it frees its room in the pool and queue in `taken`."""
         workflow = self.workflows[head.workflow].of(head)
         kind = TaskRun if isinstance(workflow, Task) else WorkflowRun
         run = self._context.run(kind, self, self.workload, workflow, head, version, adopted=adopted)
         self.runs[run.path] = run
-        run.task.add_done_callback(partial(self._over, run, taken), context=self._context)
+        run.task.add_done_callback(partial(self._on_run_stopped, run, taken), context=self._context)
         return run
 
-    def _over(self, run: Run, taken: Sequence[str], _task: object) -> None:
+    def _on_run_stopped(self, run: Run, taken: Sequence[str], _task: object) -> None:
         head = run.head
         run.over.set()
         self._requeuer.note_work()
@@ -350,9 +357,9 @@ class Runner(NodeRuns):
                 run.created.set_exception(Unavailable("the node is stopping"))
             else:
                 run.created.set_result(False)
-        if (news := self._looking.get(run.path)) is not None:
+        if (news := self._pollers.get(run.path)) is not None:
             news.set()
-        if head.status is Status.RUNNING:  # It has stopped, and may still belong to this node.
+        if head.status is Status.RUNNING:  # The run stopped, but the Store may still name this node.
             self._requeuer.check(run.path)
             return
         self.events.add((head.workflow, str(head.status)))
@@ -372,7 +379,7 @@ class Runner(NodeRuns):
             self._note_failure(RUNS.name, head, head.cause)
         elif head.chunk is not None and head.chunk.failed and last_failure is not None:
             self._note_failure("batch", head, last_failure)
-        if head.ended:  # By the wall clocks of up to two nodes.
+        if head.ended:  # The duration may compare the wall clocks of two nodes.
             meter.ended(max(0.0, head.ended - head.created))
 
     def _note_failure(self, kind: str, head: RunHead, cause: Cause) -> None:
@@ -380,9 +387,9 @@ class Runner(NodeRuns):
         self.runtime.failures.add(kind, head.workflow, self.meters[head.workflow], str(cause), outage=outage)
 
     async def refresh(self, path: str) -> None:
-        """Interrupt a run that this node works on, if somebody else has changed its head.
+        """Interrupt a run that this node works on, if another party has changed its head.
 
-        If that was a cancellation, a step that is not interruptible may finish first.
+        If the change was a cancellation, a step that is not interruptible may finish first.
         """
         if (run := self.runs.get(path)) is None:
             self._requeuer.check(path)
@@ -396,17 +403,17 @@ class Runner(NodeRuns):
                 if entry.version == run.version:
                     return
                 if head.has_claim_of(run.stored) and (
-                    head.cause == run.stored.cause  # The run itself has written it, and got no answer.
+                    head.cause == run.stored.cause  # The run's own write, whose response was lost.
                     or (not run.is_in_doubt and run.carry_on_cancelled(head, entry.version))
                 ):
                     return
             run.task.cancel()
 
     async def _is_still_working(self, path: str) -> bool:
-        """Return whether this node works on a run, even after it has had a moment to stop."""
-        with suppress(TimeoutError, CoterieError):  # It has to answer even without its engine.
-            async with asyncio.timeout(_LOOK_S):
+        """Return whether this node still works on a run, after giving the run a moment to stop."""
+        with suppress(TimeoutError, CoterieError):  # The node must respond even if its engine is down.
+            async with asyncio.timeout(_STORE_TIMEOUT_S):
                 await self.refresh(path)
         if (run := self.runs.get(path)) is not None and run.task.cancelling():
-            await wait_at_most(run.over, _STOP_S)
+            await wait_at_most(run.over, _STOP_TIMEOUT_S)
         return path in self.runs

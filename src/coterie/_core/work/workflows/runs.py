@@ -1,7 +1,7 @@
-"""`Runs`: what any program that is connected can do with the runs of workflows.
+"""Operations on runs that any connected process can perform: start, signal, wait, cancel and resume.
 
-A start and a signal are written into a `Draft`. So they can share a commit with each other, and with all else
-that a transaction does.
+Starts and signals are written into a `Draft`, so they can share a commit with each other and with everything
+else that a transaction does.
 """
 
 from __future__ import annotations
@@ -82,46 +82,48 @@ __all__ = ["POLL_S", "REFRESH", "WAKE", "Runs", "Start", "in_time", "lenders_her
 T = TypeVar("T")
 
 WAKE: NodeRequest[tuple[str, str], bool] = NodeRequest[tuple[str, str], bool]("workflows")
-"""Tells a node of a ready queue, and of a workflow that waits in it. The answer is whether it has room.
+"""Asks a node to check a ready queue in which a run of the given workflow is waiting.
 
-Without a queue, the node looks for timers."""
+The response says whether the node has room for the run. An empty queue name asks the node to check the
+timers.
+"""
 REFRESH: NodeRequest[str, None] = NodeRequest[str, None]("run changed")
-"""Tells the owner of a run that somebody else has changed its head."""
+"""Notifies the owner of a run that another party has changed the run's head."""
 _MAX_WOKEN = 8
-"""How many nodes are asked for one run. The others look for work when they have finished some."""
+"""How many nodes are asked to take one run. The remaining nodes poll when they finish other work."""
 _ALL_BUSY_S = 0.05
-"""How long to pause after no node has had room."""
+"""How long to pause notifications after every node that was asked has had no room."""
 POLL_S = 5.0
-"""How often a node looks for work, if nobody tells it of some."""
+"""The interval at which a node polls for work if it receives no hint."""
 _EXPIRED = "has expired before any node began it"
 _ENDING_POLLS = 15
-"""How often a start looks whether an earlier run has released its id: for about five seconds."""
-_ARRIVAL_S = 60.0
-_AWAITED_S = 60.0
-"""A run that its starter waits for is kept for at least this long, so that the starter finds its result."""
+"""How many times a start checks whether an earlier run has released its id: about five seconds in all."""
+_OUTBOX_TIMEOUT_S = 60.0
+_MIN_AWAITED_KEEP_S = 60.0
+"""The minimum retention of a run whose starter waits for it, so that the starter can read the result."""
 _MAX_WATCHES = 20
-"""How many callers may wait for a run with a watch. Any others poll."""
+"""How many callers may wait for runs with a Store watch. Any further callers poll."""
 _MAX_POLLS_PER_S = 1000
 _MAILBOX_BYTES = 512 * 1024
 _ENVELOPE_BYTES = 16 * 1024
-"""Room in a mailbox for the name of the last signal."""
+"""Space reserved in a mailbox for the name of the last signal."""
 _MAX_SIGNALS = 100
-"""How many signals of one kind wait for a run."""
+"""How many signals with the same name may be pending for one run."""
 
 
 class Start(msgspec.Struct, frozen=True):
-    """A run that is to be started."""
+    """A request to start a run."""
 
     workflow: WorkflowDefinition[..., Any]
     id: str
     arguments: bytes
     digest: bytes
-    """Of the arguments."""
+    """The digest of the arguments."""
     options: RunOptions
     message: SignalMessage | None = None
-    """A signal for the run, whether it is new or not."""
+    """A signal to send to the run, whether the run is new or already exists."""
     awaited: bool = False
-    """Whether the caller goes on to wait for the run."""
+    """Whether the caller will wait for the run's result."""
     is_unique: bool = False
     """Whether no earlier run can have had this id."""
     parent: Parent | None = None
@@ -129,23 +131,23 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class StartOutbox(Protocol):
-    """A table with starts that have committed in SQL, and that a node has yet to apply."""
+    """A SQL table of starts that have committed in the database, but that no node has applied yet."""
 
     async def has_pending(self, path: str) -> bool:
-        """Return whether it has a row for the run with this path."""
+        """Return whether the outbox has a row for the run with this path."""
         ...
 
     async def apply_start(self, path: str) -> None:
-        """Store the run with this path now, if a row starts it."""
+        """Create the run with this path in the Store now, if the outbox has a row that starts it."""
         ...
 
 
 class _StillEnding(Conflict):
-    """A run cannot be started again, because its last owner is not done with it."""
+    """A run cannot be started again yet, because its last owner is still stopping it or cleaning up."""
 
 
 class Runs:
-    """The runs of an app: to start them, to wait for them, and to change their state."""
+    """Starts an app's runs, waits for them, and changes their state. `Runner` also executes them."""
 
     def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
         ports = runtime.ports
@@ -162,27 +164,30 @@ class Runs:
         self.operations: Operations = runtime.operations
         self.runtime: Runtime = runtime
         self.outboxes: list[StartOutbox] = []
-        """One for each database of the team."""
+        """One outbox for each of the application's SQL databases."""
         self._watches = 0
-        """How many callers wait for the end of a run by a watch."""
-        self._looking: dict[str, asyncio.Event] = {}
-        """Events that wake polling callers early if their run ends on this node, by path."""
-        self._unannounced: dict[tuple[str, str, str], None] = {}
-        """The arguments of `notify` that no node was told of yet."""
+        """How many callers are using a Store watch to wait for a run to end."""
+        self._pollers: dict[str, asyncio.Event] = {}
+        """By run path, the event that wakes polling callers early if the run ends on this node."""
+        self._pending_hints: dict[tuple[str, str, str], None] = {}
+        """The arguments of the `notify` calls that have not been sent to any node yet."""
         self._retentions: dict[float, Retention] = {}
         self.timekeeping: MaintenanceJob = MaintenanceJob(runtime, lambda node: (node.workflows, node.queues))
-        """Only its owners wake for timers, and poll often."""
+        """Only the nodes that own this maintenance job wake up for timers and poll frequently."""
         self._announcing: asyncio.Task[None] | None = None
         self._background = Background(ports.entropy.random)
         self._membership = runtime.block(MembershipBlock)
         self.payload_hook: PayloadHook = runtime.app.payload_hook
 
     def payloads(self, path: str, owner: Owner | None = None) -> Payloads:
-        """Return how the values of a run are kept."""
+        """Return the object that stores and reads the values of the run `path`."""
         return Payloads(self.store, self.keys, path, self.payload_hook, owner)
 
     def retention_of(self, head: RunHead) -> Retention:
-        """Return the leases for a run that has ended. Unless it has succeeded, a person may still need it."""
+        """Return the retention leases for a finished run.
+
+        A run that did not succeed is retained for at least `runs_s`, because a person may still need it.
+        """
         keep_s = head.keep_s
         if keep_s is None or (head.status is not Status.DONE and keep_s <= self.runtime.config.runs_s):
             return self.retention
@@ -191,19 +196,19 @@ class Runs:
         return self._retentions[keep_s]
 
     async def close(self) -> None:
-        """Return once the nodes were told of the runs that this program has made due."""
+        """Wait until nodes have been notified of the runs that this process has made due."""
         if self._announcing is not None:
             await self._announcing
 
     # Starts and signals.
 
     async def start(self, start: Start, step: Step = PLAIN) -> str:
-        """Start a run unless there is one with this id, and return its id. The same commit records `step`."""
+        """Start a run unless its id already exists, and return the id. The same commit records `step`."""
         path, is_small = path_of(start.workflow.name, start.id), len(start.arguments) <= INLINE_BYTES
         async for failed in Attempts(self.entropy):
             draft = Draft(self.store)
             if not failed and is_small and start.message is None and not start.options.debounce_s:
-                # Most ids are new, so spare the read. If this one is not, the commit fails.
+                # Most ids are new, so skip the read. If the id exists, the commit fails and is retried.
                 draft.reads[self.keys.head(path)] = None
             head = await self._draft_start_when_free(draft, start)
             if await self._commit_start(draft, step, head):
@@ -211,7 +216,7 @@ class Runs:
         raise Conflict(f"the run {path} changed during each attempt to start it")
 
     async def _draft_start_when_free(self, draft: Draft, start: Start) -> RunHead:
-        """Do as `draft_start`, but give a run that still holds a unique id a few seconds to release it."""
+        """Call `draft_start`, allowing a few seconds for an earlier run to release a unique id."""
         for polls in range(_ENDING_POLLS):
             with suppress(_StillEnding):
                 return await self.draft_start(draft, start, claim=True)
@@ -229,7 +234,7 @@ class Runs:
         raise Conflict(f"the run {path} changed during each attempt to give it a signal")
 
     async def answer(self, path: str, update: str, id_: str, answer: bytes) -> None:
-        """Put a run's answer to an update into the receipt, unless that has one."""
+        """Store a run's answer to an update in the update's receipt, unless it already has an answer."""
         async for _ in Attempts(self.entropy):
             draft, key = Draft(self.store), self.keys.receipt(await self.read(path), update, id_)
             receipt = read_receipt(found) if (found := await draft.read(key)) else SignalReceipt(b"")
@@ -244,7 +249,7 @@ class Runs:
         return await self.commit(draft, step, head.id.encode()) is not None
 
     async def commit(self, draft: Draft, step: Step, result: bytes = b"") -> int | None:
-        """Commit a draft and return the revision, or None if it has to be drafted again."""
+        """Commit a draft and return the revision, or None if the draft must be rebuilt and retried."""
         try:
             version = await draft.commit(step, result, always=step.keeps_answers)
         except (Conflict, LeaseLost) as error:
@@ -255,21 +260,21 @@ class Runs:
         return version
 
     async def draft_start(self, draft: Draft, start: Start, *, claim: bool = False) -> RunHead:
-        """Add a start to `draft`, and return the run: a new one, or the one that has this id already.
+        """Add a start to `draft`. Return the head of the new run, or of the existing run with this id.
 
-        With `claim`, this node may name itself as the owner. Raises `KeyReused` if the id is taken by a run
-        with other arguments, or of somebody else.
+        With `claim`, this node may name itself as the owner. Raises `KeyReused` if the id belongs to a run
+        with other arguments, or to a run of another principal.
         """
         options = start.options
         if options.debounce_s:
             head = await self._draft_debounced(draft, start)
         else:
-            if found := await self._drafted(draft, path_of(start.workflow.name, start.id)):
+            if found := await self._drafted_head(draft, path_of(start.workflow.name, start.id)):
                 self._check_same(found, start)
             if found and not (options.unique and found.is_over):
                 head = found
             else:
-                if found:  # The new run takes its place.
+                if found:  # The new run replaces the old one.
                     await self._check_replaceable(found)
                     draft.delete(self.keys.answers(found.path))
                     draft.delete(self.keys.output_tip(found.path))
@@ -294,7 +299,7 @@ class Runs:
         if self.payload_hook.is_active or len(arguments) > INLINE_BYTES:
             arguments = await self.payloads(path_of(workflow.name, id_)).keep(arguments)
         if (keep_s := workflow.keep_s) is not None and start.awaited:
-            keep_s = max(keep_s, _AWAITED_S)
+            keep_s = max(keep_s, _MIN_AWAITED_KEEP_S)
         return RunHead(
             workflow=workflow.name,
             patches=workflow.patches,
@@ -331,7 +336,7 @@ class Runs:
         return await self.clock.after(delay_s + expires)
 
     def _claimed_at_start(self, head: RunHead) -> RunHead:
-        """Return a new run with this program as its owner, if it can begin here at once."""
+        """Return the head of a new run, with this node as its owner if the run can begin here now."""
         return head
 
     async def _draft_debounced(self, draft: Draft, start: Start) -> RunHead:
@@ -339,8 +344,8 @@ class Runs:
         workflow, options, now = start.workflow.name, start.options, await self.clock.after(0)
         key = self.keys.latest(path_of(workflow, start.id))
         latest = await draft.read(key)
-        before = latest and await self._drafted(draft, path_of(workflow, latest.decode()))
-        if before and before.is_untouched and _same(principal_in(before.context), _caller()):
+        before = latest and await self._drafted_head(draft, path_of(workflow, latest.decode()))
+        if before and before.is_untouched and _same_principal(principal_in(before.context), _caller()):
             id_, first = before.id, before.created
         else:
             before, id_, first = None, f"{start.id}/{self.entropy.identifier()}", now
@@ -351,8 +356,8 @@ class Runs:
         return head
 
     def _check_same(self, head: RunHead, start: Start) -> None:
-        """Raise `KeyReused` unless `start` repeats the start of this run."""
-        if (who := _caller()) is not None and not _same(principal_in(head.context), who):
+        """Raise `KeyReused` unless `start` has the same principal and arguments as the run `head`."""
+        if (who := _caller()) is not None and not _same_principal(principal_in(head.context), who):
             raise KeyReused(f"the id of the run {head.path} is taken", hint="put the user into the id")
         if head.digest != start.digest and not (start.options.unique and head.is_over):
             raise KeyReused(
@@ -361,10 +366,10 @@ class Runs:
             )
 
     async def draft_signal(self, draft: Draft, path: str, message: SignalMessage) -> None:
-        """Add a signal to `draft`. It wakes the run if that waits for it."""
+        """Add a signal to `draft`, and make the run ready if it is waiting for that signal."""
         name, mailbox = message.name, self.keys.mail(path)
-        if (head := await self._drafted(draft, path)) is None:
-            raise _no_run(path)
+        if (head := await self._drafted_head(draft, path)) is None:
+            raise _run_not_found(path)
         if message.id and not await self._draft_receipt(draft, head, message):
             return
         if head.has_ended:
@@ -381,7 +386,7 @@ class Runs:
             self._draft_head(draft, head, head.released(self.clock.time()))
 
     async def _draft_receipt(self, draft: Draft, head: RunHead, message: SignalMessage) -> bool:
-        """Note that a run is given the signal with an id; return False if it was given that before."""
+        """Add the receipt for a signal with an id to `draft`. Return False for a duplicate signal."""
         key = self.keys.receipt(head, message.name, message.id)
         if (receipt := await draft.read(key)) is None:
             await draft.retain(key, encode(SignalReceipt(message.digest)), self.retention)
@@ -392,13 +397,13 @@ class Runs:
             )
         return receipt is None
 
-    async def _drafted(self, draft: Draft, path: str) -> RunHead | None:
-        """Return a run as it is once `draft` commits."""
+    async def _drafted_head(self, draft: Draft, path: str) -> RunHead | None:
+        """Return a run's head as it will be once `draft` commits, or None if there is no such run."""
         value = await draft.read(self.keys.head(path))
         return None if value is None else read_head(value)
 
     def _draft_head(self, draft: Draft, before: RunHead | None, after: RunHead) -> None:
-        """Replace a head that `draft` has read, and its indexes."""
+        """Replace a head that `draft` has read, and update the run's index entries."""
         change, key = self.keys.change(before, ABSENT, after), self.keys.head(after.path)
         if before is None:
             draft.reads.setdefault(key, None)
@@ -411,25 +416,25 @@ class Runs:
         draft.callbacks.append(partial(self.announce, after))
 
     def _started(self, head: RunHead) -> None:
-        """Note that this program has started a run."""
+        """A hook that is called after this process has started a run."""
 
     # Reading and waiting.
 
     @property
     def nodes(self) -> list[Member]:
-        """The nodes of the cluster, without those that only call."""
+        """The nodes of the cluster, excluding members that only make calls."""
         return [each for each in self._membership.members if each.address]
 
     async def check_access(self, workflow: str, path: str, id_: str, draft: Draft | None = None) -> None:
-        """Raise `NotFound`, as for a run that does not exist, unless the caller may reach it."""
+        """Raise `NotFound`, as if the run did not exist, unless the caller may access the run."""
         if _caller() is not None:
-            head = await (self.read(path) if draft is None else self._drafted(draft, path))
+            head = await (self.read(path) if draft is None else self._drafted_head(draft, path))
             if head is None or not self.may_access(workflow, id_, principal_in(head.context)):
-                raise _no_run(path)
+                raise _run_not_found(path)
 
     def may_access(self, workflow: str, id_: str, owner: Principal | None) -> bool:
         """Return whether the caller owns a run, or may manage it."""
-        if (who := _caller()) is None or _same(owner, who):
+        if (who := _caller()) is None or _same_principal(owner, who):
             return True
         reason = self.runtime.app.authorizer.check(who, "manage", workflow, id_, dict)
         if reason and self.operations.is_restricted:
@@ -437,9 +442,10 @@ class Runs:
         return not reason
 
     def error_of(self, cause: Cause) -> Exception:
-        """Return the error that a run has ended with."""
+        """Return the exception for the `cause` that a run ended with."""
         error = self.errors.from_failure(cause.failure)
-        if isinstance(error, OUTAGES) and self.errors.find(error) is None:  # Only a timeout ends a run so.
+        # Only a timeout ends a run with one of these errors.
+        if isinstance(error, OUTAGES) and self.errors.find(error) is None:
             return self.errors.from_failure(msgspec.structs.replace(cause, code=TimedOut.code).failure)
         return error
 
@@ -449,12 +455,13 @@ class Runs:
             return False
         if (entry := await self.store.get(self.keys.head(path))) is not None:
             head = read_head(entry.value)
-            if not (head.unique and head.is_over):  # Otherwise a later start may be about to replace it.
+            # Otherwise a pending start may be about to replace the run.
+            if not (head.unique and head.is_over):
                 return False
         return any([await outbox.has_pending(path) for outbox in self.outboxes])
 
     async def fetch_from_outbox(self, path: str) -> None:
-        """Store a run whose start is still in an outbox, so that it can be cancelled while no node runs."""
+        """Apply a run's start if it is still in an outbox, so that cancelling works without a node."""
         if await self.is_on_its_way(path):
             for outbox in self.outboxes:
                 await outbox.apply_start(path)
@@ -467,45 +474,47 @@ class Runs:
             while await self.is_on_its_way(path):  # noqa: ASYNC110
                 await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.002, longest_s=0.5))
 
-        until = min(current().deadline or math.inf, asyncio.get_running_loop().time() + _ARRIVAL_S)
+        until = min(current().deadline or math.inf, asyncio.get_running_loop().time() + _OUTBOX_TIMEOUT_S)
         hint = "is a node running? `coterie doctor` shows rows that cannot be applied"
         await within(
             poll(), until, partial(DeadlineExceeded, f"the run {path} is still in the outbox", hint=hint)
         )
 
     async def read(self, path: str) -> RunHead:
-        """Return the state of a run; raise `NotFound` if there is none."""
+        """Return the head of a run; raise `NotFound` if there is none."""
         head, _ = await self.find(path)
         return head
 
     async def find(self, path: str) -> tuple[RunHead, int]:
-        """Return the state of a run, and its version."""
+        """Return the head of a run and its version; raise `NotFound` if there is none."""
         entry = await self.store.get(self.keys.head(path))
         if entry is None:
-            raise _no_run(path)
+            raise _run_not_found(path)
         return read_head(entry.value), entry.version
 
     async def wait(self, path: str) -> RunHead:
         """Wait until a run has ended or is parked, within the deadline of the calling code."""
         settled = self._settled(path)
         if (deadline := current().deadline) is not None:
-            settled = within(settled, deadline, partial(_late, f"the run {path} has not ended in time"))
+            settled = within(
+                settled, deadline, partial(_deadline_error, f"the run {path} has not ended in time")
+            )
         return await self._lending(settled)
 
     def _lending(self, waiting: Coro[T]) -> Coro[T]:
-        """Let other runs have the thread or the slot of the calling code, while that waits for a run."""
+        """Let other runs use the caller's thread or slot while the caller waits for a run."""
         return waiting
 
     async def answer_to(self, path: str, update: str, id_: str) -> bytes:
         """Wait for a run's answer to an update, within the deadline of the calling code."""
         late = f"the run {path} has not answered in time"
-        return await self._lending(in_time(self._answered(path, update, id_), late))
+        return await self._lending(in_time(self._poll_for_answer(path, update, id_), late))
 
-    async def _answered(self, path: str, update: str, id_: str) -> bytes:
+    async def _poll_for_answer(self, path: str, update: str, id_: str) -> bytes:
         for polls in itertools.count():
             await asyncio.sleep(backoff_s(polls, first_s=0.005, longest_s=1.0))
             with suppress(Unavailable):
-                head = await self.read(path)  # First: a run answers before it ends.
+                head = await self.read(path)  # Read the head first, because a run answers before it ends.
                 entry = await self.store.get(self.keys.receipt(head, update, id_))
                 if entry is not None and (answer := read_receipt(entry.value).answer):
                     return self.payload_hook.decode_result(answer)
@@ -520,19 +529,19 @@ class Runs:
         raise AssertionError("the count never ends")
 
     async def _settled(self, path: str) -> RunHead:
-        """Return the state of a run once it has ended or is parked."""
-        while self._watches >= _MAX_WATCHES:  # Thousands of them would keep any engine busy.
-            news = self._looking.setdefault(path, asyncio.Event())
+        """Return the head of a run once the run has ended or is parked."""
+        while self._watches >= _MAX_WATCHES:  # Thousands of watches would overload any engine.
+            news = self._pollers.setdefault(path, asyncio.Event())
             news.clear()
             try:
                 with suppress(Unavailable):
                     head = await self.read(path)
                     if head.is_settled:
                         return head
-                pause_s = max(1.0, len(self._looking) / _MAX_POLLS_PER_S)
+                pause_s = max(1.0, len(self._pollers) / _MAX_POLLS_PER_S)
                 await wait_at_most(news, pause_s * (0.5 + self.entropy.random()))
             finally:
-                self._looking.pop(path, None)
+                self._pollers.pop(path, None)
         self._watches += 1
         try:
             return await self._watch_end(path)
@@ -547,7 +556,7 @@ class Runs:
         raise AssertionError("changes never end")
 
     async def changes(self, path: str) -> AsyncGenerator[Change, None]:
-        """Yield the current head of a run and the entries beside it, and then every change to them."""
+        """Yield a run's head and the entries under the same prefix, and then every change to them."""
         key, failures = self.keys.head(path), 0
         while True:
             with suppress(Unavailable):
@@ -555,11 +564,11 @@ class Runs:
                     async for batch in batches:
                         failures = 0
                         if batch.snapshot and not any(change.key == key for change in batch.changes):
-                            raise _no_run(path)
+                            raise _run_not_found(path)
                         for change in sorted(batch.changes, key=lambda change: change.key, reverse=True):
                             if change.key == key and change.value is None:
-                                raise _no_run(path)
-                            yield change  # The last answers and items come before the end.
+                                raise _run_not_found(path)
+                            yield change  # Reverse key order yields final answers and output before the head.
             failures += 1
             await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=1.0))
 
@@ -591,7 +600,7 @@ class Runs:
                     return
 
     async def heads(self, path: str) -> AsyncGenerator[RunHead, None]:
-        """Yield the state of a run and each change, until it ends or is parked."""
+        """Yield the head of a run, and again after each change, until the run ends or is parked."""
         async with aclosing(self.changes(path)) as changes:
             async for change in changes:
                 if change.value is not None and change.key == self.keys.head(path):
@@ -599,12 +608,14 @@ class Runs:
                     if head.is_settled:
                         return
 
-    # Changes of state.
+    # Changing the state of a run.
 
     async def cancel(self, path: str, step: Step = PLAIN) -> bool:
-        """Let a run be undone. Nothing that its owner has begun to write before can land any more.
+        """Cancel a run, so that its steps are undone.
 
-        Returns false if it has ended, or is being undone already. Raises `Conflict` after its pivot.
+        This changes the head's version, so writes that the owner has in flight can no longer be applied.
+        Returns False if the run has ended or is already being undone. Raises `Conflict` once the run has
+        reached its pivot.
         """
 
         cause = Cause.of(to_failure(Cancelled(f"the run {path} was cancelled")))
@@ -619,7 +630,7 @@ class Runs:
                 )
             return msgspec.structs.replace(head, cause=cause, was_parked=head.status is Status.PARKED)
 
-        return await self._hand_over(path, cancelled, step)
+        return await self._change_head(path, cancelled, step)
 
     async def time_out(self, path: str) -> None:
         """Cancel a run if its deadline has passed."""
@@ -633,17 +644,20 @@ class Runs:
             cause = Cause.of(to_failure(error))
             return msgspec.structs.replace(head, cause=cause, was_parked=head.status is Status.PARKED)
 
-        await self._hand_over(path, timed_out)
+        await self._change_head(path, timed_out)
 
     async def resume(self, path: str, step: Step = PLAIN) -> bool:
         """Continue a parked run, and return whether it was parked."""
-        return await self._hand_over(path, lambda head: head if head.status is Status.PARKED else None, step)
+        return await self._change_head(
+            path, lambda head: head if head.status is Status.PARKED else None, step
+        )
 
     async def retry(self, path: str, step: Step = PLAIN) -> bool:
-        """Start a run again with its arguments, and return whether it had failed or was cancelled."""
+        """Restart a failed or cancelled run with the same arguments. Return False for any other run."""
         before, payloads = await self.read(path), self.payloads(path)
         arguments = before.arguments
-        if before.has_ended and pieces_of(arguments):  # They would vanish a week after its end.
+        # The pieces expire with the finished run, so store them again.
+        if before.has_ended and pieces_of(arguments):
             arguments = await payloads.keep(await payloads.read(arguments))
         deadline = before.timeout_s and await self.clock.after(before.timeout_s)
 
@@ -660,7 +674,7 @@ class Runs:
                     f"the run {path} {head.error}, so a retry would repeat its effects",
                     hint="fork it at the step where it has stopped, or start a run with a new id",
                 )
-            # A new turn gives new keys to its steps: what was done under the old ones was undone.
+            # A new turn gives the steps new keys, because the work done under the old keys was undone.
             return msgspec.structs.replace(
                 head,
                 cause=None,
@@ -679,14 +693,14 @@ class Runs:
                 arguments=arguments,
             )
 
-        return await self._hand_over(path, again, step)
+        return await self._change_head(path, again, step)
 
-    async def _hand_over(
+    async def _change_head(
         self, path: str, change: Callable[[RunHead], RunHead | None], step: Step = PLAIN
     ) -> bool:
-        """Change a run, unless `change` returns None; return whether it was changed.
+        """Apply `change` to a run's head, unless it returns None. Return whether the head changed.
 
-        A running one keeps its owner, who has to end the step in progress. Any other becomes ready.
+        A running run keeps its owner, which must finish the step in progress. Any other run becomes ready.
         """
         async for _ in Attempts(self.entropy):
             head, version = await self.find(path)
@@ -695,7 +709,8 @@ class Runs:
                 await step.saw(b"")
                 return False
             await self._check_cleaned_up(head)
-            if head.status is Status.RUNNING:  # The value tells an owner that has missed the message.
+            # Mark the index entry too, so that an owner that misses the hint notices when it polls.
+            if head.status is Status.RUNNING:
                 marked = Commit((Put(self.keys.index(head), b"changed"),))
                 commit = joined(self.keys.change(head, version, changed), marked)
             else:
@@ -708,7 +723,7 @@ class Runs:
         raise Conflict(f"the run {path} changed during each attempt to change its state")
 
     async def _check_replaceable(self, head: RunHead) -> None:
-        """Raise `Conflict` unless a run that is over has nothing left to stop, to undo or to delete."""
+        """Raise `Conflict` if a run that is over still has something to stop, undo or delete."""
         if not head.has_ended and not (head.idle and head.status is Status.DUE):
             raise _StillEnding(
                 f"the run {head.path} is being cancelled, and still has its id",
@@ -717,7 +732,7 @@ class Runs:
         await self._check_cleaned_up(head)
 
     async def _check_cleaned_up(self, head: RunHead) -> None:
-        """Raise `Conflict` if a run has ended, but its last owner still deletes its pages."""
+        """Raise `Conflict` if a run has ended, but its last owner is still deleting its pages."""
         if head.has_ended and head.owner:
             index = self.keys.index(msgspec.structs.replace(head, status=Status.RUNNING))
             if await self.store.get(index) is not None:
@@ -725,54 +740,54 @@ class Runs:
                     f"the journal of {head.path} is still being deleted", hint="try again in a moment"
                 )
 
-    # Telling nodes of work. A message that gets lost only delays the work until the next poll.
+    # Notifying nodes of work. These are hints: a lost message only delays the work until the next poll.
 
     async def tell_owner(self, head: RunHead) -> None:
-        """Tell the owner in `head`, if there is one, that the run has changed."""
+        """Notify the owner named in `head`, if there is one, that the run has changed."""
         for node in self.nodes:
             if node.id == head.owner:
                 with suppress(CoterieError):
                     await REFRESH.ask(self.runtime.channels[node.address], head.path, timeout_s=1.0)
 
     def announce(self, head: RunHead) -> None:
-        """Tell a node of a run that is ready, or that has a timer before the next poll."""
+        """Notify a node of a run that is ready, or whose timer is due before the next poll."""
         is_due = head.status is Status.DUE
         if is_due and head.ready:
-            self._offer(head)
+            self._offer_run(head)
         timer = min(head.due if is_due and not head.ready else math.inf, head.ends_at or math.inf)
         if timer != math.inf and not head.has_ended and timer - self.clock.time() < POLL_S:
-            self._expect_timer()
+            self._wake_timekeeper()
 
-    def _offer(self, head: RunHead) -> None:
+    def _offer_run(self, head: RunHead) -> None:
         self.notify(head.ready_queue, head.workflow)
 
-    def _expect_timer(self) -> None:
+    def _wake_timekeeper(self) -> None:
         self.notify("")
 
     def notify(self, ready_queue: str, workflow: str = "", *, but: str = "") -> None:
-        """Soon tell a node that has room, other than `but`, of a ready queue. See `WAKE`."""
-        self._unannounced[ready_queue, workflow, but] = None
+        """In the background, ask a node with room, other than `but`, to check a queue. See `WAKE`."""
+        self._pending_hints[ready_queue, workflow, but] = None
         if self._announcing is None or self._announcing.done():
             self._announcing = self._background.run("announcing runs", self._wake_nodes)
 
     async def _wake_nodes(self) -> None:
-        while self._unannounced:
-            ready_queue, workflow, but = first = next(iter(self._unannounced))
-            del self._unannounced[first]
+        while self._pending_hints:
+            ready_queue, workflow, but = first = next(iter(self._pending_hints))
+            del self._pending_hints[first]
             nodes = self.nodes if ready_queue else self.timekeeping.owners
             nodes = [node for node in nodes if node.id != but and may_take(node, ready_queue, workflow)]
             if nodes and not await self._wake(nodes, (ready_queue, workflow)):
                 await asyncio.sleep(_ALL_BUSY_S)
 
     async def _wake(self, nodes: list[Member], wanted: tuple[str, str]) -> bool:
-        """Tell some of `nodes` to look for work, until one has room. Return whether one had."""
+        """Ask random `nodes` to check for work until one has room. Return whether any node had room."""
         for _ in range(min(len(nodes), _MAX_WOKEN)):
             with suppress(CoterieError):
-                if await self._ask_to_look(nodes.pop(self.entropy.randbelow(len(nodes))), wanted):
+                if await self._send_wake(nodes.pop(self.entropy.randbelow(len(nodes))), wanted):
                     return True
         return False
 
-    async def _ask_to_look(self, node: Member, wanted: tuple[str, str]) -> bool:
+    async def _send_wake(self, node: Member, wanted: tuple[str, str]) -> bool:
         return await WAKE.ask(self.runtime.channels[node.address], wanted, timeout_s=1.0)
 
 
@@ -788,7 +803,10 @@ def may_take(node: Member, ready_queue: str, workflow: str) -> bool:
 
 
 def lenders_here() -> Mapping[str, str]:
-    """Return by queue the runs whose slots are idle while the calling code waits, if that is a step."""
+    """Return, by queue name, the runs whose slots sit idle while the calling step waits.
+
+    The result is empty if the calling code is not a step.
+    """
     if not isinstance(running := current().work, RunningStep):
         return {}
     head = running.run.head
@@ -800,22 +818,22 @@ def _caller() -> Principal | None:
     return None if call is None else call.principal
 
 
-def _same(one: Principal | None, other: Principal | None) -> bool:
+def _same_principal(one: Principal | None, other: Principal | None) -> bool:
     return (one and one.identity) == (other and other.identity)
 
 
 async def in_time(waiting: Coro[T], late: str) -> T:
-    """Await something within the deadline of the calling code; `late` is the message otherwise."""
+    """Await `waiting` within the caller's deadline. `late` is the error message if that passes."""
     if (deadline := current().deadline) is None:
         return await waiting
-    return await within(waiting, deadline, partial(_late, late))
+    return await within(waiting, deadline, partial(_deadline_error, late))
 
 
-def _late(message: str) -> DeadlineExceeded:
+def _deadline_error(message: str) -> DeadlineExceeded:
     return DeadlineExceeded(message, hint="it is still running")
 
 
-def _no_run(path: str) -> NotFound:
+def _run_not_found(path: str) -> NotFound:
     return NotFound(
         f"there is no run {path}",
         hint="it exists from the commit that starts it, until its retention ends, by default after a week",

@@ -1,4 +1,4 @@
-"""`app.signal`: messages to runs that are in progress."""
+"""Signals, declared with `app.signal`: messages to runs that are in progress."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ R = TypeVar("R")
 
 
 class SignalMessage(msgspec.Struct, frozen=True):
-    """A signal on its way to a run."""
+    """An encoded signal that is being sent to a run."""
 
     name: str
     value: bytes
     digest: bytes
-    """Of the value."""
+    """The digest of the value."""
     id: str
-    """If it has one, the run receives it once, however often it is sent."""
+    """An optional id. The run receives a signal with an id once, however often it is sent."""
 
 
 def checked_validator(name: str, validate: Callable[[R], object] | None) -> Callable[[R], object] | None:
-    """Return the validator of a signal; raise `InvalidConfiguration` if it would have to be awaited."""
+    """Return the validator of a signal; raise `InvalidConfiguration` if the validator is async."""
     if inspect.iscoroutinefunction(validate):
         raise InvalidConfiguration(
             f"the validator of {name!r} cannot be async",
@@ -52,7 +52,10 @@ class Signal(Generic[R]):
         return f"<signal {self.name}>"
 
     def message(self, value: R, id_: str = "") -> SignalMessage:
-        """Encode `value`. Raises `InvalidArgument` if it has the wrong type, or what the validator raises."""
+        """Validate and encode `value`.
+
+        Raises `InvalidArgument` for a wrong type, or the validator's error.
+        """
         try:
             value = self.codec.validate(value)
             encoded = self.codec.encode(value)
@@ -70,6 +73,9 @@ class Signal(Generic[R]):
 
 
 def _refuses(validate: Callable[[R], object], value: R) -> bool:
-    """Return whether a validator refuses `value`. None refuses only from a lambda, as with `re.match`."""
+    """Return whether a validator rejects `value`.
+
+    None is a rejection only from a lambda, which may return the result of a call such as `re.match`.
+    """
     verdict = validate(value)
     return not verdict and (verdict is not None or getattr(validate, "__name__", "") == "<lambda>")

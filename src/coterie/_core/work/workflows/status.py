@@ -1,4 +1,4 @@
-"""`RunStatus`: what a program sees of the state of a run."""
+"""The state of a run as user code sees it."""
 
 from __future__ import annotations
 
@@ -14,21 +14,24 @@ __all__ = ["RunStatus"]
 
 
 class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a run is. Times are in UTC."""
+    """A snapshot of the state of a run. Times are in UTC."""
 
     id: str
     version: int
     status: Status
-    """`due` (it waits), `running`, `parked`, `done`, `failed` or `cancelled`; it equals that text."""
+    """`due` (waiting), `running`, `parked`, `done`, `failed` or `cancelled`.
+
+    Compares equal to that string.
+    """
     started: datetime
     ended: datetime | None
     attributes: Mapping[str, str]
     waits_for: tuple[str, ...]
-    """The signals that would wake it, while it is `due`."""
+    """The names of the signals that would wake the run, while it is `due`."""
     error: str
-    """Why it is parked, is being undone, or has not succeeded. Otherwise empty."""
+    """Why the run is parked, is being undone, or did not succeed. Otherwise empty."""
     unread: Mapping[str, int]
-    """How many signals of each kind it had not taken when it ended."""
+    """By signal name, how many signals the run had not received when it ended."""
 
     @classmethod
     def of(cls, head: RunHead) -> RunStatus:

@@ -1,4 +1,4 @@
-"""What the body of a workflow calls: `step`, `sleep`, `receive`, `patched` and `now`."""
+"""The functions that the body of a workflow calls: `step`, `sleep`, `receive`, `patched` and `now`."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ Ts = TypeVarTuple("Ts")
 
 _OPTIONS = ("key", "undo", "retry", "timeout_s", "interruptible", "pivot", "repeatable", "name")
 _SCALARS = frozenset({int, str, bool, float, bytes, type(None)})
-_OTHER_KEYS = "for a key elsewhere, take the id of the event, or `await remember(item_id, uuid4)`"
-_APART = "give the function its argument by position, or with functools.partial"
+_KEY_HINT = "for a key elsewhere, take the id of the event, or `await remember(item_id, uuid4)`"
+_OPTION_CLASH_HINT = "give the function its argument by position, or with functools.partial"
 
 
 @overload
@@ -111,28 +111,32 @@ def step(  # type: ignore[misc] # it takes them all
     plain value that names the item it works on. `name` replaces the name of the function.
 
     A transaction takes effect exactly once. Any other function runs at least once, because its node may die
-    before the result is recorded. Its changes through handles still happen once, and `step_key()` is the same
-    on every attempt. `fn` and `undo` get copies of the arguments. A plain `def` runs on a thread, and no
-    retry or undo begins before that has ended. A lambda is called on the event loop.
+    before the result is recorded. The changes that the function makes through handles still happen once, and
+    `step_key()` is the same on every attempt. `fn` and `undo` get copies of the arguments. A plain `def` runs
+    on a thread, and no retry or undo begins before that call has finished. A lambda is called on the event
+    loop.
 
-    Once awaited, a step runs to its end, with its retries. A cancellation waits for that, and is then raised
-    in place of the result. With `interruptible=True`, a cancellation interrupts the step instead. That is the
-    default for workflows and tasks.
+    Once awaited, a step runs to completion, including its retries. A cancellation waits for the step, and is
+    then raised instead of the result. With `interruptible=True`, a cancellation interrupts the step. That is
+    the default if `fn` is a workflow or a task.
 
-    `undo` is called with the same arguments: at once if a cancellation takes the place of the result, and
-    otherwise if the run later fails or is cancelled. A transaction is undone only if it committed. Any other
-    step is undone if it may have had an effect, so its `undo` must also be correct if it had none.
+    `undo` is called with the same arguments as `fn`. It is called immediately if a cancellation is raised
+    instead of the result, and otherwise if the run later fails or is cancelled. A transaction is undone only
+    if it committed. Any other step is undone if it may have had an effect, so its `undo` must also be correct
+    if the step had none.
 
     `retry` says how a failed step is retried: by default 10 attempts in about a minute. `timeout_s` limits
-    each attempt. Errors that the app declares are raised at once, without retries. An outage is no attempt.
-    A `repeatable` step is safe to run again from the top: it gets no journal, and never diverges.
-    A workflow runs as a child, only once, and `timeout_s` limits its whole run.
+    each attempt. Errors that the app declares are raised immediately, without retries. An outage does not
+    count as an attempt. `repeatable=True` says that the step is safe to run again from the top, so it gets no
+    journal and never diverges. If `fn` is a workflow, it runs once, as a child run, and `timeout_s` limits
+    that whole run.
 
     A `pivot` is a point of no return. Once it has started, the run cannot be cancelled and nothing is undone,
     unless the pivot itself raises a declared error or certainly had no effect.
 
-    `fn` and `undo` may be a `functools.partial`. Use that for keyword arguments beside options, so that type
-    checkers see both, for a parameter that has the name of an option, and, with a `key`, for a client.
+    `fn` and `undo` may be a `functools.partial`. Use a partial to pass keyword arguments alongside options,
+    so that type checkers see both; to pass a parameter that has the same name as an option; or, together with
+    a `key`, to pass a client object.
     """
     body = body_here("step(...)")
     if type(fn) is CoroutineType:
@@ -148,9 +152,9 @@ def step(  # type: ignore[misc] # it takes them all
         value = (key, undo, retry, timeout_s, interruptible, pivot, repeatable, name)[_OPTIONS.index(option)]
         if value or (option == "key" and value is not None):
             why = f"{option!r} is both an option of step and a parameter of {described.name}"
-            raise InvalidArgument(why, hint=_APART)
+            raise InvalidArgument(why, hint=_OPTION_CLASH_HINT)
     if undo is not None:
-        _check_fit(undo, len(for_undo.positional), tuple(for_undo.keywords))
+        _check_signature(undo, len(for_undo.positional), tuple(for_undo.keywords))
     name = name or described.name
     if not name:
         raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
@@ -169,7 +173,7 @@ def step(  # type: ignore[misc] # it takes them all
     call = StepCall(
         name=name,
         function=fn,
-        arguments=given.isolated(),  # The body may change them before the step or its undo runs.
+        arguments=given.isolated(),  # The body may mutate them before the step or its undo runs.
         digests=_digests(name, key, described.target, given),
         result=described.result,
         undo=undo,
@@ -187,7 +191,7 @@ def sleep(seconds: float) -> Coro[None]:
     """Pause the run. It wakes on time even if its node dies, and a long sleep uses no memory.
 
     In the body of a workflow, `asyncio.sleep` does the same, except that it sets no timer for 0 s. So prefer
-    this one if a replay may compute 0 for a delay that was longer at first.
+    this function if a replay may compute 0 for a delay that was originally longer.
     """
     body = body_here("sleep(...) of a workflow")
     if not 0 <= seconds <= FOREVER_S:
@@ -203,7 +207,7 @@ def receive(signal: Signal[Any], *, timeout_s: float | None = None) -> Coro[Any]
     """Wait until the run receives `signal`, and return its value, or None after `timeout_s`.
 
     Signals that arrived earlier are returned first, in order. A long wait uses no memory. A wait that is
-    cancelled takes no signal.
+    cancelled consumes no signal.
     """
     body = body_here("receive(...)")
     if timeout_s is not None and not 0 <= timeout_s <= FOREVER_S:
@@ -235,7 +239,7 @@ def now() -> datetime:
 
 
 def step_key() -> str:
-    """Return the idempotency key of the running step: the same at each attempt, and in its undo."""
+    """Return the idempotency key of the running step. It is the same in every attempt and in the undo."""
     return running_step_key() or step_here("step_key()").step_key
 
 
@@ -254,7 +258,10 @@ def current_run() -> RunInfo:
 
 
 def worker_step(key: str = "") -> WorkerStep | None:
-    """Return what a worker process may know of the running step, if any. `key` replaces its `step_key`."""
+    """Describe the running step for a worker process, or return None outside a step.
+
+    `key`, if given, replaces the step's `step_key`.
+    """
     work = None if (here := CURRENT.get(None)) is None else here.work
     if isinstance(work, RunningStep | WorkerStep):
         return WorkerStep(key or work.step_key, work.run_info)
@@ -262,21 +269,21 @@ def worker_step(key: str = "") -> WorkerStep | None:
 
 
 def running_step_key() -> str:
-    """Return the key of the running step, or nothing."""
+    """Return the idempotency key of the running step, or an empty string outside a step."""
     return "" if (step := worker_step()) is None else step.step_key
 
 
 def step_here(what: str) -> RunningStep:
-    """Return the step that calls `what`; raise `InvalidArgument` outside a step."""
+    """Return the running step; raise `InvalidArgument`, naming `what`, outside a step."""
     here = CURRENT.get(None)
     running = None if here is None else here.work
     if not isinstance(running, RunningStep):
-        raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow", hint=_OTHER_KEYS)
+        raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow", hint=_KEY_HINT)
     return running
 
 
 def encode_result(codec: Codec[Any], result: object) -> bytes:
-    """Encode the result of a step. Raises `InvalidArgument` unless the body would get the same value."""
+    """Encode a step's result. Raises `InvalidArgument` if the body would decode a different value."""
     copy = codec.decode(encoded := codec.encode(result))
     if codec.type is Any and _with_lists(result) != copy:
         kind = type(result).__name__
@@ -295,7 +302,7 @@ def _name_of(function: Any) -> str:
 
 
 def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
-    """Return a function with all its arguments, including those of a `partial`."""
+    """Unwrap a `functools.partial`. Return the function and all its arguments, bound and given."""
     if type(function) is not functools.partial:
         return _as_method(function), Arguments(args, kwargs)
     clients = tuple(each for each in (*function.args, *function.keywords.values()) if not _is_value(each))
@@ -311,7 +318,7 @@ def _is_value(argument: object) -> bool:
 
 
 def _as_method(function: Any) -> Any:
-    """Return the method `__call__` in place of a callable object: the method has a name, types and a hash."""
+    """Replace a callable object with its `__call__` method, which has a name, annotations and a hash."""
     if hasattr(function, "__qualname__") or hasattr(function, "__wrapped__") or _is_mock(function):
         return function
     return function.__call__ if callable(function) and type(function.__call__) is MethodType else function
@@ -322,11 +329,11 @@ def _is_mock(function: object) -> bool:
 
 
 @functools.lru_cache(maxsize=4096)
-def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozenset[str]:
-    """Check that a function takes these arguments; return its other parameters that are named as options."""
+def _check_signature(function: Any, count: int, keywords: tuple[str, ...]) -> frozenset[str]:
+    """Check that a function accepts these arguments. Return its unfilled parameters named like options."""
     called: Any = function
     if isinstance(function, SelfRecording):
-        called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
+        called, count = called.__wrapped__, count + 1  # The function also receives its transaction.
     elif _is_workflow(function):
         called = called.__wrapped__
     if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
@@ -343,13 +350,14 @@ def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozense
     except TypeError as error:
         raise InvalidArgument(
             f"{_name_of(function)} does not take the arguments of the step: {error}",
-            hint=_APART if any(repr(option) in str(error) for option in _OPTIONS) else None,
+            hint=_OPTION_CLASH_HINT if any(repr(option) in str(error) for option in _OPTIONS) else None,
         ) from None
     return frozenset(_OPTIONS) & (signature.parameters.keys() - bound.arguments.keys())
 
 
 def _is_workflow(function: object) -> bool:
-    return hasattr(type(function), "continue_as_new")  # `Workflow` imports this module.
+    # No `isinstance`, because `Workflow` imports this module.
+    return hasattr(type(function), "continue_as_new")
 
 
 class _Description(NamedTuple):
@@ -358,21 +366,21 @@ class _Description(NamedTuple):
     name: str
     result: Codec[Any]
     clashes: frozenset[str]
-    """Its parameters that have the name of an option of `step`, and that got no argument."""
+    """The function's parameters that got no argument and have the same name as an option of `step`."""
     target: tuple[object, ...] = ()
-    """What a method of a handle acts on, such as the name of a map."""
+    """For a method of a handle, the identity of the handle, such as the name of a map."""
     hidden_state: str = ""
-    """If it needs a key, the reason, to follow "the step"."""
+    """Why the step needs a `key`, worded to follow "the step". Empty if it needs none."""
     is_run: bool = False
-    """Whether it is a workflow or a task."""
+    """Whether the function is a workflow or a task."""
 
 
 @functools.lru_cache(maxsize=4096)
 def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Description:
     """Describe a function that gets `count` positional arguments and these keywords."""
-    if _is_mock(function):  # It has no name and no types, and any other attribute.
+    if _is_mock(function):  # A mock has no name and no annotations, but has every other attribute.
         return _Description("mock", codec_for(Any), frozenset())
-    clashes, name = _check_fit(function, count, keywords), _name_of(function)
+    clashes, name = _check_signature(function, count, keywords), _name_of(function)
     if (method := remote_method(function)) is not None:
         return _Description(method.name, method.result, clashes, method.leading)
     owner = getattr(function, "__self__", None)
@@ -387,13 +395,14 @@ def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Descript
     if type(owner).__module__.startswith("coterie."):
         target = str(getattr(owner, "id", "")), str(getattr(owner, "name", ""))
         return _Description(name, result, clashes, target)
-    if isinstance(owner, type):  # A class method has the name of the class that defines it, not of its own.
+    # A class method's name gives the class that defines it, not the class it is called on, so add that.
+    if isinstance(owner, type):
         return _Description(name, result, clashes, (owner.__name__,))
     return _Description(name, result, clashes, (), _hidden_state(function), _is_workflow(function))
 
 
 def _hidden_state(function: Any) -> str:
-    """Return why a function may depend on data that is not among its arguments, or nothing."""
+    """Return why a function may depend on data that is not among its arguments, or an empty string."""
     if not isinstance(getattr(function, "__self__", None), ModuleType | None):
         return "is a bound method"
     if not inspect.isfunction(function):
@@ -405,12 +414,13 @@ def _hidden_state(function: Any) -> str:
 
 
 def _digests(name: str, key: object, target: tuple[object, ...], given: Arguments) -> tuple[bytes, ...]:
-    """Return the digests that identify a step. Raises `InvalidArgument` if an argument is no plain value.
+    """Return the digests that identify a step. Raises `InvalidArgument` if an argument is not plain data.
 
-    The first still matches after a field with a default was added, the last after a default has changed.
+    The first digest still matches after a field with a default has been added. The last digest still matches
+    after a default has changed.
     """
     positional, keywords = given.positional, given.keywords
-    if given.clients:  # The key stands for them.
+    if given.clients:  # Clients cannot be digested. The step's key stands in for them.
         clients = {*map(id, given.clients)}
         positional = tuple(each for each in positional if id(each) not in clients)
         keywords = {each: value for each, value in keywords.items() if id(value) not in clients}

@@ -1,4 +1,7 @@
-"""`@app.task`: one durable job. It has the methods of a workflow, and its function is the only step."""
+"""Tasks, declared with `@app.task`.
+
+A task has the methods of a workflow, and its function is the only step.
+"""
 
 from __future__ import annotations
 
@@ -84,26 +87,26 @@ class Task(Workflow[P, R]):
         self.crashed: Literal["again", "fail"] = crashed
         self.retry: Retry | None = retry
         self.errors: ErrorRegistry = ErrorRegistry()
-        """The errors that its app declares. The app sets this when it declares the task."""
+        """The errors that the task's app declares. The app sets this when it declares the task."""
         self._version = version
         self.timeout_s: float | None = timeout_s
         self.repeatable: bool = repeatable
         self.job: Job | None = Job(self, function, memory_mb or 0) if process else None
-        """What a worker process knows it by, if it runs in one."""
+        """The description of the task for worker processes. None unless the task has `process=True`."""
         if isinstance(function, StepKind):
             self.pool = THREADS if function.is_plain else ASYNC
         else:
             self.pool = WORKERS if process else THREADS if is_plain(function) else ASYNC
-        self._here: Callable[..., Any] = as_async(function)
+        self._async_function: Callable[..., Any] = as_async(function)
 
     @property
     def function(self) -> Callable[P, Any]:
-        """The function as it was written. Calling it involves no node, which suits unit tests."""
+        """The undecorated function. Calling it involves no node, which suits unit tests."""
         return self._function
 
     @property
     def delay(self) -> NoReturn:
-        """What Celery calls `start`. This raises an error that says so."""
+        """Celery's name for `start`. Accessing it raises an `AttributeError` that says what to write."""
         raise AttributeError(
             f"write {self.base}.sync.start(...), or in async code, await {self.base}.start(...). "
             "Within a SQL transaction, use db.start, which waits for the commit"
@@ -128,7 +131,7 @@ class Task(Workflow[P, R]):
 
     def step_of(self, arguments: bytes) -> StepCall:
         """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""
-        function = self._here if self.job is None else self._with_keywords
+        function = self._async_function if self.job is None else self._with_keywords
         return self.as_step(function, Arguments((), self._decode(arguments)))
 
     def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall:
@@ -138,7 +141,7 @@ class Task(Workflow[P, R]):
             name=self.base,
             function=function,
             arguments=given,
-            digests=(b"",),  # The arguments are those of the run, so a replay has nothing to compare.
+            digests=(b"",),  # The step's arguments are the run's, so a replay has nothing to compare.
             result=self.result,
             undo_arguments=given,
             retry=self.retry,
@@ -149,10 +152,11 @@ class Task(Workflow[P, R]):
         )
 
     async def local(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process.
+        """Call the function once on this node, on the loop, a thread or a worker process. Store nothing.
 
-        Raises what it raises, or `TimedOut` after `timeout_s`. `step(task.local, ...)` makes it a step that
-        runs on the workflow's own node, whereas `step(task, ...)` starts a run that any node may take.
+        Raises the function's own errors, or `TimedOut` after `timeout_s`. `step(task.local, ...)` makes a
+        step that runs on the workflow's own node, whereas `step(task, ...)` starts a run that any node may
+        claim.
         """
         working = self.call(self._bind(args, kwargs))
         if self.timeout_s is not None:
@@ -165,9 +169,9 @@ class Task(Workflow[P, R]):
         return await self.call(arguments)
 
     async def call(self, arguments: dict[str, Any], key: str = "") -> R:
-        """Call the function here, or in a worker process, where `key` may replace that of the step."""
+        """Call the function in this process, or in a worker process, where `key` replaces the step key."""
         if self.job is None or not (workers := current().bindings[Workers]).size:
-            result: R = await self._here(**arguments)
+            result: R = await self._async_function(**arguments)
             return result
         return self.result.decode(await workers.run(self.job, self._encode(arguments), worker_step(key)))
 
@@ -185,11 +189,12 @@ class Task(Workflow[P, R]):
             batch = await count_words.map(urls, id="december")
             total = await batch.reduce(operator.add, 0)
 
-        There is one batch for each `id`. To map the same inputs again repeats no work, and completes a batch
-        whose sender has died. Other inputs raise `KeyReused`. `inputs` may be a generator of any length.
+        There is one batch for each `id`. Mapping the same inputs again repeats no work, and completes a batch
+        whose sender has died. Different inputs raise `KeyReused`. `inputs` may be a generator of any length.
 
-        A node takes a `chunk` of 1 to 5,000 inputs at a time, and goes through it in order. By default there
-        are a few hundred chunks. An input fails alone, after the task's `retry`, or else three attempts.
+        A node claims a `chunk` of 1 to 5,000 inputs at a time, and processes it in order. By default there
+        are a few hundred chunks. A failing input does not affect the others. It is retried according to the
+        task's `retry`, or by default gets three attempts.
         """
         task = cast("Task[..., B]", self)
         return await task._map(inputs, id if id is None else checked_id("a batch", id), chunk)  # noqa: SLF001
@@ -204,7 +209,7 @@ class Task(Workflow[P, R]):
                 f'the task {self.name} has crashed="fail", but a batch repeats inputs after a crash',
                 hint="use start_many",
             )
-        if self.queue is not None and self.queue.rate is not None:  # It counts runs.
+        if self.queue is not None and self.queue.rate is not None:  # The rate limit counts runs, not inputs.
             size = 1
         chunks, codec = self._chunks, codec_for(get_args(self.inputs.type)[0])
         is_sent = False
@@ -215,7 +220,7 @@ class Task(Workflow[P, R]):
             await self.batch(id_ or key).submit(chunks, codec, inputs, size, is_replay=False)
 
         key = await in_several_commits(f"map {self.name} as {id_!r}", send)
-        if not is_sent:  # An earlier attempt has sent inputs, perhaps other ones.
+        if not is_sent:  # An earlier attempt has sent inputs, so check that they were the same.
             await self.batch(id_ or key).submit(chunks, codec, inputs, size, is_replay=True)
         return self.batch(id_ or key)
 
@@ -225,7 +230,7 @@ class Task(Workflow[P, R]):
 
     @cached_property
     def inputs(self) -> Codec[list[Any]]:
-        """For a list of values of the first parameter. Raises `InvalidArgument` if that is not enough."""
+        """The codec for a list of inputs. Raises `InvalidArgument` if one argument cannot call the task."""
         if isinstance(self._function, StepKind):
             raise InvalidArgument(f"the task {self.name} is a SQL transaction", hint="use start_many")
         try:

@@ -1,4 +1,4 @@
-"""The spans of workflows. A run stores its trace context, so it stays in one trace on any node."""
+"""Tracing spans for workflows. A run stores its trace context, so it stays in one trace on any node."""
 
 from __future__ import annotations
 
@@ -30,5 +30,5 @@ def playing(head: RunHead) -> Span:
 
 
 def stepping(run: Carrier | None, name: str, attempt: int) -> Span:
-    """Start the span for one attempt of a step, below the span of its run."""
+    """Start the span for one attempt of a step, as a child of the span of its run."""
     return resumed_span(run, f"step {name}", "internal", {"coterie.attempt": attempt}, expected=_EXPECTED)

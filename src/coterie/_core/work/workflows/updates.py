@@ -1,4 +1,4 @@
-"""`app.update`: signals that the run answers."""
+"""Updates, declared with `app.update`: signals that the run answers."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ R = TypeVar("R")
 
 
 class Request(msgspec.Struct, Generic[A, R], frozen=True):
-    """What `receive` returns for an update: the `value` that was sent, and the means to answer it."""
+    """An update as `receive` returns it: the `value` that was sent, and a method to answer it."""
 
     update: ClassVar[Update[Any, Any]]
 
     value: A
     id: str = ""
-    """That of the signal. Empty if nobody waits for the answer."""
+    """The id of the signal. Empty if no sender is waiting for the answer."""
 
     def answer(self, result: R) -> Coro[None]:
         """Give the sender its answer, as a step of the workflow. Only the first answer counts."""
@@ -50,7 +50,7 @@ class Update(Signal[Request[A, R]]):
         self.request: type[Request[A, R]] = msgspec.defstruct(  # type: ignore[assignment]
             "Request", [("value", decodable(tp))], bases=(Request,), namespace={"update": self}
         )
-        """The kind of `Request` that it delivers."""
+        """The subclass of `Request` that `receive` returns for this update."""
         check = checked_validator(name, validate)
         super().__init__(name, self.request, check and (lambda request: check(request.value)))
 
@@ -59,7 +59,7 @@ class Update(Signal[Request[A, R]]):
 
 
 def message_of(signal: Signal[A], value: A, id_: str) -> SignalMessage:
-    """Encode a signal that waits for no answer. Raises `InvalidArgument` for anything else."""
+    """Encode an ordinary signal. Raises `InvalidArgument` if `signal` is an update, or not a signal."""
     given: object = signal
     if isinstance(given, Update):
         raise InvalidArgument(f"{signal!r} has an answer", hint="send it with `await run.update(...)`")

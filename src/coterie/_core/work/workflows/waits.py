@@ -1,4 +1,4 @@
-"""How a run waits for a time, a signal or a child, and when it leaves its node's memory meanwhile."""
+"""How a run waits for a timer, a signal or a child, and when it is unloaded from memory while it waits."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ __all__ = ["Waits"]
 T = TypeVar("T")
 
 _POLL_S = 1.0
-"""How often a wait beside other calls checks for its signal, and whether the others only wait too."""
-_SHORT_S = 10.0
+"""The interval at which an in-memory wait checks for its signal, and whether all other calls wait too."""
+_MAX_IDLE_S = 10.0
 """A run that has nothing to do for longer than this is suspended."""
 _LONG_JOURNAL = 8
-"""With this many records, a run waits for a signal in memory at first, to spare the replay."""
+"""A run with this many records first waits for a signal in memory, to avoid a costly replay."""
 _MAX_EVICTION_S = 600.0
 """How long a parent that was evicted from a crowded node may take to notice that its child has ended."""
 
@@ -37,7 +37,7 @@ class _Wait(NamedTuple):
 
 
 class Waits:
-    """The waits of one run. Once all its branches only wait, each raises `Left`, and `suspend` follows."""
+    """The waits of one run. Once all branches are only waiting, each raises `Left`, and `suspend` runs."""
 
     def __init__(self, run: Run, player: Player) -> None:
         self._run = run
@@ -48,7 +48,7 @@ class Waits:
         self._suspended: tuple[_Wait, ...] = ()
 
     async def sleep(self, call: SleepCall) -> StepRecord:
-        """Wait until a sleep is over, and record that."""
+        """Wait until a timer is due, and return its record."""
         run, order = self._run, self._player.order
         until = await self.deadline(call, call.seconds, may_suspend=self._player.is_alone)
         while await self._clock.now() < until:
@@ -65,7 +65,7 @@ class Waits:
         return record
 
     async def deadline(self, call: Recorded, seconds: float, *, may_suspend: bool = False) -> float:
-        """Return when a call times out: `seconds` after it has first begun, on whichever node."""
+        """Return when a call times out: `seconds` after it first began, on any node."""
         run, position = self._run, call.position + UNTIL
         if (recorded := run.records.get(position)) is not None:
             return read_detail(recorded.detail).until
@@ -73,22 +73,23 @@ class Waits:
         if seconds:
             detail = StepDetail(until - seconds, until=until, delay_s=seconds)
             run.add(position, StepRecord(call.name, b"", encode(detail)))
-        if may_suspend and seconds > _SHORT_S:  # One commit both records and suspends.
+        if may_suspend and seconds > _MAX_IDLE_S:  # One commit stores the deadline and suspends the run.
             await run.move(status=Status.DUE, due=until, owner="", takeovers=0)
             raise Left
         await run.save()
         return until
 
     async def signal(self, call: WaitCall) -> StepRecord:
-        """Take the oldest signal of a kind from the mailbox, or wait until one arrives or time runs out."""
+        """Take the oldest matching signal from the mailbox, or wait until one arrives or time runs out."""
         run, order = self._run, self._player.order
         until = self._clock.time() + FOREVER_S
         if call.timeout_s is not None:
             until = await self.deadline(call, call.timeout_s)
         await run.save()
-        leaves = min(until, self._clock.time() + _SHORT_S)
+        leaves = min(until, self._clock.time() + _MAX_IDLE_S)
         while True:
-            number = order.number(call.position)  # So a signal that is there wins over a sleep that is over.
+            # Take a number first, so that a pending signal wins over a timer that is already due.
+            number = order.number(call.position)
             mail, unchanged = await run.mailbox()
             first = next((signal for signal in mail if signal[0] == call.signal.name), None)
             if first is None and (call.timeout_s is None or await self._clock.now() < until):
@@ -96,7 +97,8 @@ class Waits:
                 if not await self._linger(unchanged, leaves):
                     await self._idle(call.position, _Wait(until, call.signal.name))
                 continue
-            await self._player.take_turn(call)  # So it cannot take the signal, and then lose in `first`.
+            # Wait for the turn first, so that the wait cannot consume the signal and then lose in `first`.
+            await self._player.take_turn(call)
             value, taking = b"", Commit()
             if first is not None:
                 mail.remove(first)
@@ -107,7 +109,7 @@ class Waits:
             if await run.store(
                 {}, Commit(taking.puts, taking.deletes, (unchanged,)), (call.position, record)
             ):
-                return record  # Otherwise another signal has arrived.
+                return record  # Otherwise another signal has changed the mailbox, so try again.
 
     async def _linger(self, mailbox: Check, until: float) -> bool:
         """Wait in memory if a replay would be costly; return whether the mailbox has changed in time."""
@@ -119,7 +121,7 @@ class Waits:
             while not self._player.halted and (left_s := until - await self._clock.now()) > 0:
                 await run.pause(min(_POLL_S, left_s))
 
-        tasks = asyncio.create_task(_changed(run.runs.store, mailbox)), asyncio.create_task(pause())
+        tasks = asyncio.create_task(_wait_for_change(run.runs.store, mailbox)), asyncio.create_task(pause())
         workload.lingering += 1
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -129,14 +131,14 @@ class Waits:
             await cancel_and_wait(tasks)
 
     async def child(self, position: str, waiting: Awaitable[T]) -> T:
-        """Wait for a child. Parents leave a crowded node, or there would be no room for their children."""
+        """Wait for a child run. Parents leave a crowded node, or their children would find no room."""
         task = asyncio.ensure_future(waiting)
         try:
             while not (await asyncio.wait([task], timeout=POLL_S))[0]:
                 self._open.pop(position, None)
                 if self._workload.is_crowded:
                     now = await self._clock.now()
-                    away_s = min(max(2 * _SHORT_S, (now - self._run.head.began) / 10), _MAX_EVICTION_S)
+                    away_s = min(max(2 * _MAX_IDLE_S, (now - self._run.head.began) / 10), _MAX_EVICTION_S)
                     self._open[position] = _Wait(now + away_s)
                 self._leave_if_idle()
             return task.result()
@@ -146,7 +148,7 @@ class Waits:
                 await cancel_and_wait([task])
 
     async def suspend(self) -> None:
-        """If the run was left because it only waits, record what wakes it. Any node may then continue it."""
+        """If the run stopped because it is only waiting, store what wakes it. Any node may continue it."""
         run, signals = self._run, tuple(sorted({wait.signal for wait in self._suspended if wait.signal}))
         while self._suspended:
             due = min(wait.until for wait in self._suspended)
@@ -160,7 +162,7 @@ class Waits:
                 return
 
     async def _idle(self, position: str, wait: _Wait) -> None:
-        """Wait for a moment, or raise `Left` if the whole run has nothing to do."""
+        """Sleep briefly, or raise `Left` if the whole run has nothing to do."""
         self._open[position] = wait
         try:
             self._leave_if_idle()
@@ -174,14 +176,14 @@ class Waits:
         waits = self._open.values()
         if not self._suspended and len(waits) == self._player.branches:
             first = min(waits)
-            if first.until - self._clock.time() > _SHORT_S or (first.signal and len(waits) == 1):
+            if first.until - self._clock.time() > _MAX_IDLE_S or (first.signal and len(waits) == 1):
                 self._suspended = tuple(waits)
         if self._suspended or self._player.halted:
             raise Left
 
 
-async def _changed(store: Store, check: Check) -> bool:
-    """Return True once a key has another version, or False if the engine ends the watch."""
+async def _wait_for_change(store: Store, check: Check) -> bool:
+    """Return True once the version of a key differs from `check`, or False if the watch ends."""
     with suppress(CoterieError):
         async with aclosing(store.watch(check.key)) as batches:
             async for batch in batches:

@@ -1,4 +1,4 @@
-"""`@app.workflow`: how a program starts runs of a workflow, and controls them."""
+"""The user's API for workflows: `Workflow` and `Starter` start runs, and `Handle` controls a run."""
 
 from __future__ import annotations
 
@@ -65,18 +65,21 @@ P = ParamSpec("P")
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
-_AT_ONCE = 100
-"""How many runs `start_many` starts at the same time."""
+_MAX_CONCURRENT_STARTS = 100
+"""How many runs `start_many` starts concurrently."""
 _MAX_FOUND = 10_000
 _MAX_ID_DIGITS = 12
-_WAITED = (DeadlineExceeded,)
-"""That a run has not ended in time is no outage: code may catch it, and go on."""
+_NOT_OUTAGES = (DeadlineExceeded,)
+"""Errors that count as the outcome of a wait for a run, not as an outage. User code may catch them."""
 _MAX_STAGED_BYTES = 32_000
-"""Larger arguments may need commits of their own, which a transaction that fails would leave behind."""
+"""The limit on the arguments of a start within a transaction.
+
+Larger arguments may need commits of their own, which would be left behind if the transaction failed.
+"""
 
 
 class Handle(Synchronous, Generic[R]):
-    """A reference to a run of a workflow. It works on any node, and in any connected program."""
+    """A reference to a run of a workflow. It works on any node, and in any connected process."""
 
     def __init__(self, workflow: Workflow[..., R], id_: str) -> None:
         self.id: str = id_
@@ -103,9 +106,9 @@ class Handle(Synchronous, Generic[R]):
     async def result(self) -> R:
         """Wait for the run to end, and return its result.
 
-        Raises the error that the run failed with, `Cancelled`, `TimedOut` if it has run out of time,
-        `Parked` if it needs a person, or `NotFound`. If the caller is cancelled or its deadline passes, the
-        run continues.
+        Raises the error that the run failed with, `Cancelled` if it was cancelled, `TimedOut` if it ran out
+        of time, `Parked` if a person must intervene, or `NotFound`. If the caller is cancelled or the
+        caller's deadline passes, the run continues.
         """
         if self.workflow.keep_s == 0:
             raise InvalidArgument(
@@ -115,9 +118,9 @@ class Handle(Synchronous, Generic[R]):
         return await self.result_for(b"")
 
     async def result_for(self, digest: bytes) -> R:
-        """Do as `result`. With a `digest`, raise `NotFound` if a run with other arguments has the id."""
+        """Like `result`, but given a `digest`, raise `NotFound` if a run with other arguments has the id."""
         name, settled = f"result of {self.path}", self._settled
-        head = await recorded(name, settled, RunHead, answers=_WAITED, is_final=attrgetter("has_ended"))
+        head = await recorded(name, settled, RunHead, answers=_NOT_OUTAGES, is_final=attrgetter("has_ended"))
         if digest and head.digest != digest:
             raise NotFound(f"the run {self.path} has ended, and a later one has replaced its result")
         return self.workflow.result_of(head)
@@ -129,7 +132,7 @@ class Handle(Synchronous, Generic[R]):
         return replace(head, arguments=b"", journal=b"", result=result)
 
     async def status(self) -> RunStatus:
-        """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
+        """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
 
         async def read() -> RunStatus:
             if await (runs := self.workflow.runs()).is_on_its_way(self.path):
@@ -146,9 +149,9 @@ class Handle(Synchronous, Generic[R]):
     async def cancel(self) -> None:
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone.
 
-        Returns before the undo has finished; `result()` waits for that and raises `Cancelled`. A step in
-        progress is interrupted, and its writes through handles are refused. Raises `Conflict` if the run has
-        reached its pivot.
+        Returns before the undo has finished; `result()` waits for that and raises `Cancelled`. A task or an
+        `interruptible` step in progress is interrupted, and its writes through handles are refused. Any other
+        step in progress may finish first. Raises `Conflict` if the run has reached its pivot.
         """
         await self.workflow.runs().fetch_from_outbox(self.path)
         await self._change("cancel", Runs.cancel)
@@ -164,18 +167,18 @@ class Handle(Synchronous, Generic[R]):
         await in_several_commits(f"terminate {self.path}", lambda *_: terminate(runs, self.path))
 
     async def resume(self) -> None:
-        """Continue a parked run from the step where it stopped. Does nothing to other runs."""
+        """Continue a parked run from the step where it stopped. Does nothing if the run is not parked."""
         await self._change("resume", Runs.resume)
 
     async def signal(self, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later.
 
         Raises `Conflict` if the run has ended, and `Overloaded` if too many signals are pending. If the run
-        ends without taking the signal, a warning is logged, and its `status()` says so.
+        ends without receiving the signal, a warning is logged, and the run's `status()` reports it.
 
-        A step, an idempotent call or an event handler sends a signal exactly once. Other code can give it an
-        `id`. For a week by default, sending it again then does nothing, even if the run has ended meanwhile.
-        The same id with another value raises `KeyReused`.
+        A step, an idempotent call or an event handler sends a signal exactly once. Other code can give the
+        signal an `id`. Sending the same `id` again then does nothing, for a week by default, even if the run
+        has ended meanwhile. The same `id` with another value raises `KeyReused`.
         """
         runs, message = await self._runs(), message_of(signal, value, id)
         name = f"signal {signal.name} to {self.path}"
@@ -184,11 +187,11 @@ class Handle(Synchronous, Generic[R]):
                 await acting(runs.signal(self.path, message, step))
 
     async def update(self, update: Update[A, B], value: A, *, id: str = "") -> B:  # noqa: A002
-        """Send the run a value as `signal` does, and wait for its answer.
+        """Send the run a value as `signal` does, and wait for the run's answer.
 
-        Raises `Conflict` if the run ends without answering, and `Parked` if it needs a person first. If the
-        caller stops waiting, the run still gets the value. Sending it again with the same `id` returns the
-        one answer.
+        Raises `Conflict` if the run ends without answering, and `Parked` if the run is parked first. If the
+        caller stops waiting, the run still gets the value. Sending the update again with the same `id`
+        returns the same answer.
         """
         if not isinstance(cast("object", update), Update):
             raise InvalidArgument(f"{update!r:.60} is no update", hint="pass what app.update() has returned")
@@ -201,7 +204,7 @@ class Handle(Synchronous, Generic[R]):
                 id_ = id_ or runs.entropy.identifier()
                 await acting(runs.signal(self.path, update.message(replace(request, id=id_), id_), step))
         wait = partial(runs.answer_to, self.path, update.name, id_)
-        answer = await recorded(f"answer to {name}", wait, bytes, id_, answers=_WAITED, is_final=bool)
+        answer = await recorded(f"answer to {name}", wait, bytes, id_, answers=_NOT_OUTAGES, is_final=bool)
         return update.answers.decode(answer)
 
     def staged(self, draft: Draft, message: SignalMessage, /) -> None:
@@ -234,8 +237,9 @@ class Handle(Synchronous, Generic[R]):
     ) -> AsyncIterator[OutputItem[A]]:
         """Yield the items of an output in order, as steps write them, until the run ends or is parked.
 
-        It begins with the first item, or `after` the one with that id. That may be given as text, such as
-        the header `Last-Event-ID`. Reading also works after the run has ended, for as long as it is kept.
+        Reading begins with the first item, or after the item whose id is `after`. The id may be a string,
+        such as the header `Last-Event-ID`. Reading also works after the run has ended, for as long as the run
+        is retained.
         """
         if not (text := str(after or 0)).isdecimal() or len(text) > _MAX_ID_DIGITS:
             raise InvalidArgument(f"after= takes the id of an item, not {after!r:.60}")
@@ -247,9 +251,9 @@ class Handle(Synchronous, Generic[R]):
                         yield OutputItem(item.id, item.step, value, retracts=item.value is None)
 
     async def retry(self) -> None:
-        """Restart a failed or cancelled run from the beginning. Does nothing to other runs.
+        """Restart a failed or cancelled run from the beginning. Does nothing if it has another status.
 
-        Raises `Conflict` if it was terminated: its steps were not undone.
+        Raises `Conflict` if the run was terminated, because its steps were not undone.
         """
         await self._change("retry", Runs.retry)
 
@@ -276,7 +280,7 @@ class Handle(Synchronous, Generic[R]):
 
 
 class Starter(Synchronous, Generic[P, R]):
-    """A workflow with options: what `Workflow.options` returns. It can start any number of runs."""
+    """A workflow with options, as returned by `Workflow.options`. It can start any number of runs."""
 
     def __init__(
         self, workflow: Workflow[P, R], options: RunOptions, message: SignalMessage | None = None
@@ -296,7 +300,7 @@ class Starter(Synchronous, Generic[P, R]):
 
             await cart.options(id=user).with_signal(added, item).start(user)
 
-        `id` and the errors are those of `Handle.signal`: a run that has ended does not start again.
+        `id` and the errors are the same as for `Handle.signal`. A run that has ended does not start again.
         """
         if self.message is not None:
             raise InvalidArgument("a start takes one signal", hint="a transaction can send several")
@@ -304,12 +308,12 @@ class Starter(Synchronous, Generic[P, R]):
 
     @property
     def name(self) -> str:
-        """That of the workflow or task."""
+        """The name of the workflow or task."""
         return self.workflow.name
 
     @counts_as_async
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]:
-        """Start a run, or find the one with this id, and return its handle."""
+        """Start a run, or find the existing run with this id, and return its handle."""
         return self._start_with(args, kwargs)
 
     async def _start_with(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[R]:
@@ -319,7 +323,8 @@ class Starter(Synchronous, Generic[P, R]):
 
     async def _start(self, start: Start) -> Handle[R]:
         workflow = self.workflow
-        identities = (self._ids() or self._identity(each) for each in (start,))  # Only executions need them.
+        # A generator, because the identity is needed only inside an execution.
+        identities = (self._ids() or self._identity(each) for each in (start,))
         async with begin_messages(f"start {workflow.base}", identities) as step:
             if isinstance(step, RecordedStep) and step.record is not None:
                 id_ = step.answer.decode()
@@ -328,7 +333,10 @@ class Starter(Synchronous, Generic[P, R]):
         return Handle(workflow, id_)
 
     def _ids(self) -> tuple[str, ...]:
-        """Return the ids that identify a start, if any. Debounces and signals reuse the id of a run."""
+        """Return the user's ids that identify this start, if any.
+
+        The run's id is not enough for a debounced start or a start with a signal, because those reuse it.
+        """
         if not self.chosen.id or self.chosen.debounce_s:
             return ()
         if self.message is None:
@@ -336,14 +344,14 @@ class Starter(Synchronous, Generic[P, R]):
         return (self.chosen.id, self.message.name, self.message.id) if self.message.id else ()
 
     def _identity(self, start: Start) -> tuple[object, ...]:
-        """Return what tells a start from others, for an execution that makes it again."""
+        """Return the values by which a retried execution recognizes a start that it has already made."""
         queue, message = self.chosen.queue, self.message
         signal = message and (message.name, message.digest, message.id)
         options = asdict(self.chosen) | {"queue": queue and queue.name}
         return options, start.digest, signal
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Start a run, or find the one with this id, and wait for its result."""
+        """Start a run, or find the existing run with this id, and wait for its result."""
         start = self.workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id, awaited=True)
         return await (await self._start(start)).result_for(start.digest if self.chosen.unique else b"")
 
@@ -364,7 +372,7 @@ class Starter(Synchronous, Generic[P, R]):
         return Handle(workflow, start.id)
 
     def check_staged(self) -> None:
-        """Raise unless a transaction can start a run with these options."""
+        """Raise `InvalidArgument` unless a transaction can start a run with these options."""
         if self.chosen.debounce_s:
             raise InvalidArgument(
                 "a transaction cannot start a debounced run", hint="start it after the transaction"
@@ -381,7 +389,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
     @counts_as_async
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
-        """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
+        """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
         return self._starter.run(*args, **kwargs)
 
     @cached_property
@@ -405,30 +413,30 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         expires: float | datetime | None = None,
         unique: bool = False,
     ) -> Starter[P, R]:
-        """Say how to start a run: `await checkout.options(id=order.id).start(order)`.
+        """Choose how to start a run: `await checkout.options(id=order.id).start(order)`.
 
-        There is one run per `id`. If it already exists, you get its handle, or `KeyReused` if its arguments
-        differ. The id is free again once the run has been deleted, by default a week after it ends. With
-        `unique=True`, the id is taken only while the run waits, runs or is parked. A start after its end
-        replaces it with a new run, to which the old handle then refers as well.
+        There is one run per `id`. If that run already exists, you get its handle, or `KeyReused` if its
+        arguments differ. The id is free again once the run has been deleted, by default a week after it ends.
+        With `unique=True`, the id is taken only while the run is waiting, running or parked. A start after
+        the run has ended replaces it with a new run, and the old handle then refers to the new run.
 
-        The run begins now, in `after_s` seconds, or `at` a given time. If it has not ended `timeout_s` after
-        that, it is cancelled and undone, wherever it waits, and `result()` raises `TimedOut`. After
-        its pivot, a run no longer times out. A run that no node has begun when it `expires`, at a time or so
-        many seconds after it was due, ends in the same way.
+        The run begins now, in `after_s` seconds, or `at` a given time. If the run has not ended `timeout_s`
+        seconds after that, it is cancelled and undone, wherever it is waiting, and `result()` raises
+        `TimedOut`. A run no longer times out after its pivot. A run that no node has begun by the time it
+        `expires` ends in the same way. `expires` is a datetime, or a number of seconds after the run was due.
 
-        With a `queue`, the run waits for a slot in it. A higher `priority` (-9 to 9, default 0) goes first.
-        Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
-        turns.
+        With a `queue`, the run waits for a slot in that queue. A higher `priority` (-9 to 9, default 0) goes
+        first. Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and
+        keys are served round-robin.
 
         `attributes`, such as `{"customer": "ada"}`, make the run searchable: see `find`.
 
-        With `debounce_s`, the run begins once nobody has started the same `id` for that long, or at the
-        latest `longest_s` after the first start. It gets the arguments of the last start. A start after it
-        has begun creates another run, so each run gets its own id, which is in the handle.
+        With `debounce_s`, the run begins once the same `id` has not been started for that long, or at the
+        latest `longest_s` after the first start. The run gets the arguments of the last start. A start after
+        the run has begun creates another run, so each run gets its own id, which is in the handle.
         """
         options = RunOptions(
-            id="" if id is None else checked_id("a run", id),  # An empty one would start a run each time.
+            id="" if id is None else checked_id("a run", id),  # An empty id would start a new run every time.
             after_s=after_s,
             at=at,
             queue=self.queue if queue is None else queue,
@@ -469,8 +477,8 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
     ) -> list[Handle[A]]:
         """Start a run for each tuple of arguments, and return the handles.
 
-        `id` computes a run's id from its arguments, and `key` its key in the queue. If this fails halfway,
-        call it again with the same arguments: it starts the missing runs.
+        `id` computes a run's id from its arguments, and `key` computes its key in the queue. If the call
+        fails halfway, repeat it with the same arguments to start the missing runs.
         """
         options = partial(
             cast("Workflow[..., A]", self).options, after_s=after_s, at=at, queue=queue, priority=priority
@@ -482,7 +490,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
         handles: list[Handle[A]] = []
         each = iter(many)
-        while part := list(islice(each, _AT_ONCE)):
+        while part := list(islice(each, _MAX_CONCURRENT_STARTS)):
             handles += await asyncio.gather(*map(start, part))
         return handles
 
@@ -495,9 +503,9 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
     ) -> list[RunStatus]:
         """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`.
 
-        They have one of the `statuses`, by default any, and all of the `attributes`. Without attributes, the
-        runs come by status, and of those that have ended the latest first. The caller sees only the runs
-        whose handles it may use.
+        A run matches if it has one of the `statuses` (by default any) and all of the `attributes`. Without
+        attributes, the runs are grouped by status, and finished runs are listed most recent first. The caller
+        sees only the runs whose handles it may use.
         """
         if unknown := [each for each in statuses if each not in tuple(Status)]:
             raise InvalidArgument(f"{unknown[0]!r} is no status", hint=f"there are: {', '.join(Status)}")
@@ -528,7 +536,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         *,
         awaited: bool = False,
     ) -> Start:
-        """Check that the caller may start such a run, and encode it. Without `id_`, it gets a random one."""
+        """Authorize and encode a start. If `id_` is empty, the run gets a random id."""
         runs = self.runs()
         if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
             raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
@@ -557,7 +565,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
     def result_of(self, head: RunHead) -> R:
         """Return the result in the head of a run that has ended or is parked, or raise its error."""
         if head.status is Status.DONE:
-            # The run may be one of another version.
+            # The run may belong to another version of the workflow.
             began: WorkflowDefinition[..., R] = self
             if head.workflow != self.name:
                 began = self.runs().workflows.get(head.workflow, self)
@@ -573,8 +581,8 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
             return await watch.continue_as_new(day + 1)
 
         The body ends as if it had returned: `finally` blocks run, and other tasks are cancelled. The run then
-        forgets its steps, so it can no longer undo them. It can also switch to another version of the
-        workflow: `watch_better.continue_as_new(...)`.
+        discards the records of its steps, so it can no longer undo them. A run can also switch to another
+        version of the workflow: `watch_better.continue_as_new(...)`.
         """
         body = body_here(f"{self.name}.continue_as_new(...)")
         return body.expect_await(
@@ -582,7 +590,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         )
 
     def runs(self) -> Runs:
-        """Return the runs that the calling code can reach."""
+        """Return the `Runs` of the current node. Raises `NotRunning` if its app lacks this workflow."""
         runs = current().bindings.get(Runs)
         if runs is None or runs.workflows.get(self.name) is not self:
             raise NotRunning(
@@ -593,7 +601,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
 
 def defer_as_caller(draft: Draft, chore: Chore) -> None:
-    """Let `draft` do a chore before its commit, for the principal and in the trace of the calling code."""
+    """Run `chore` before `draft` commits, with the principal and the trace of the calling code."""
     here, trace = current(), current_carrier()
 
     async def as_caller(draft: Draft) -> None:
@@ -608,7 +616,11 @@ def defer_as_caller(draft: Draft, chore: Chore) -> None:
 
 
 async def in_several_commits(name: str, change: Callable[[str, bool], Coro[object]]) -> str:
-    """Call `change` with a key, and with whether an earlier attempt may have done so. Return the key."""
+    """Make a change that takes several commits, so that a retried execution does not repeat it.
+
+    `change` is called with an idempotency key, and with whether an earlier attempt may already have called
+    it. Returns the key.
+    """
     if isinstance(scope := current_scope(), NoEffects):
         raise scope.refusal()
     if (execution := recording()) is None:

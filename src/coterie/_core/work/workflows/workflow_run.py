@@ -1,4 +1,4 @@
-"""`WorkflowRun`: replays a body, executes its new calls, and undoes its steps if it fails."""
+"""A run of a workflow: replays the body, executes its new calls, and undoes its steps if it fails."""
 
 from __future__ import annotations
 
@@ -35,11 +35,14 @@ class WorkflowRun(Run, Player):
     _waits: Waits | None = None
     _playback: Playback | None = None
     _last_step_error: tuple[Cause, BaseException] | None = None
-    """The body gets a copy of a step's error. If it lets that through, this original is reported."""
+    """The latest step error with its original exception.
+
+    The body gets only a copy of a step's error. If the body does not catch it, the original is reported.
+    """
 
     @property
     def waits(self) -> Waits:
-        """The run's waits. Many runs never need them."""
+        """The run's waits, created lazily because many runs never wait."""
         self._waits = self._waits or Waits(run=self, player=self)
         return self._waits
 
@@ -75,7 +78,7 @@ class WorkflowRun(Run, Player):
         return await self.waits.child(position, waiting)
 
     def carry_on_cancelled(self, head: RunHead, version: int) -> bool:
-        # A pivot that is not stored yet has lost the race, and must not commit.
+        # A pivot that is not stored yet has lost to the cancellation, and must not commit.
         if not self._uninterruptible or self.halted or self.head.cause or self.head is not self.stored:
             return False
         self.adopt(head, version)
@@ -102,7 +105,7 @@ class WorkflowRun(Run, Player):
                     raise playback.problem
                 operation.result = body.ended and body.ended.error
         if self.head.cause is not None:
-            await self._go_back(self.head.cause, playback)
+            await self._roll_back(self.head.cause, playback)
             return False
         ended = cast("Ended", body.ended)
         if isinstance(ended.value, Continue):
@@ -118,7 +121,7 @@ class WorkflowRun(Run, Player):
         return False
 
     async def _replay(self) -> Playback:
-        """Return a new body that has got the records of the run."""
+        """Create a new body, and replay the run's records into it."""
         head, errors = self.head, self.runs.errors
         arguments = await self.arguments()
         make_body = partial(
@@ -135,15 +138,18 @@ class WorkflowRun(Run, Player):
         return self._playback
 
     async def _record_cancel(self) -> StepRecord:
-        """Record at which point the body is told of the cancellation, so that each replay agrees."""
+        """Record the point at which the body receives the cancellation, so that every replay agrees."""
         number = self.order.number(CANCEL)
         detail = StepDetail(self.runs.clock.time(), number=number, interrupted=self.head.was_parked)
         self.add(CANCEL, record := StepRecord(CANCEL, b"", encode(detail)))
         await self.save()
         return record
 
-    async def _go_back(self, cause: Cause, playback: Playback) -> None:
-        """End a run that was cancelled, or has failed before. If its body is stuck, undo what matches."""
+    async def _roll_back(self, cause: Cause, playback: Playback) -> None:
+        """Undo and end a run that was cancelled, or that failed under an earlier owner.
+
+        If the body is stuck, the steps that still match their records are undone.
+        """
         if (stuck := playback.problem) is not None:
             playback = await self._replay()  # Steps may have ended since the body got stuck.
             playback.body.close()
@@ -167,7 +173,7 @@ class WorkflowRun(Run, Player):
     async def _compensate(
         self, cause: Cause, steps: list[StepCall], error: BaseException | None = None
     ) -> None:
-        """Undo steps, and end the run. `error` is the exception behind `cause`, if it was raised here."""
+        """Undo `steps` and end the run. `error` is the exception behind `cause`, if it was raised here."""
         if self.head.pivot:
             raise Stuck(
                 f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
@@ -175,7 +181,7 @@ class WorkflowRun(Run, Player):
                 "or terminate it"
             )
         if self.head.cause is None and steps:
-            await self.move(cause=cause)  # From now on the run only goes back, even under new code.
+            await self.move(cause=cause)  # From now on the run can only be undone, even under new code.
         for step in steps:
             await self.execute(step, undoes=True)
         last, original = self._last_step_error or (None, None)
@@ -194,21 +200,21 @@ class WorkflowRun(Run, Player):
         await self.next_turn(
             workflow=workflow.name,
             patches=workflow.patches,
-            # Each turn has its own trace, or that of an endless loop would never end.
+            # Each turn gets its own trace. Otherwise the trace of an endless loop would never end.
             context=Metadata(self.head.context).with_trace(None).context,
             arguments=call.arguments,
         )
 
-    # For the `Player`.
+    # Hooks for `Player`.
 
-    async def prepare(self, calls: list[Recorded], doomed: set[str]) -> None:
-        """Add the records that must be stored before steps begin, and note a pivot.
+    async def prepare(self, calls: list[Recorded], to_interrupt: set[str]) -> None:
+        """Add the start records that must be stored before steps begin, and mark a pivot in the head.
 
-        Without the record of its start, a replay that no longer calls a step would never learn of what the
-        step has left behind: an outside effect, a child, or a row in another database.
+        Without a start record, a replay that no longer calls a step would never learn what the step has left
+        behind: an external effect, a child run, or a row in another database.
         """
         for call in calls:
-            if not isinstance(call, StepCall) or call.position in doomed or self.workload.leaving:
+            if not isinstance(call, StepCall) or call.position in to_interrupt or self.workload.leaving:
                 continue
             if call.pivot and not (self.head.pivot or self.head.cause):
                 self.head = replace(self.head, pivot=call.name)
@@ -216,7 +222,8 @@ class WorkflowRun(Run, Player):
                 now, needs_undo = self.runs.clock.time(), call.undo is not None
                 detail = StepDetail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=needs_undo)
                 self.add(call.position + UNTIL, StepRecord(call.name, b"", encode(detail)))
-        if not self.is_alone:  # Before the calls begin: a change of the head would fail their commits.
+        # Save before the calls begin, because changing the head later would make their commits fail.
+        if not self.is_alone:
             await self.save()
 
     def deadline(self, call: SleepCall) -> Coro[float]:

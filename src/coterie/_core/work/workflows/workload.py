@@ -1,4 +1,4 @@
-"""`RunLoad`: how many runs a node works on, and whether it takes more."""
+"""Tracks how many runs a node works on, and decides whether the node has room for more."""
 
 from __future__ import annotations
 
@@ -22,16 +22,22 @@ from .records import ASIDE, CANCELLED, RunHead
 __all__ = ["ASYNC", "MAX_RUNS", "PACE", "THREADS", "WORKERS", "RunLoad", "pool_for"]
 
 MAX_RUNS = 20_000
-"""How many runs a node works on. Others wait for a node that has room."""
+"""The most runs that one node works on. Further runs wait for a node that has room."""
 MAX_ASYNC_TASKS = 100
-"""How many `async` tasks without a queue run on a node. A backlog would otherwise begin all at once."""
+"""The most `async` tasks without a queue that run on a node.
+
+Otherwise a whole backlog would begin at once.
+"""
 ASYNC, THREADS, WORKERS = "~async", "~threads", "~workers"
-"""The pools of a node that a task may need a slot in. No queue has such a name."""
+"""The per-node pools in which a task may need a slot. These names cannot clash with a queue's name."""
 PACE = NodeRequest[list[str], list[tuple[float, float]]]("queues.pace")
 """See `RunLoad.pace`."""
 _RATE_S = 30.0
 _MAX_LINGERING = 32
-"""Each of them has a watch, and thousands of those would keep any engine busy."""
+"""The most runs that wait for a signal in memory.
+
+Each holds a watch, and thousands would overload any engine.
+"""
 
 
 class _Definition(Protocol):
@@ -40,37 +46,37 @@ class _Definition(Protocol):
 
 
 def pool_for(workflow: _Definition, queue: str) -> str:
-    """Return the pool in which a run needs a slot. The limits of a queue replace that of `ASYNC`."""
+    """Return the pool in which a run needs a slot. A queue's limits replace the limit of `ASYNC`."""
     return "" if queue and workflow.pool == ASYNC else workflow.pool
 
 
 class RunLoad:
-    """The load of a node that works on `runs`."""
+    """The load and the remaining capacity of a node that works on `runs`."""
 
     def __init__(self, runs: Sized, runtime: Runtime, workflows: Mapping[str, _Definition]) -> None:
         self.leaving: bool = False
-        """Whether the node is shutting down, and starts nothing new."""
+        """Whether the node is shutting down, and therefore starts nothing new."""
         self.lingering: int = 0
-        """How many waits for a signal keep their run in memory."""
+        """How many waits for a signal are keeping their run in memory."""
         self._workflows = workflows
         self._waiting: Counter[str] = Counter()
-        """By path: for how many other runs an `async` task waits."""
+        """By the path of an `async` task, how many other runs the task is waiting for."""
         self._runs = runs
         self._config = runtime.config
         self._threads = runtime.bindings[ProgramThreads]
         self._queues = run_queues_of(runtime.app)
         self._used: Counter[str] = Counter()
-        """By pool or queue."""
+        """The number of slots in use on this node, by pool or queue."""
         self._time = runtime.ports.clock.monotonic
         self._began = self._time()
-        self._moved: dict[str, float] = {}
+        self._last_activity: dict[str, float] = {}
         self._begun: defaultdict[str, RecentCount] = defaultdict(partial(RecentCount, _RATE_S))
-        self._rested: dict[str, deque[asyncio.Future[None]]] = {
+        self._slot_waiters: dict[str, deque[asyncio.Future[None]]] = {
             pool: deque() for pool in (ASYNC, THREADS, WORKERS)
         }
-        """By pool: the tasks that wait for their next attempt. They come before any new run."""
+        """By pool, the tasks that need a slot again after a backoff. They go before any new run."""
         self.on_room: Callable[[], None] = lambda: None
-        """Called when a pool or a queue that was full has room."""
+        """Called when a pool or a queue that was full has room again."""
         self._threads.on_room = partial(self.count, (THREADS,), 0)
         names = dict.fromkeys((DEFAULT, *runtime.app.declared(Queue)))
         if unknown := [
@@ -83,15 +89,15 @@ class RunLoad:
 
     @property
     def has_room(self) -> bool:
-        """Whether the node takes another run."""
+        """Whether the node can claim another run."""
         return not self.leaving and len(self._runs) < MAX_RUNS
 
     def serves(self, queue: str) -> bool:
-        """Return whether the node works on the runs of a queue; with `""`, on those that have none."""
+        """Return whether the node works on the runs of `queue`. `""` stands for runs without a queue."""
         return not self._config.queues or served_as(queue) in self._config.queue_names
 
     def free(self, name: str) -> float:
-        """Return for how many more runs the node has room in a pool or a queue."""
+        """Return how many more runs the node has room for in a pool or a queue."""
         if name == ASYNC:
             return MAX_ASYNC_TASKS - self._used[name]
         if name == THREADS or (name == WORKERS and self._config.workers == 0):
@@ -101,7 +107,7 @@ class RunLoad:
         return (((queue := self._queues.get(name)) and queue.per_node) or math.inf) - self._used[name]
 
     def room_in(self, ready_queue: str) -> float:
-        """Return how many runs the node would take from a `RunHead.ready_queue` now."""
+        """Return how many runs the node would claim from a `RunHead.ready_queue` now."""
         queue, tilde, _ = ready_queue.partition("~")
         if ready_queue.startswith(ASIDE):
             room = math.inf if ready_queue[1:] in self._workflows else 0
@@ -114,7 +120,7 @@ class RunLoad:
         return 0 if self.leaving else min(room, MAX_RUNS - len(self._runs))
 
     def fits(self, head: RunHead, besides: Sequence[RunHead] = ()) -> bool:
-        """Return whether a run has room, even if the node takes those `besides` it."""
+        """Return whether the node has room for a run, in addition to the runs in `besides`."""
         for name in self.needs(head):
             if self.free(name) <= (sum(name in self.needs(each) for each in besides) if besides else 0):
                 return False
@@ -122,31 +128,35 @@ class RunLoad:
 
     def needs(self, head: RunHead) -> tuple[str, ...]:
         """Return the pool and the queue in which a run takes up room."""
-        if head.cause is not None:  # It only has to be undone.
+        if head.cause is not None:  # A run that only has to be undone needs no room.
             return ()
         pool = self.pool_of(head)
-        # One that has borrowed its slot takes the room of the run that waits for it.
+        # A run with a borrowed slot uses the room of the lender, which is waiting for it.
         if not head.queue or head.has_borrowed:
             return (pool,) if pool else ()
         return (pool, head.queue) if pool else (head.queue,)
 
     def pool_of(self, head: RunHead) -> str:
-        """Return the pool that a run needs here, if any. Its starter may have had another version."""
+        """Return the pool that a run needs on this node, if any.
+
+        `head.pool` may differ, because the process that started the run may have had another version of the
+        code.
+        """
         return pool_for(self._workflows[head.workflow], head.queue)
 
     def count(self, needs: Iterable[str], change: int) -> None:
-        """Note that a run takes up what it `needs`, with 1, or no longer does, with -1.
+        """Occupy (`change` is 1) or free (`change` is -1) a slot in each pool or queue in `needs`.
 
-        With 0, only hand out the slots that have become free in another way.
+        With 0, only hand out slots that have become free in some other way.
         """
         for name in needs:
             was_full = self.free(name) <= (not change)
             self._used[name] += change
             if change:
-                self._moved[name] = now = self._time()
+                self._last_activity[name] = now = self._time()
                 if change > 0:
                     self._begun[name].add(now)
-            while (rested := self._rested.get(name)) and self.free(name) > 0:
+            while (rested := self._slot_waiters.get(name)) and self.free(name) > 0:
                 if not (turn := rested.popleft()).done():
                     turn.set_result(None)
                     self._used[name] += 1
@@ -154,12 +164,17 @@ class RunLoad:
                 self.on_room()
 
     def pace(self, names: Iterable[str]) -> list[tuple[float, float]]:
-        """For each pool or queue, return the seconds since a run began or ended, and the runs a second."""
+        """For each pool or queue, return the seconds since a run began or ended, and the start rate.
+
+        The rate is in runs per second.
+        """
         now = self._time()
-        return [(now - self._moved.get(name, self._began), self._begun[name].per_s(now)) for name in names]
+        return [
+            (now - self._last_activity.get(name, self._began), self._begun[name].per_s(now)) for name in names
+        ]
 
     async def rest(self, head: RunHead, pause: Awaitable[None]) -> None:
-        """Let others have a task's slot in its pool during a pause, and wait for a slot afterwards."""
+        """Free a task's slot in its pool while awaiting `pause`, and then wait to get a slot back."""
         if not (pool := self.pool_of(head)) or head.cause is not None:
             await pause
             return
@@ -167,16 +182,16 @@ class RunLoad:
         self.count((pool,), -1)
         try:
             await pause
-            self._rested[pool].append(turn)
+            self._slot_waiters[pool].append(turn)
             self.count((pool,), 0)
             await turn
         finally:
-            if turn.cancel() or turn.cancelled():  # Its end gives a slot back.
+            if turn.cancel() or turn.cancelled():  # Count a slot anyway: the run frees one when it stops.
                 self._used[pool] += 1
 
     @contextmanager
     def lending(self, head: RunHead) -> Generator[None, None, None]:
-        """Let others have the slot of an `async` task while it waits for a run, which may need that slot."""
+        """Free the slot of an `async` task while it waits for another run, which may need that slot."""
         if ASYNC not in self.needs(head):
             yield
             return
@@ -203,5 +218,5 @@ class RunLoad:
 
     @property
     def usage(self) -> Usage:
-        """How many runs the node works on, and how many it may."""
+        """How many runs the node works on, and its limit."""
         return Usage("workflows", "runs", len(self._runs), MAX_RUNS)

@@ -1,4 +1,4 @@
-"""`manage.py coterie`: the command line, for the project's app."""
+"""The `manage.py coterie` command, which runs Coterie's command line for the project's app."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["Command"]
 
 
 class Command(BaseCommand):
-    """Passes its arguments on, with the target filled in."""
+    """Forwards its arguments to Coterie's command line, with the project as the target."""
 
     help = "Runs a command of Coterie, such as `run`, `up` or `status`, for this project. Leave out TARGET."
 
@@ -25,6 +25,6 @@ class Command(BaseCommand):
         parser.add_argument("words", nargs=REMAINDER, help="the command and its arguments")
 
     def handle(self, *_: Any, **options: Any) -> None:
-        # The nodes that `up` starts must find the project where manage.py has found it.
+        # The nodes that `up` starts must find the project on the same import path as manage.py.
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
         main(options["words"], target=SIMULATED if options["words"][:1] == ["sim"] else TARGET)

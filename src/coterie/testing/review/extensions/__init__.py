@@ -1,1 +1,1 @@
-"""What the review knows about each extension. `coterie.testing.extensions` explains how these are loaded."""
+"""The design review's support for each extension. `coterie.testing.extensions` loads these modules."""

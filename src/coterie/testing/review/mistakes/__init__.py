@@ -1,6 +1,7 @@
-"""The classic mistakes, each in its plain form. A rule that is not sure says nothing.
+"""The rules that detect classic design mistakes.
 
-Extensions add their own rules through `Support.findings`.
+Each rule recognises only the obvious form of its mistake, and reports nothing when in doubt. Extensions add
+their own rules through `Support.findings`.
 """
 
 from .caches import caches_that_coordinate

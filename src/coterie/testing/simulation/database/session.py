@@ -1,4 +1,4 @@
-"""`SimulatedSession`: one connection of a program. It passes requests on, and knows their timeouts and faults."""
+"""One simulated database connection, which forwards requests and applies their timeouts and faults."""
 
 from __future__ import annotations
 

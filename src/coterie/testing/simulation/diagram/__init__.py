@@ -1,10 +1,13 @@
-"""Space-time diagrams of universes: one self-contained page of HTML and SVG, light or dark.
+"""Draws a universe as a space-time diagram, on one self-contained HTML page with light and dark themes.
 
-    result = run_forked(scenario, Request(seed=7, record=200_000))
+    result = run_forked(scenario, UniverseRequest(seed=7, record=200_000))
     Path("universe.html").write_text(render(result, title="universe 7"))
 
-The page shows the whole universe to scale, and below it a close look: hosts side by side, time downwards,
-messages as arrows, faults as bars, operations with their results, and the witness of a broken promise marked.
+The page shows an overview of the whole universe to scale, and below it a detail view. The detail view has
+hosts side by side and time running downwards. It shows messages as arrows, faults as bars, and operations
+with their results, and highlights the operations that demonstrate a broken promise.
+
+Start with `scene`, which turns a universe's recorded events into the elements that are drawn.
 """
 
 from .page import render

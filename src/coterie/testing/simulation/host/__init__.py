@@ -1,5 +1,9 @@
-"""A simulated host: its processes, and what a program finds on it in place of the real machine.
+"""A simulated host: its processes, and the environment that code sees in place of the real machine.
 
-`patches` replaces functions of the standard library; the `patched_*` modules have the replacements.
-They answer from the `Environment` of the process that runs: its clocks, entropy, name and files.
+`patches` replaces functions of the standard library with the versions in the `patched_*` modules, so
+application code runs unmodified. The replacements use the `Environment` of the current simulated process: its
+clocks, entropy, host name and files.
+
+Start with `process` and `environment`. `seal` keeps C libraries, which bypass the patches, from reaching real
+servers.
 """

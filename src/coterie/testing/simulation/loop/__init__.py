@@ -1,1 +1,5 @@
-"""The event loop of the simulator, on a virtual clock."""
+"""The simulator's event loop: asyncio's own loop, running on a virtual clock.
+
+Start with `loop`. `scope` assigns each callback and task to a simulated process, and `threads` runs real
+threads one at a time, in an order that the loop decides.
+"""

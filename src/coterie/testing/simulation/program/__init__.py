@@ -1,7 +1,9 @@
-"""Runs a whole app under faults, and checks what it promises.
+"""Runs a whole app under faults, and checks its promises. This package implements `coterie sim`.
 
-A `Campaign` runs an app in many universes; `coterie sim` prints what it finds. The app's workloads are
-the clients. What its blocks do is recorded for explanations, diagrams and the `judges` of a `Trial`.
+A `Campaign` runs an app in many universes, with the app's workloads as clients. The operations of the app's
+blocks are recorded for failure explanations, for diagrams, and for the `judges` of a `Trial`.
+
+Start with `scenario`, which runs one universe, and then `campaign`.
 """
 
 from .campaign import Campaign, CampaignProgress, ShrunkFailure

@@ -1,9 +1,12 @@
-"""Stand-in engines: a Store and a Log on a simulated host, as strong or as weak as a test asks for.
+"""Stand-in engines: a Store and a Log on a simulated host, with the anomalies that a test selects.
 
-engine = StandIn(world)                                   # linearizable, loses nothing
-engine = StandIn(world, weak={Weakness.STALE_READS})      # an engine with that anomaly
-await engine.start()
-client = engine.open()                                    # on each host that uses it
+    engine = StandIn(world)                                   # linearizable, loses nothing
+    engine = StandIn(world, weak={Weakness.STALE_READS})      # an engine with that anomaly
+    await engine.start()
+    client = engine.open()                                    # on each host that uses it
+
+Start with `server`, which wraps the memory engine. `client` and `connection` reach it over the simulated
+network, so calls to the engine are subject to faults.
 """
 
 from .client import StandIn, StandInClient

@@ -1,1 +1,6 @@
-"""Runs universes, repeats them, and reduces those that fail to the faults that matter."""
+"""Runs universes, reproduces them, and shrinks a failing universe to the faults that matter.
+
+Start with `universe`, which runs one scenario and returns its verdict. `forks` isolates each universe in its
+own process, `fork_server` makes universes reproducible on any machine, `shrink` minimises failures, and
+`decorator` runs universes under pytest.
+"""

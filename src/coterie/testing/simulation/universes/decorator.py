@@ -1,4 +1,4 @@
-"""`@universe`: runs a test in many universes, with faults by hand or from the tape.
+"""The `@universe` decorator, which runs a test in many universes with scripted or random faults.
 
     @universe(nodes=3, universes=200)
     async def test_counts(world: World) -> None:
@@ -11,8 +11,9 @@
         async with world.storm(30.0):
             await shop.buy(order)          # the app's handles work here
 
-Under pytest the plugin adds `--universes`, `--universe-seed` and `--universe-jobs`, and keeps failing
-seeds, which are tried first the next time. Hypothesis may draw further arguments: put `@given` above.
+The pytest plugin adds the options `--universes`, `--universe-seed` and `--universe-jobs`. It also stores
+failing seeds, and tries them first the next time. To let Hypothesis generate further arguments, put `@given`
+above `@universe`.
 """
 
 from __future__ import annotations
@@ -53,12 +54,12 @@ _FOLDER = Path(".coterie") / "sim"
 
 
 class UniverseFailed(AssertionError):
-    """A test failed in a universe. The message has the faults, and how to repeat them."""
+    """A test failed in a universe. The message lists the faults and says how to reproduce the failure."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PytestOptions:
-    """The options of pytest for tests in universes. They override those of the decorator."""
+    """The pytest command-line options for `@universe` tests. They override the decorator's arguments."""
 
     test: str = ""
     """The name of the test in pytest."""
@@ -72,7 +73,7 @@ class PytestOptions:
 
 
 OPTIONS: ContextVar[PytestOptions] = ContextVar("coterie_universe_options")
-"""Set by the plugin while a test runs."""
+"""The options for the current test, which the pytest plugin sets while the test runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +98,11 @@ def universe(
     shrink: int = 100,
     settings: UniverseSettings | None = None,
 ) -> Callable[[Test], Callable[..., None]]:
-    """Run an `async def test(world, ...)` in many universes. It fails if it raises in one of them.
+    """Run an `async def test(world, ...)` in many universes. The test fails if it raises in any of them.
 
-    The world has the hosts `node-1` to `node-<nodes>`. Nothing runs on them; or, with an `app`, its nodes do,
-    on a stand-in engine, and the app's handles work in the test. A universe that fails is made small in at
-    most `shrink` runs.
+    The world has the hosts `node-1` to `node-<nodes>`. Without `app`, nothing runs on them. With `app`, each
+    host runs a node of the app on a stand-in engine, and the app's handles work in the test. A failing
+    universe is shrunk, using at most `shrink` additional runs.
     """
     if not 0 <= nodes <= 100 or universes < 1 or shrink < 0:
         raise InvalidArgument(f"not usable: nodes={nodes}, universes={universes}, shrink={shrink}")
@@ -121,7 +122,7 @@ def universe(
             if failure is not None:
                 raise UniverseFailed(failure)
 
-        # To pytest the test has no parameter for the world.
+        # Hide the `world` parameter, or pytest would look for a fixture of that name.
         del parameters[bound]
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
         run.__universe__ = spec  # type: ignore[attr-defined]
@@ -132,7 +133,7 @@ def universe(
 
 
 def scenario_of(spec: _Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Scenario:
-    """Return the scenario of a test with its further arguments."""
+    """Return the scenario that runs a test with its remaining arguments, such as fixtures."""
     before, after = args[: spec.bound], args[spec.bound :]
 
     async def scenario(world: World) -> Any:
@@ -160,7 +161,7 @@ def _shared(app: App | str) -> App:
 
 
 def _imported(module: str, path: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Scenario:
-    """Find a test by its name, in a fresh interpreter."""
+    """Import a test by name and return its scenario. This runs in the fresh interpreter."""
     return scenario_of(_spec_at(module, path), args, kwargs)
 
 
@@ -173,7 +174,7 @@ def _spec_at(module: str, path: str) -> _Spec:
 
 
 def _target(run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Target | None:
-    """Return how a fresh interpreter finds the test, or None if it cannot."""
+    """Return the `Target` by which a fresh interpreter can import the test, or None if it cannot."""
     module, path = run.__module__, run.__qualname__
     try:
         pickle.dumps((args, kwargs))
@@ -211,12 +212,12 @@ def _run(spec: _Spec, run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
             (result,) = explore_some([request])
             return result
 
-        budget = 0 if _draws_more() else spec.shrink
+        budget = 0 if _under_hypothesis() else spec.shrink
         return _explain(investigate(run_one, failing, budget=budget), spec, options)
 
 
 def _first_failure(spec: _Spec, options: PytestOptions, explore_some: Any) -> Result | None:
-    """Run universes until one fails: first those that failed the last time."""
+    """Run universes until one fails, starting with the seeds that failed last time."""
     first = options.seed or 0
     known = options.failed if options.seed is None else ()
     seeds = dict.fromkeys([*known, *range(first, first + (options.universes or spec.universes))])
@@ -234,7 +235,7 @@ def _first_failure(spec: _Spec, options: PytestOptions, explore_some: Any) -> Re
 
 
 def _explain(finding: ShrunkFailure, spec: _Spec, options: PytestOptions) -> str:
-    """Draw the universe of a finding, and return the message of the failure."""
+    """Write the diagram of a failing universe, and return the failure message."""
     result = finding.result
     lines = [f"universe {result.seed}: {result.message}", "", f"faults ({len(result.fired)}):"]
     lines += [f"  {fired}" for fired in result.fired] or ["  none is needed"]
@@ -243,19 +244,19 @@ def _explain(finding: ShrunkFailure, spec: _Spec, options: PytestOptions) -> str
     lines += ["", without_simulator(result.detail)]
     if result.output.strip():
         lines += ["", "output:", *(f"  {line}" for line in result.output.strip().splitlines()[-20:])]
-    lines += ["", f"diagram: {_draw(result, spec)}"]
+    lines += ["", f"diagram: {_write_diagram(result, spec)}"]
     name = options.test or f"{spec.test.__module__}::{spec.test.__qualname__}"
     lines.append(f"replay:  pytest '{name}' --universe-seed {result.seed} --universes 1")
     return "\n".join(lines)
 
 
-def _draws_more() -> bool:
-    """Whether Hypothesis runs the test. It runs failing tests often, to shrink what it has drawn."""
+def _under_hypothesis() -> bool:
+    """Return whether Hypothesis is running the test. It reruns failing tests often to shrink its inputs."""
     hypothesis: Any = sys.modules.get("hypothesis")
     return hypothesis is not None and bool(hypothesis.currently_in_test_context())
 
 
-def _draw(result: Result, spec: _Spec) -> Path:
+def _write_diagram(result: Result, spec: _Spec) -> Path:
     _FOLDER.mkdir(parents=True, exist_ok=True)
     path = _FOLDER / f"{spec.test.__name__}-{result.seed}.html"
     path.write_text(render(result, title=f"{spec.test.__qualname__}, universe {result.seed}"))

@@ -1,14 +1,14 @@
-"""A fresh interpreter with a pinned hash seed, out of which universes are forked.
+"""The fork server: a fresh interpreter with a fixed hash seed, from which universes are forked.
 
-The iteration order of sets of str depends on PYTHONHASHSEED, which is fixed when an interpreter
-starts. So universes that must be repeatable elsewhere are forked from a fresh interpreter, in which
-it is 0, the time zone is UTC, and, where the kernel allows it, addresses are not randomized.
+The iteration order of sets of strings depends on PYTHONHASHSEED, which is fixed when an interpreter starts.
+Universes that must be reproducible on other machines are therefore forked from a fresh interpreter, in which
+the hash seed is 0, the time zone is UTC and, where the kernel allows it, address space randomization is off.
 
     target = Target("shop_test.py:scenario")
-    for result in explore_pinned(target, [Request(seed=seed) for seed in range(500)], jobs=2): ...
+    for result in explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(500)], jobs=2): ...
 
-`main` runs in the fresh interpreter. It reads pickled orders from its standard input and writes pickled
-results to its standard output, with None after the last of an order.
+`main` runs in the fresh interpreter. It reads pickled batches of requests from standard input and writes
+pickled results to standard output, followed by None at the end of each batch.
 """
 
 from __future__ import annotations
@@ -43,24 +43,24 @@ from .universe import Result, Scenario, UniverseRequest, UniverseSettings
 
 __all__ = ["ForkServer", "Target", "explore_pinned", "main", "run_pinned"]
 
-_ADDR_NO_RANDOMIZE = 0x0040000  # of personality(2)
+_ADDR_NO_RANDOMIZE = 0x0040000  # A flag of personality(2).
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where a scenario is found: `module:name` or `path/to/file.py:name`.
+    """The import location of a scenario: `module:name` or `path/to/file.py:name`.
 
-    With `arguments` the name is that of a function which is called with them (they are pickled) and
-    returns the scenario.
+    With `arguments`, the name refers to a factory function, which is called with those arguments and returns
+    the scenario. The arguments must be picklable.
     """
 
     name: str
     arguments: tuple[Any, ...] | None = None
     path: tuple[str, ...] = field(default_factory=lambda: tuple(sys.path))
-    """The `sys.path` to import it with."""
+    """The `sys.path` with which the scenario is imported."""
 
     def resolve(self) -> Scenario:
-        """Import the scenario; raise `InvalidArgument` when there is none."""
+        """Import the scenario; raise `InvalidArgument` if it cannot be found."""
         place, colon, name = self.name.rpartition(":")
         if not colon:
             raise InvalidArgument(f"a scenario is named as module:name or file.py:name, not {self.name!r}")
@@ -74,7 +74,7 @@ class Target:
 
 
 def _module_of_file(path: Path) -> Any:
-    """Import a file under its own name, as `python file.py` would find its neighbours."""
+    """Import a file under its own name, with its folder on `sys.path` as for `python file.py`."""
     name = path.stem
     loaded = sys.modules.get(name)
     if loaded is not None and getattr(loaded, "__file__", None) == str(path.resolve()):
@@ -92,25 +92,27 @@ def explore_pinned(
     *,
     jobs: int = 1,
 ) -> Generator[Result, None, None]:
-    """Run universes out of a fork server, `jobs` at a time; yield their results as they come.
+    """Run universes in a fork server, `jobs` at a time, and yield their results as they arrive.
 
-    Closing the iterator ends what is under way. Raises what `ForkServer.explore` does.
+    Closing the iterator kills the universes that are still running. Raises the same errors as
+    `ForkServer.explore`.
     """
     with ForkServer(target, settings) as server:
         yield from server.explore(requests, jobs=jobs)
 
 
 def run_pinned(target: Target, request: UniverseRequest, settings: UniverseSettings | None = None) -> Result:
-    """Run one universe out of a fork server."""
+    """Run one universe in a fork server, so that its seed reproduces it on any machine."""
     (result,) = explore_pinned(target, [request], settings)
     return result
 
 
 class ForkServer:
-    """Runs universes of one target. Starting it takes as long as several universes: use one for many.
+    """A server that runs universes of one target. Reuse it: starting it costs as much as several universes.
 
-    with ForkServer(target) as server:
-        result = server.run(Request(seed=7))
+    Example:
+        with ForkServer(target) as server:
+            result = server.run(UniverseRequest(seed=7))
     """
 
     def __init__(self, target: Target, settings: UniverseSettings | None = None) -> None:
@@ -124,13 +126,13 @@ class ForkServer:
     def __exit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> None:
-        self._end()
+        self._kill()
 
     def explore(self, requests: Iterable[UniverseRequest], *, jobs: int = 1) -> Generator[Result, None, None]:
-        """Run universes, `jobs` at a time; yield their results as they come.
+        """Run universes, `jobs` at a time, and yield their results as they arrive.
 
-        Closing the iterator ends what is under way. Raises what `Target.resolve` does, and
-        `SimulationError` if the server dies.
+        Closing the iterator kills the universes that are still running. Raises the errors of
+        `Target.resolve`, and `SimulationError` if the server dies.
         """
         if self._process is None:
             self._process = _start(self._target.path)
@@ -142,7 +144,7 @@ class ForkServer:
                     raise found
                 yield found
         except BaseException:
-            self._end()  # Results that nobody has read must not be taken for those of the next order.
+            self._kill()  # Otherwise unread results would be mistaken for those of the next batch.
             raise
 
     def run(self, request: UniverseRequest) -> Result:
@@ -151,7 +153,7 @@ class ForkServer:
         return result
 
     def _send(self, order: object) -> None:
-        # If the server is dead, the reason is found where its answer is read.
+        # If the server has died, `_receive` reports the reason.
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(pickle.dumps(order))
             self._process.stdin.flush()
@@ -163,12 +165,12 @@ class ForkServer:
             ending = how_it_ended(self._process.wait())
             raise SimulationError(f"the process that runs the universes {ending}") from None
 
-    def _end(self) -> None:
+    def _kill(self) -> None:
         process, self._process = self._process, None
         if process is None:
             return
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # with the universes that still run in it
+            os.killpg(process.pid, signal.SIGKILL)  # This also kills the universes that are still running.
         with contextlib.suppress(BrokenPipeError):
             process.stdin.close()
         process.stdout.close()
@@ -176,7 +178,7 @@ class ForkServer:
         remove_folders(process.pid)
 
 
-_FIRST_CODE = f"""
+_BOOTSTRAP_CODE = f"""
 import sys, types
 module = sys.modules[{stable_hash.__name__!r}] = types.ModuleType({stable_hash.__name__!r})
 module.__file__ = {stable_hash.__file__!r}
@@ -188,18 +190,18 @@ site.main()
 from {__name__} import main
 main()
 """
-"""What the fresh interpreter runs. Objects must have stable hashes before anything else is imported.
+"""The fresh interpreter's bootstrap code. It installs stable hashes before anything else is imported.
 
-That includes what `.pth` files import, so the interpreter starts without `site`.
+That includes the imports of `.pth` files, so the interpreter starts without `site`.
 """
 
 
 def _start(path: Iterable[str]) -> Any:
-    """Start a server. It has a process group of its own, so that Ctrl-C is left to its parent."""
+    """Start a fork server in its own process group, so that only its parent receives Ctrl-C."""
     environment = {**os.environ, "PYTHONHASHSEED": "0", "TZ": "UTC", "PYTHONUNBUFFERED": "1"}
     environment["PYTHONPATH"] = os.pathsep.join(folder for folder in path if folder)
     warnings = [f"-W{option}" for option in sys.warnoptions]
-    command = [sys.executable, *warnings, "-S", "-c", _FIRST_CODE]
+    command = [sys.executable, *warnings, "-S", "-c", _BOOTSTRAP_CODE]
     with _fixed_addresses():
         return subprocess.Popen(  # noqa: S603
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0
@@ -208,12 +210,12 @@ def _start(path: Iterable[str]) -> Any:
 
 @contextlib.contextmanager
 def _fixed_addresses() -> Iterator[None]:
-    """Give programs that this thread starts the same addresses in every run, where the kernel allows it."""
+    """Disable address randomization for the programs that this thread starts, if the kernel allows it."""
     if sys.platform != "linux":
         yield
         return
     personality = ctypes.CDLL(None).personality
-    before = personality(0xFFFFFFFF)  # which asks for it
+    before = personality(0xFFFFFFFF)  # This argument only queries the current value.
     personality(before | _ADDR_NO_RANDOMIZE)
     try:
         yield
@@ -221,27 +223,28 @@ def _fixed_addresses() -> Iterator[None]:
         personality(before)
 
 
-# In the fresh interpreter.
+# The code below runs in the fresh interpreter.
 
 
 def main() -> None:
-    """Read a target and settings, then orders; run their universes and write the results."""
+    """Read a target and its settings, then run each batch of universes and write the results."""
     results = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # What the program prints while it is imported must not be taken for a result.
+    os.dup2(2, 1)  # Output that the application prints during import must not be mistaken for a result.
     target, settings = pickle.load(sys.stdin.buffer)  # noqa: S301 - from our own parent
     _fix_entropy()
-    patched_locks.patch(patches := Patches())  # The program makes some while it is imported.
+    patched_locks.patch(patches := Patches())  # The application creates some locks at import time.
     patches.replace_imported()
-    if sys.platform == "linux":  # The seal knows subprocesses by their addresses, which are to be random.
+    # Turn randomization back on for subprocesses, because the seal recognises them by their addresses.
+    if sys.platform == "linux":
         personality = ctypes.CDLL(None).personality
         personality(personality(0xFFFFFFFF) & ~_ADDR_NO_RANDOMIZE)
     try:
         with importing():
             scenario = target.resolve()
     except Exception as error:  # noqa: BLE001 - the parent raises it
-        _write(results, _portable(error))
+        _write(results, _picklable(error))
         return
-    # The parent has all it wants, or is dead.
+    # These errors mean that the parent has finished or died.
     with contextlib.suppress(EOFError, pickle.UnpicklingError, BrokenPipeError):
         while True:
             requests, jobs = pickle.load(sys.stdin.buffer)  # noqa: S301
@@ -249,7 +252,7 @@ def main() -> None:
                 for result in running:
                     _write(results, result)
             _write(results, None)
-    os._exit(0)  # Exit handlers would complain of results that nobody has read.
+    os._exit(0)  # Skip the exit handlers, which would complain about unread results.
 
 
 def _write(stream: BinaryIO, found: object) -> None:
@@ -257,8 +260,8 @@ def _write(stream: BinaryIO, found: object) -> None:
     stream.flush()
 
 
-def _portable(error: Exception) -> Exception:
-    """Return `error`, or its text if it cannot be pickled."""
+def _picklable(error: Exception) -> Exception:
+    """Return `error`, or a `SimulationError` with its message if it cannot be pickled."""
     try:
         pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
     except Exception:  # noqa: BLE001 - any
@@ -267,10 +270,10 @@ def _portable(error: Exception) -> Exception:
 
 
 def _fix_entropy() -> None:
-    """Seed what the modules that are imported from here on draw while they are imported.
+    """Make the random numbers that modules draw at import time deterministic.
 
-    A library may keep a `random.Random()` of its own from import on; it must be the same everywhere.
-    Universes replace this by the entropy of each host.
+    A library may create its own `random.Random()` on import, which must have the same state on every machine.
+    Inside a universe, each host's own entropy replaces this source.
     """
     source = random.Random(0)  # noqa: S311 - repeatable is the point
     seed: Any = random.Random.seed

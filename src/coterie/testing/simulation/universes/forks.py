@@ -42,7 +42,7 @@ _OUTPUT_BYTES = 64 * 1024
 _LAST_WORDS_S = 3.0
 """How long a universe that hangs may take to say where."""
 _PATIENCE = 5
-"""How many times `UniverseSettings.timeout_s` a universe may take in real time, since the machine may be busy."""
+"""A universe's real-time limit, as a multiple of `UniverseSettings.timeout_s`: the machine may be busy."""
 
 
 @dataclass(slots=True)

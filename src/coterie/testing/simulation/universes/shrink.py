@@ -1,14 +1,17 @@
-"""Makes a failing universe small: fewer faults, less work and calmer draws that break the same promise.
+"""Shrinks a failing universe to one with fewer faults and less work that breaks the same promise.
 
-Each step edits the tape, and keeps the edit if the universe still breaks the same promise. It removes
-faults first, by delta debugging (Zeller and Hildebrandt, 2002), and then the runs of workloads. Then it makes
-whole streams of noise calm, and then single draws of the faults that are left. At the end it removes faults
-together with the noise, because a fault may matter only through what the links drew after it.
+Each step edits the tape, and keeps the edit if the universe still breaks the same promise. To *calm* a draw
+or a stream is to replace its random choices with the least disruptive ones: no fault, no loss, the shortest
+latency. *Noise* is the randomness that is not a fault, such as link latency and scheduling.
 
-The universes of an app offer their workload through these streams:
+The search first removes faults, by delta debugging (Zeller and Hildebrandt, 2002), and then workload runs.
+Next it calms whole streams of noise, and then single draws of the remaining faults. Finally it removes faults
+together with the noise, because a fault may matter only by shifting the links' later draws.
+
+The universes of an app expose their workload through these streams:
 
     second/<n>            calm: the workload and the faults end after n seconds
-    run/<client>/<n>      calm: the client leaves that run out
+    run/<client>/<n>      calm: the client skips that run
     pause/<client>/<n>    seeds the run and the pause before it; calm: there is no pause
     workload              changes all those seeds
 """
@@ -29,10 +32,10 @@ Runner = Callable[[UniverseRequest], Result]
 OnRun = Callable[[int, Result], object]
 
 _DRAWS_OF_A_FAULT = 8
-"""How many draws of one fault are made calm; no class has more that matter."""
+"""How many draws of each fault the search tries to calm. No class of fault has more that matter."""
 
 _RUNS_FOR_ANOTHER_WORKLOAD = 25
-"""One in this many runs of the budget tries another workload, without any faults."""
+"""One in this many runs of the budget is spent on trying a different workload without any faults."""
 
 _NOISE = ("link/*", "dns/*", "disk/*", "schedule", "collide/*")
 """The streams that are neither faults nor entropy."""
@@ -63,7 +66,10 @@ class _Search:
         return self.runs >= self.budget
 
     def attempt(self, edits: Edits) -> bool:
-        """Run with `edits`, and make it the best if it breaks the same promise."""
+        """Run the universe with `edits`.
+
+        If it breaks the same promise, keep it as the best and return True.
+        """
         if self.exhausted or edits == self.best.edits:
             return False
         self.runs += 1
@@ -106,13 +112,16 @@ def _labels_of_faults(result: Result) -> list[str]:
 
 
 def runs_of(result: Result) -> list[str]:
-    """Return the labels of the runs of workloads that have begun, in order."""
+    """Return the labels of the workload runs that started, in order."""
     labels = (label for label in result.labels if label.startswith("run/"))
     return [label for label in labels if result.edits.find(label) != Edit()]
 
 
 def _remove_all_faults(search: _Search) -> None:
-    """Try without any fault. Faults move all that follows, so a race may then need another workload."""
+    """Try the universe without any fault.
+
+    Faults shift the timing of everything after them, so a race may then need a different workload to appear.
+    """
     if search.best.fired and "workload" in search.best.labels:
         calm = search.best.edits.calm([*_labels_of_faults(search.best), "fault*", "aim/*"])
         count = search.budget // _RUNS_FOR_ANOTHER_WORKLOAD
@@ -121,7 +130,7 @@ def _remove_all_faults(search: _Search) -> None:
 
 
 def _shorten(search: _Search, *, halving: bool = True) -> None:
-    """End the workload where the universe has failed, and then as early as bisection finds."""
+    """End the workload at the time of the failure or, with `halving`, as early as bisection allows."""
     low, high = 0, sum(label.startswith("second/") for label in search.best.labels)
     if high and not halving:
         search.attempt(search.best.edits.calm([f"second/{high}"]))
@@ -133,9 +142,10 @@ def _shorten(search: _Search, *, halving: bool = True) -> None:
 
 
 def _remove_first_runs(search: _Search) -> None:
-    """Remove the runs before the first aimed fault, but for a few.
+    """Remove all but a few of the workload runs before the first aimed fault.
 
-    An aimed fault is `aim/<site>/<n>`: it hits the n-th visit of its site. So it has to move up.
+    An aimed fault has the label `aim/<site>/<n>`, and hits the n-th visit to its site. Removing runs removes
+    visits, so the fault must be renumbered.
     """
     best, runs = search.best, runs_of(search.best)
     aimed = [label for label in _labels_of_faults(best) if label.startswith("aim/")]
@@ -154,7 +164,7 @@ def _remove_first_runs(search: _Search) -> None:
 
 
 def _remove_runs(search: _Search) -> None:
-    """Remove whole clients, and then ever smaller groups of runs, with at most half of the budget left."""
+    """Remove whole clients, then ever smaller groups of runs, using at most half of the remaining budget."""
     edits, last_run = search.best.edits.calm(["run/*"]), (search.runs + search.budget) // 2
 
     def remove(group: list[str]) -> bool:
@@ -169,11 +179,11 @@ def _remove_runs(search: _Search) -> None:
     while size >= 1:
         runs = runs_of(search.best)
         removed = [remove(runs[start : start + size]) for start in range(0, len(runs), size)]
-        size = size // 2 or any(removed)  # Single runs are tried again while that removes some.
+        size = size // 2 or any(removed)  # Keep trying single runs as long as that removes any.
 
 
 def _begin_earlier(search: _Search) -> None:
-    """Take away the pauses before the runs that are left out: all, or those before the first that is left."""
+    """Remove the pauses before skipped runs: all of them, or else those before the first remaining run."""
     labels, runs = search.best.labels, runs_of(search.best)
     for end in (*runs[-1:], *runs[:1]):
         idle = [
@@ -184,7 +194,7 @@ def _begin_earlier(search: _Search) -> None:
 
 
 def _pin_aimed_faults(search: _Search) -> None:
-    """Let the aimed faults that happened happen for sure, and no others, however the timing changes."""
+    """Force the aimed faults that fired to fire again, and disable all others, however the timing changes."""
     edits = search.best.edits
     aimed = [label for label in _labels_of_faults(search.best) if label.startswith("aim/")]
     for label in aimed:
@@ -194,7 +204,7 @@ def _pin_aimed_faults(search: _Search) -> None:
 
 
 def _remove_faults(search: _Search) -> None:
-    """Remove ever smaller groups of faults, until no single one can go."""
+    """Remove ever smaller groups of faults, until no single fault can be removed."""
     size = len(search.best.fired)
     while size >= 1 and not search.exhausted:
         labels = _labels_of_faults(search.best)
@@ -205,7 +215,7 @@ def _remove_faults(search: _Search) -> None:
 
 
 def _calm_noise(search: _Search) -> None:
-    """Make the streams of noise calm: all at once, or by kind, or one by one."""
+    """Calm the noise streams: all together, or else kind by kind, or else one by one."""
     if search.attempt(search.best.edits.calm(_NOISE)):
         return
     for kind in _NOISE:
@@ -216,7 +226,7 @@ def _calm_noise(search: _Search) -> None:
 
 
 def _remove_faults_with_noise(search: _Search) -> None:
-    """Remove single faults, alone or with the noise of all links or of everything, until none can go."""
+    """Remove single faults, alone or together with link noise or all noise, until none can be removed."""
     removed = True
     while removed:
         removed = any(
@@ -227,7 +237,10 @@ def _remove_faults_with_noise(search: _Search) -> None:
 
 
 def _calm_draws(search: _Search) -> None:
-    """Make single draws of the faults calm: the first, the shortest. Draw 0 is the fault itself."""
+    """Calm single draws of each fault, giving the first choice or the shortest duration.
+
+    Draw 0 is skipped, because it decides whether the fault happens at all.
+    """
     for label in _labels_of_faults(search.best):
         for index in range(1, _DRAWS_OF_A_FAULT):
             edit = search.best.edits.find(label) or Edit(None)

@@ -1,12 +1,12 @@
-"""A universe: one run of a scenario under one tape, and its verdict.
+"""Runs one universe, which is one run of a scenario with one tape, and determines its verdict.
 
-    result = run_universe(scenario, Request(seed=7))
+    result = run_universe(scenario, UniverseRequest(seed=7))
 
-A scenario is a coroutine function of one parameter, the `World`. It passes when it returns. An
-`AssertionError` or a `Violation` is a broken promise. `Inconclusive` is no pass. Any other exception is a
-crash of the program or of the scenario.
+A scenario is a coroutine function that takes the `World`. It passes if it returns. An `AssertionError` or a
+`Violation` counts as a broken promise. `Inconclusive` does not count as a pass. Any other exception counts as
+a crash of the application or of the scenario.
 
-`forks` runs each universe in a process of its own, and `fork_server` makes them repeatable anywhere.
+`forks` runs each universe in its own process, and `fork_server` makes universes reproducible on any machine.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ HUNG = "the universe did not end in time: something computes or blocks without e
 
 
 class Violation(SimulationError):
-    """A promise was broken. `promise` names it, `witness` is the evidence, as text."""
+    """A promise was broken. `promise` names it, and `witness` is the evidence as a string."""
 
     code = "simulation_violation"
     default_outcome = Outcome.UNKNOWN
@@ -65,17 +65,19 @@ class Violation(SimulationError):
 
 
 class Inconclusive(SimulationError):
-    """Nobody can say whether the promises were kept: a checker ran out of budget, or saw too little."""
+    """The promises could not be checked: a checker ran out of budget or had too little evidence."""
 
     code = "simulation_inconclusive"
 
 
 class Verdict(enum.StrEnum):
+    """The outcome of a universe."""
+
     OK = "ok"
     VIOLATED = "violated"
     """A promise was broken."""
     CRASHED = "crashed"
-    """The program or the scenario failed in another way, did not end, or did something that is refused."""
+    """The application or the scenario failed in another way, hung, or attempted a refused operation."""
     INCONCLUSIVE = "inconclusive"
 
 
@@ -85,17 +87,17 @@ class UniverseSettings:
 
     conditions: Conditions = field(default_factory=Conditions)
     private: tuple[str, ...] = ()
-    """Modules of which each host has its own copy."""
+    """The modules of which each host gets its own copy."""
     max_time_s: float = 3600.0
     """How much virtual time a universe may take."""
     max_events: int = 20_000_000
     timeout_s: float = 60.0
-    """A universe is killed after this much processor time, or five times as much real time."""
+    """A universe is killed after this much CPU time, or five times as much real time."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class UniverseRequest:
-    """One universe to run. `record` is how many of the newest events are kept, for a diagram."""
+    """A request to run one universe. `record` is how many of the latest events to retain for a diagram."""
 
     seed: int
     edits: Edits = field(default_factory=Edits)
@@ -112,24 +114,27 @@ class Result:
     message: str = ""
     """What went wrong, in a sentence."""
     promise: str = ""
-    """The broken promise, or the type of the error: a smaller universe must fail in the same way."""
+    """The broken promise or the error's type. Shrinking only accepts universes with the same value."""
     detail: str = ""
-    """The witness, or a traceback."""
+    """The evidence for the broken promise, or a traceback."""
     digest: str = ""
     """The hash of everything that happened."""
     fired: tuple[Fired, ...] = ()
     """The faults that happened, in order."""
     time_s: float = 0.0
-    """How much virtual time went by."""
+    """How much virtual time passed."""
     events: int = 0
     cpu_s: float = 0.0
     labels: tuple[str, ...] = ()
     """The streams of the tape that were drawn from."""
     output: str = ""
-    """What the program printed, or the end of it."""
+    """The application's printed output, possibly only its last part."""
     record: tuple[TraceEvent, ...] = ()
     is_sealed: bool = True
-    """Whether the kernel kept C libraries from real servers. Otherwise only the known ones were refused."""
+    """Whether the kernel kept C libraries from reaching real servers.
+
+    If not, only known ones were blocked.
+    """
     value: Any = field(default=None, compare=False)
     """What the scenario returned, if it can be pickled."""
 
@@ -141,9 +146,9 @@ def run_universe(
     *,
     on_world: Callable[[World], object] = lambda _: None,
 ) -> Result:
-    """Run one universe in this process. What the scenario raises becomes the verdict.
+    """Run one universe in this process. An exception from the scenario determines the verdict.
 
-    `on_world` is called with the world before anything happens.
+    `on_world` is called with the world before the scenario starts.
     """
     settings = settings or UniverseSettings()
     stable_hash.restart()
@@ -173,7 +178,7 @@ def run_universe(
 
 
 def result_of(world: World, request: UniverseRequest, verdict: Verdict, **more: Any) -> Result:
-    """Return the result of a universe with what its world knows."""
+    """Build the result of a universe from the state of its world."""
     fired = (each for storm in world.storms for each in storm.fired)
     return Result(
         seed=request.seed,
@@ -191,7 +196,7 @@ def result_of(world: World, request: UniverseRequest, verdict: Verdict, **more: 
 
 
 def result_of_hang(world: World, request: UniverseRequest, frame: FrameType | None) -> Result:
-    """Return the result of a universe that does not end: where it is, and where its tasks wait."""
+    """Return the result of a hung universe, with its current stack and the places where its tasks wait."""
     if (thread := world.loop.has_turn) is not None:
         frame = sys._current_frames().get(thread.ident, frame)  # noqa: SLF001 - the way to a thread's line
     stack = "".join(traceback.format_stack(frame))
@@ -209,7 +214,7 @@ def result_of_hang(world: World, request: UniverseRequest, frame: FrameType | No
 
 @contextlib.contextmanager
 def _deterministic_collection() -> Any:
-    """Collect no garbage while a universe runs: the tape does not decide when finalizers would run."""
+    """Disable garbage collection during a universe, since the tape does not control when finalizers run."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -222,7 +227,7 @@ def _deterministic_collection() -> Any:
 def _judge(error: BaseException) -> tuple[Verdict, dict[str, str]]:
     trace = "".join(traceback.format_exception(error))
     if isinstance(error, ProcessFailed) and isinstance(error.__cause__, (AssertionError, SimulationError)):
-        error = error.__cause__  # An assertion on a host counts as one of the scenario.
+        error = error.__cause__  # An assertion that fails on a host counts as a failure of the scenario.
     if isinstance(error, Violation):
         promise, detail = error.promise or "promise", error.witness or trace
         return Verdict.VIOLATED, {"message": str(error), "promise": promise, "detail": detail}

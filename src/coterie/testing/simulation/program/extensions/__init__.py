@@ -1,1 +1,1 @@
-"""What each extension needs in a universe. `coterie.testing.extensions` explains how these are loaded."""
+"""The simulator's support for each extension. `coterie.testing.extensions` loads these modules."""
