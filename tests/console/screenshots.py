@@ -1,4 +1,4 @@
-"""Takes the screenshots of docs/console.md. With a folder as argument, it saves all views there instead."""
+"""Takes the screenshots of docs/operations.md. Given a folder, it saves all views there instead."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The README's first page, followed as a reader would."""
+"""The README, followed as a reader would."""
 
 from __future__ import annotations
 
@@ -20,14 +20,12 @@ from free_ports import free_ports
 pytestmark = pytest.mark.end_to_end
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
-PROGRAM = next(
-    block for block in re.findall(r"```python\n(.*?)```", README, re.DOTALL) if "# hello.py" in block
-)
+PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", README, re.DOTALL)}
 COTERIE = str(Path(sys.executable).with_name("coterie"))
-STEPS = re.findall(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", README, re.MULTILINE)
+SIMULATION, *STEPS = re.findall(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", README, re.MULTILINE)
 
 
-def run(command: str, folder: Path) -> str:
+def run(command: str, folder: Path, status: int = 0) -> str:
     words = shlex.split(command)
     if words[0] == "curl":  # `make test` needs no system packages.
         _, _, url, _, body = words
@@ -35,13 +33,14 @@ def run(command: str, folder: Path) -> str:
     if words[0] == "coterie":
         words[0] = COTERIE
     ran = subprocess.run(words, cwd=folder, capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, f"{command}: {ran.stdout}{ran.stderr}"
+    assert ran.returncode == status, f"{command}: {ran.stdout}{ran.stderr}"
     return ran.stdout
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    (tmp_path / "hello.py").write_text(PROGRAM)
+    for name, text in PROGRAMS.items():
+        (tmp_path / name).write_text(text)
     return tmp_path
 
 
@@ -65,33 +64,42 @@ def port(folder: Path) -> Iterator[int]:
         assert up.wait(20) == 0
 
 
-def test_the_first_task_survives_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    [program] = re.findall(r"```python\n(# jobs.py.*?)```", README, re.DOTALL)
+def test_the_workflow_survives_its_node_and_repeats_only_the_open_step(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     [script] = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
     start, first, _kill, second, result = script.splitlines()
-    (tmp_path / "jobs.py").write_text(program)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     monkeypatch.setenv("COTERIE_HTTP", "off")
 
     @contextmanager
     def working(command: str) -> Generator[None, None, None]:
-        words, _, printed = command.partition("&   # prints: ")
-        with subprocess.Popen(words.split(), cwd=tmp_path, stdout=subprocess.PIPE, text=True) as node:
+        words, _, comment = command.partition("&   # prints: ")
+        expected = [f"{line}\n" for line in comment.split(", ")]
+        with subprocess.Popen(words.split(), cwd=folder, stdout=subprocess.PIPE, text=True) as node:
             try:
                 assert node.stdout is not None
-                assert f"{printed}\n" in node.stdout
+                of_steps = (line for line in node.stdout if line.startswith(("charging", "shipping")))
+                assert [next(of_steps) for _ in expected] == expected
                 yield
             finally:
                 node.kill()
 
-    run(start, tmp_path)
+    run(start, folder)
     with working(first):
         pass
     with working(second):
-        assert run(result.removesuffix("; kill $!"), tmp_path) == "the report for May\n"
+        assert run(result.removesuffix("; kill $!"), folder) == "parcel for o-1\n"
 
 
-def test_the_first_page(folder: Path, port: int) -> None:
+def test_the_simulator_finds_the_seat_that_is_sold_twice(folder: Path) -> None:
+    command, expected = SIMULATION
+    pattern = ".*".join(re.escape(part.strip()) for part in expected.split("..."))
+    printed = run(command, folder, status=1)
+    assert re.fullmatch(pattern, printed, re.DOTALL), printed
+
+
+def test_three_nodes_serve_the_greeter(folder: Path, port: int) -> None:
     assert len(STEPS) == 5
     for command, expected in STEPS[1:]:
         printed = run(command.replace(":8400", f":{port}"), folder)

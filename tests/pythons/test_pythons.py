@@ -55,14 +55,14 @@ def test_the_main_job_balances_the_books(version: str, tmp_path: Path) -> None:
 
 
 @each_version(NEWEST)
-def test_what_stands_on_the_internals_of_python(version: str, tmp_path: Path) -> None:
+def test_code_that_relies_on_python_internals_passes_on_each_version(version: str, tmp_path: Path) -> None:
     parts = ("parity", "loop", "tasks", "hosts", "modules", "files", "system")
     simulator = (f"tests/testing/simulation/test_{part}.py" for part in parts)
     run_tests(version, tmp_path, *simulator, "tests/core/unit/engines/common/test_wire_steps.py")
 
 
 @each_version(NEWEST)
-def test_workflows_in_ordinary_asyncio(version: str, tmp_path: Path) -> None:
+def test_asyncio_workflows_pass_on_each_python_version(version: str, tmp_path: Path) -> None:
     parts = ("asyncio", "generated", "generators", "unloading")
     run_tests(
         version,
@@ -82,7 +82,7 @@ def test_journals_of_the_oldest_python_replay_right_or_park(version: str, tmp_pa
 
 
 @each_version()
-def test_synchronous_code(version: str, tmp_path: Path) -> None:
+def test_the_sync_api_passes_on_each_python_version(version: str, tmp_path: Path) -> None:
     run_tests(version, tmp_path, "tests/core/integration/tasks/test_sync.py")
 
 
@@ -104,7 +104,7 @@ def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: st
         for version in VERSIONS[VERSIONS.index(since) :]
     ],
 )
-def test_a_program_in_newer_syntax(program: str, version: str, tmp_path: Path) -> None:
+def test_a_program_in_newer_syntax_runs_and_simulates(program: str, version: str, tmp_path: Path) -> None:
     """The programs are kept as text, since the checks of the project read all Python files with 3.11."""
     (tmp_path / "program.py").write_text((HERE / f"{program}.txt").read_text())
     run(version, "program.py", folder=tmp_path)

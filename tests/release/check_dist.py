@@ -35,6 +35,8 @@ MODULES = {
     "sqlalchemy": "coterie._core.work.tables.sqlalchemy",
     "django": "coterie.django",
     "celery": "coterie.celery",
+    "pydantic-ai": "coterie.agents.pydantic_ai",
+    "openai-agents": "coterie.agents.openai",
     "rabbitmq": "coterie.engines.rabbitmq.queue",
     "cassandra": "coterie.engines.cassandra.session",
     "spanner": "coterie.engines.spanner.client",

@@ -66,8 +66,8 @@ def test_an_extension_imports_only_public_names(extension: str) -> None:
 def test_lowlevel_has_only_names_that_are_in_use() -> None:
     folders = [*(PACKAGE / each for each in EXTENSIONS), ROOT / "examples"]
     used = {name for each in folders for _, module, name in imports_in(each) if module == "coterie.lowlevel"}
-    guides = (ROOT / "docs/extending.md").read_text() + (ROOT / "docs/new-engine.md").read_text()
-    assert not set(lowlevel.__all__) - used - set(re.findall(r"\w+", guides))
+    guide = (ROOT / "docs/extending.md").read_text()
+    assert not set(lowlevel.__all__) - used - set(re.findall(r"\w+", guide))
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from coterie._core.cli.extensions import WORDS
 from coterie._core.cli.main import _cli
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples/README.md"])
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:)([^)#\s]+)(?:#[^)]*)?\)")
 
 
@@ -69,6 +69,12 @@ def test_every_guide_is_in_the_index() -> None:
     index = (ROOT / "docs" / "index.md").read_text()
     guides = {path.name for path in (ROOT / "docs").glob("*.md")} - {"index.md"}
     assert {name for name in guides if f"({name})" not in index} == set()
+
+
+def test_every_example_is_in_the_index_of_examples() -> None:
+    index = (ROOT / "examples/README.md").read_text()
+    names = [path.name for path in (ROOT / "examples").glob("[!_.]*") if path.suffix in {".py", ""}]
+    assert not [name for name in names if f"]({name}" not in index]
 
 
 def test_every_page_is_in_the_navigation_of_the_site() -> None:

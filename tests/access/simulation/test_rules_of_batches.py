@@ -11,7 +11,7 @@ from coterie.errors import NotFound, PermissionDenied
 
 
 @virtual
-async def test_rules_hold_for_each_input_and_for_none() -> None:
+async def test_access_rules_apply_to_each_input_of_a_batch_and_to_an_empty_batch() -> None:
     program = App("guarded")
     staff = grant(program, Role("staff"), to=["user:ann"])
 

@@ -28,6 +28,8 @@ def start_node(celery: Any, **_: object) -> Iterator[None]:
     app = App("suite")
     celery.conf.worker_pool = "threads"
     logging.getLogger("celery").setLevel(logging.INFO)
+    # The tests of revocation and expiry assume that four sleeping tasks fill the pool.
+    app.queue("celery", concurrency=4)
     CeleryWorker(app, celery)
     context, cluster = Context(), Cluster(app, nodes=1, lease_s=60, workers=0).sync
     context.run(cluster.__enter__)

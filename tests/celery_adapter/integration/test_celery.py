@@ -208,7 +208,7 @@ def test_a_node_takes_only_its_queues_and_the_highest_priority_first(project: An
     assert (shop.lines("order"), other.state) == (["9", "5", "0"], "PENDING")
 
 
-def test_beat_goes_on_from_the_last_tick_of_a_node_that_has_died(project: Any, nodes: Nodes) -> None:
+def test_beat_continues_from_the_last_tick_of_a_dead_node(project: Any, nodes: Nodes) -> None:
     shop = project[0]
     nodes.ensure(SHOP_EVERY_S="3600")
     until(lambda: shop.worker.last_runs.sync.get("tick"))

@@ -18,7 +18,6 @@ SUITE = Path(sys.prefix, "celery-tests")
 SHARDS = 10
 """The tests mostly sleep, so parts of them run side by side, each with a server of its own for results."""
 DIFFERENT = {
-    "test_tasks::test_expired": "it assumes that four tasks fill the pool, and a node has 32 threads",
     "test_tasks::test_revoked_by_headers_simple_canvas": "it clears the worker's memory to end a revocation",
     "test_tasks::test_revoked_by_headers_complex_canvas": "it clears the worker's memory to end a revocation",
     "test_tasks::test_revoke_by_stamped_headers_no_match": "it compares the wording of the worker's reply",

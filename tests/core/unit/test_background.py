@@ -79,7 +79,7 @@ async def test_a_repeated_task_waits_first_outlives_a_failure_and_ends_when_stop
     assert runs == 3
 
 
-async def test_stopping_cancels_and_waits(background: Background) -> None:
+async def test_stopping_cancels_and_awaits_background_tasks(background: Background) -> None:
     ended: list[str] = []
 
     async def work() -> None:
@@ -111,7 +111,7 @@ async def test_a_task_that_is_cancelled_while_it_waits_to_run_again_ends(backgro
         await running
 
 
-async def test_start_returns_when_the_work_is_ready_and_raises_what_kept_it_from_that(
+async def test_start_returns_when_the_task_is_ready_or_raises_its_startup_error(
     background: Background,
 ) -> None:
     runs = 0
@@ -134,12 +134,12 @@ async def test_start_returns_when_the_work_is_ready_and_raises_what_kept_it_from
     assert runs == 3
 
 
-def test_a_pause_doubles_and_is_bounded_however_long_an_outage_lasts() -> None:
+def test_the_backoff_doubles_and_is_bounded_however_long_an_outage_lasts() -> None:
     pauses = [backoff_s(failures, first_s=0.05, longest_s=10.0) for failures in (0, 1, 2, 7, 8, 5000)]
     assert pauses == [0.05, 0.1, 0.2, 6.4, 10.0, 10.0]
 
 
-async def test_waiting_for_an_event_ends_with_it_or_with_the_time() -> None:
+async def test_waiting_for_an_event_ends_when_it_is_set_or_times_out() -> None:
     event = asyncio.Event()
     await wait_at_most(event, 0.001)
     assert not event.is_set()

@@ -74,7 +74,7 @@ async def see(watch: Watch, key: str, *, there: bool) -> None:
 
 @pytest.mark.parametrize("fault", [cancel, fail])
 @pytest.mark.parametrize("engine", TASKS)
-async def test_an_engine_goes_on(
+async def test_an_engine_recovers_when_a_background_task_fails(
     engine: str, fault: Callable[[asyncio.Future[Any]], None], tmp_path: Path
 ) -> None:
     async with asyncio.timeout(300), STORES[engine](tmp_path) as stores, stores.store.watch("k/") as watch:

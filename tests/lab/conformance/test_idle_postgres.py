@@ -85,7 +85,7 @@ async def next_keys(watch: Watch) -> list[str]:
 
 
 @pytest.mark.parametrize("prefix", ["", "sh", "shop/", "shop/ord", "shop/orders/7"])
-async def test_a_watch_is_woken_also_by_a_client_that_ends_at_once(place: Place, prefix: str) -> None:
+async def test_a_watch_is_woken_even_by_a_client_that_exits_immediately(place: Place, prefix: str) -> None:
     idle, writer = await place.client(), await place.client()
     watch = await place.watch(idle, prefix)
     await at_rest(idle)
@@ -124,7 +124,7 @@ async def test_a_short_lease_ends_though_its_client_is_gone(place: Place) -> Non
     await until(lambda: place.sql.fetchval(f"SELECT count(*) = 0 FROM {place.name}.kv"))
 
 
-async def test_news_for_others_causes_no_poll_and_hints_betray_no_key(place: Place) -> None:
+async def test_unrelated_changes_cause_no_poll_and_hints_reveal_no_key(place: Place) -> None:
     idle, writer = await place.client(), await place.client()
     await writer.log.create("news", 2)
     watch = await place.watch(idle, "shop/orders/")
@@ -145,7 +145,7 @@ async def test_news_for_others_causes_no_poll_and_hints_betray_no_key(place: Pla
     reading.cancel()
 
 
-async def test_what_nobody_watches_is_neither_logged_nor_announced(place: Place) -> None:
+async def test_unwatched_changes_are_neither_logged_nor_announced(place: Place) -> None:
     idle, writer = await place.client(), await place.client()
     watch = await place.watch(idle, "shop/orders/")
     for number in range(5):
@@ -185,7 +185,7 @@ async def test_a_watch_renews_its_subscription_and_begins_again_if_that_was_lost
     assert await next_keys(watch) == ["shop/orders/1", "shop/orders/2", "shop/orders/3"]
 
 
-async def test_busy_clients_share_a_ration_of_hints(place: Place) -> None:
+async def test_busy_clients_share_a_rate_limit_for_hints(place: Place) -> None:
     writers = [await place.client() for _ in range(4)]
     await place.watch(writers[0], "")
     time = asyncio.get_running_loop().time
@@ -200,7 +200,7 @@ async def test_busy_clients_share_a_ration_of_hints(place: Place) -> None:
     assert sent <= 30 + 100 * (time() - began)
 
 
-async def test_the_last_change_of_a_busy_folder_reaches_even_a_new_client(place: Place) -> None:
+async def test_the_last_change_of_a_busy_prefix_reaches_even_a_new_client(place: Place) -> None:
     writer, busy = await place.client(f"{place.url}&poll_s=0.25"), list[str]()
     await place.sql.add_listener(place.name, lambda *told: busy.extend(told[-1].partition("+")[2].split()))
     await place.watch(writer, "meters/")
@@ -215,7 +215,7 @@ async def test_the_last_change_of_a_busy_folder_reaches_even_a_new_client(place:
     assert await next_keys(watch) == ["meters/last"]
 
 
-async def test_only_those_whom_a_busy_folder_concerns_poll_and_only_for_a_while(place: Place) -> None:
+async def test_only_watchers_of_a_busy_prefix_poll_and_only_for_a_while(place: Place) -> None:
     concerned, other = await place.client(), await place.client()
     await place.watch(concerned, "meters/")
     await place.watch(other, "orders/")
@@ -311,7 +311,7 @@ async def test_old_changes_are_deleted_and_newer_ones_are_kept(place: Place) -> 
 
 
 @pytest.mark.servers("pgbouncer")
-async def test_behind_a_pooler_nobody_listens_and_polls_back_off(place: Place) -> None:
+async def test_behind_a_pooler_listen_is_not_used_and_polls_back_off(place: Place) -> None:
     url = pooled_url()
     idle, writer = await place.client(url), await place.client(url)
     await writer.log.create("news", 1)

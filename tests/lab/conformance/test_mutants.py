@@ -55,7 +55,7 @@ class EntriesStay(DiskStore):
 
     caught_by = "revoking_deletes_the_entries_now"
 
-    def _end(self, lease: int) -> None:
+    def _end_lease(self, lease: int) -> None:
         self._leases.pop(lease)
 
 
@@ -76,7 +76,7 @@ async def test_a_broken_store_is_caught(mutant: Any) -> None:
 
 
 @pytest.mark.parametrize("name", STORE_CHECKS)
-async def test_the_store_below_the_mutants_is_whole(name: str) -> None:
+async def test_the_unmutated_store_passes_the_checks(name: str) -> None:
     promised = await run_check(STORE_CHECKS[name], lambda: disk_store(DiskStore))
     assert promised == (name != "several_keys_are_refused")
 

@@ -81,7 +81,7 @@ async def run(**options: Any) -> tuple[Report, Fixtures]:
     return await run_suite(Trial(), fixtures.make, timeout_s=0.05, **options), fixtures
 
 
-async def test_a_report_tells_what_is_kept_broken_and_not_promised() -> None:
+async def test_a_report_lists_kept_broken_and_unpromised_guarantees() -> None:
     report, fixtures = await run()
     assert not report.ok
     assert report.passed == ("keeps",)
@@ -107,7 +107,7 @@ async def test_some_checks_can_be_run_alone() -> None:
 
 
 @pytest.mark.parametrize("concurrency", [1, 2, 4])
-async def test_only_so_many_checks_run_at_once(concurrency: int) -> None:
+async def test_the_number_of_concurrent_checks_is_limited(concurrency: int) -> None:
     _report, fixtures = await run(concurrency=concurrency)
     assert fixtures.most == concurrency
 
@@ -122,7 +122,7 @@ async def test_a_fixture_that_cannot_be_made_fails_the_check() -> None:
     assert [str(failed.error) for failed in report.failed] == ["no disk"] * 4
 
 
-async def test_one_check_raises_what_it_found() -> None:
+async def test_run_check_raises_the_violation_that_it_found() -> None:
     fixtures = Fixtures()
     assert await run_check(keeps, fixtures.make)
     assert not await run_check(promises_more, fixtures.make)
@@ -134,7 +134,7 @@ async def test_one_check_raises_what_it_found() -> None:
 
 
 @pytest.mark.parametrize("suite", SUITES, ids=lambda suite: suite.port)
-def test_each_check_has_a_name_of_its_own_and_says_a_sentence(suite: Suite[Any]) -> None:
+def test_each_check_has_a_unique_name_and_a_one_sentence_description(suite: Suite[Any]) -> None:
     checks: list[Check[Any]] = suite.checks()
     assert len({each.name for each in checks}) == len(checks) > 0
     for each in checks:
@@ -144,5 +144,5 @@ def test_each_check_has_a_name_of_its_own_and_says_a_sentence(suite: Suite[Any])
 
 
 @pytest.mark.slow
-def test_a_promise_is_one_line() -> None:
+def test_the_promise_of_a_check_is_one_line() -> None:
     assert keeps.promise == "It keeps its word."

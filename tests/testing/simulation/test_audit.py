@@ -26,7 +26,7 @@ EXAMPLES = HERE.parents[2] / "examples"
         exhaustive("shop_scenario.py:shop", 20),
     ],
 )
-def test_every_seed_does_the_same_twice(scenario: str, seeds: int) -> None:
+def test_every_seed_is_deterministic(scenario: str, seeds: int) -> None:
     target = Target(str(HERE / scenario), None, (str(EXAMPLES), *sys.path))
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
@@ -36,7 +36,7 @@ def test_every_seed_does_the_same_twice(scenario: str, seeds: int) -> None:
     ("app", "seeds"),
     [("shop:app", 2), exhaustive("shop:app", 8), exhaustive("counters:keyed", 3), ("coordinated:locked", 3)],
 )
-def test_every_trial_of_an_app_does_the_same_twice(app: str, seeds: int) -> None:
+def test_every_trial_of_an_app_is_deterministic(app: str, seeds: int) -> None:
     path = (str(EXAMPLES), str(HERE / "program" / "programs"), *sys.path)
     trial = Trial(app=app, judges="lab.judges", duration_s=30.0)
     target = Target("coterie.testing.simulation.program.scenario:scenario", (trial,), path)
@@ -45,7 +45,7 @@ def test_every_trial_of_an_app_does_the_same_twice(app: str, seeds: int) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["reads_a_real_clock", "sends_an_address"])
-def test_what_escapes_is_found(scenario: str) -> None:
+def test_the_audit_finds_nondeterminism(scenario: str) -> None:
     (found,) = audit(Target(str(HERE / f"scenarios.py:{scenario}")), [7])
     assert found.first.digest != found.second.digest
     assert "seed 7 differs" in str(found)

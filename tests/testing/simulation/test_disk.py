@@ -121,7 +121,7 @@ def test_hosts_have_disks_of_their_own_and_they_outlive_a_kill(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_a_crash_loses_what_was_not_synced_and_keeps_what_was(tmp_path: Path) -> None:
+def test_a_crash_loses_unsynced_data_and_keeps_synced_data(tmp_path: Path) -> None:
     path = tmp_path / "log"
 
     def write(world: World) -> None:
@@ -177,7 +177,7 @@ def test_a_crash_may_undo_renames_but_only_the_newest(tmp_path: Path) -> None:
     assert len(left) > 3
 
 
-def test_a_full_disk_and_a_failing_one(tmp_path: Path) -> None:
+def test_a_full_or_failing_disk_raises_os_error(tmp_path: Path) -> None:
     def body(world: World) -> None:
         disk = world.host("a").disk
         disk.capacity = 10
@@ -214,7 +214,7 @@ operations = st.lists(
 
 
 @given(operations, st.integers(0, 1000))
-def test_what_was_synced_is_there_after_a_crash(steps: list[tuple[str, str, int]], seed: int) -> None:
+def test_synced_data_survives_a_crash(steps: list[tuple[str, str, int]], seed: int) -> None:
     """After any history, a file whose last change was a sync is, at its name, as it was synced."""
     disk = Disk(Tape(seed).stream("disk"))
     safe: dict[str, bytes] = {}

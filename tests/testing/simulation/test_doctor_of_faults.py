@@ -96,7 +96,7 @@ FAULTS: dict[str, tuple[Callable[[World], object], float, str, str]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_cause_is_named(fault: str) -> None:
+def test_the_doctor_names_the_cause_of_a_fault(fault: str) -> None:
     inject, after_s, check, text = FAULTS[fault]
 
     async def scenario(world: World, examine: Examine) -> None:
@@ -110,7 +110,7 @@ def test_the_cause_is_named(fault: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_engine_that_was_away_explains_what_failed_meanwhile() -> None:
+def test_an_engine_outage_explains_the_failures_during_it() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         world.kill("engine")
         await asyncio.sleep(20)
@@ -146,7 +146,7 @@ def test_only_a_majority_can_tell_which_nodes_flap(some: str, others: str, named
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("some", "others"), [("b", "a"), ("cd", "ab")])
-def test_without_a_majority_the_link_between_them_is_named(some: str, others: str) -> None:
+def test_without_a_majority_the_link_between_two_nodes_is_blamed(some: str, others: str) -> None:
     async def scenario(world: World, examine: Examine) -> None:
         await cut_thrice(world, some, others)
         found = [(each.check, each.subjects) for each in await examine()]
@@ -184,7 +184,7 @@ def test_the_engine_explains_only_the_leases_that_were_lost_while_it_was_away() 
 
 
 @pytest.mark.slow
-def test_faults_without_consequences_need_nobody() -> None:
+def test_harmless_faults_cause_no_finding() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         for name in NODES:
             world.reset(name, "engine")

@@ -128,7 +128,7 @@ async def test_runs_fail_only_by_errors_that_are_not_declared() -> None:
 
 @pytest.mark.parametrize("queued", [False, True])
 @virtual
-async def test_runs_of_a_workflow_that_no_node_has(queued: bool) -> None:
+async def test_the_doctor_reports_runs_of_a_workflow_that_no_node_declares(queued: bool) -> None:
     old, new = App("a"), App("a")
 
     async def report() -> None: ...
@@ -202,7 +202,7 @@ async def test_a_backlog_in_the_default_queue_shows_in_the_findings_and_the_metr
 
 
 @virtual
-async def test_publishes_that_fail_although_the_program_swallows_the_error() -> None:
+async def test_the_doctor_reports_failed_publishes_that_the_program_swallows() -> None:
     app = App("a")
     news = Topic(app, "news", str, partitions=1)
     async with FaultyCluster(app) as cluster:
@@ -236,7 +236,7 @@ class Small(WrappedStore):
 
 @pytest.mark.parametrize("max_keys", [10_000, 10_050])
 @virtual
-async def test_a_small_store_that_has_too_many_keys_of_whichever_app(max_keys: int) -> None:
+async def test_the_doctor_reports_a_small_store_with_too_many_keys_of_any_app(max_keys: int) -> None:
     async with (
         FaultyCluster(App("a")) as cluster,
         cluster.caller(store=Small(cluster.store, max_keys)) as caller,
@@ -292,7 +292,7 @@ async def test_inputs_of_a_batch_fail_only_by_errors_that_are_not_declared() -> 
 
 
 @virtual
-async def test_a_fallback_that_has_become_the_answer_is_a_finding_until_the_api_is_back() -> None:
+async def test_a_fallback_in_constant_use_is_a_finding_until_the_api_is_back() -> None:
     app, is_down = App("a"), [True]
     shop_of(app)
 

@@ -32,7 +32,7 @@ def begin(world: World, kind: str, *names: str) -> Callable[[], object]:
     return injected.undo
 
 
-def test_weathers_that_overlap_add_up_and_end_one_by_one() -> None:
+def test_overlapping_link_faults_add_up_and_end_one_by_one() -> None:
     async def main(world: World) -> None:
         await start(world, "a", "b")
         end_latency = begin(world, "latency", "a", "b")
@@ -48,7 +48,7 @@ def test_weathers_that_overlap_add_up_and_end_one_by_one() -> None:
     run(main)
 
 
-def test_what_is_set_by_hand_during_a_fault_stays_and_the_fault_does_not() -> None:
+def test_manual_link_settings_made_during_a_fault_outlast_the_fault() -> None:
     async def main(world: World) -> None:
         await start(world, "a", "b")
         end_bandwidth = begin(world, "bandwidth", "a", "b")
@@ -95,7 +95,7 @@ def test_after_a_storm_everything_is_as_before() -> None:
         run(main, seed=seed)
 
 
-def test_a_name_leads_to_where_nobody_is_for_a_while() -> None:
+def test_a_dns_fault_points_a_name_to_a_dead_address_for_a_while() -> None:
     async def main(world: World) -> None:
         await start(world, "a")
         address = world.host("a").stack.address

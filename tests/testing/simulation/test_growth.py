@@ -145,7 +145,7 @@ async def test_a_workflow_that_one_node_of_many_knows_is_on_time() -> None:
 @pytest.mark.parametrize(("is_alone", "within_s"), [(False, 6), (True, 61)])
 @pytest.mark.parametrize("after_s", [0, 1])
 @virtual
-async def test_a_relay_that_nobody_has_told_finds_its_events(
+async def test_a_relay_finds_its_events_without_a_notification(
     after_s: float, within_s: float, *, is_alone: bool
 ) -> None:
     """The publisher reaches no other node. If they are alone, neither does any other."""
@@ -241,7 +241,7 @@ async def test_a_node_plans_partitions_only_once_fewer_than_sixteen_are_ahead_of
 
 
 @virtual
-async def test_a_commit_is_filtered_once_for_all_that_watch_the_same() -> None:
+async def test_a_commit_is_filtered_once_for_all_watches_of_the_same_prefix() -> None:
     store = MemoryStore(clock=SystemClock())
     async with store.watch("a/") as one, store.watch("a/") as other:
         await asyncio.gather(anext(one), anext(other))

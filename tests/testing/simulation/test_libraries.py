@@ -22,7 +22,7 @@ FILE = Path(__file__).parent / "library_scenarios.py"
         ("postgres_over_tls", "asyncpg"),
     ],
 )
-def test_libraries(scenario: str, library: str) -> None:
+def test_third_party_libraries_run_deterministically_in_the_simulator(scenario: str, library: str) -> None:
     import_module(library)
     first, second = (run_pinned(Target(f"{FILE}:{scenario}"), UniverseRequest(seed=1)) for _ in range(2))
     assert first.verdict is Verdict.OK, f"{first.message}\n{first.detail}\n{first.output}"

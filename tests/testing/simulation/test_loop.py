@@ -42,7 +42,7 @@ def test_waiting_costs_no_real_time_and_moves_the_virtual_clock() -> None:
     assert run(main()) == pytest.approx(7200, abs=0.001)
 
 
-def test_timeouts_cancel() -> None:
+def test_timeouts_cancel_in_virtual_time() -> None:
     async def main() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1):
@@ -52,7 +52,7 @@ def test_timeouts_cancel() -> None:
     run(main())
 
 
-def test_spinning_sees_time_go_on() -> None:
+def test_a_busy_loop_sees_time_advance() -> None:
     async def main() -> int:
         flag: list[int] = []
         asyncio.get_running_loop().call_later(0.01, flag.append, 1)
@@ -188,7 +188,7 @@ def test_scopes_are_inherited_by_tasks_timers_and_futures() -> None:
     assert seen == ["a", "a", "world", "a"]
 
 
-def test_a_killed_scope_runs_no_finally_and_a_paused_one_goes_on_where_it_was() -> None:
+def test_a_killed_scope_runs_no_finally_and_a_paused_scope_resumes() -> None:
     loop = VirtualLoop()
     killed, paused = ProcessScope("killed"), ProcessScope("paused")
     seen: list[str] = []

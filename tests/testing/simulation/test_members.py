@@ -109,7 +109,7 @@ def test_in_a_storm_nodes_join_and_leave_and_in_the_end_all_is_as_before() -> No
     assert "node-1 is told to leave, and joins again after it" in said
 
 
-def test_other_faults_reach_those_that_joined_while_they_are_there() -> None:
+def test_other_faults_also_hit_nodes_that_have_joined() -> None:
     async def main(world: World) -> None:
         cluster = Cluster()
         members = await begin(world, cluster)

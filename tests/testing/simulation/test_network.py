@@ -87,7 +87,7 @@ def test_latency_is_drawn_from_its_range() -> None:
     on_host(body)
 
 
-def test_tails_make_some_packets_late() -> None:
+def test_tail_latency_delays_some_packets() -> None:
     async def body(world: World) -> None:
         world.link("a", "b", latency_s=(0.001, 0.001), tail=0.2, tail_s=(1.0, 2.0))
         times = await measure(50)
@@ -98,7 +98,7 @@ def test_tails_make_some_packets_late() -> None:
     on_host(body)
 
 
-def test_loss_is_lateness_for_streams() -> None:
+def test_packet_loss_delays_streams() -> None:
     async def body(world: World) -> None:
         world.link("a", "b", latency_s=(0.001, 0.001), loss=0.3)
         times = await measure(50)
@@ -108,7 +108,7 @@ def test_loss_is_lateness_for_streams() -> None:
     on_host(body)
 
 
-def test_bandwidth_queues() -> None:
+def test_limited_bandwidth_queues_data() -> None:
     async def body(world: World) -> None:
         world.link("a", "b", latency_s=(0.001, 0.001), bytes_per_s=10_000, both=False)
         (time_s,) = await measure(1, size=50_000)
@@ -149,7 +149,7 @@ def test_a_partition_is_symmetric_and_heals() -> None:
     on_host(body)
 
 
-def test_cuts_add_up_and_are_mended_one_by_one() -> None:
+def test_cuts_add_up_and_are_healed_one_by_one() -> None:
     async def body(world: World) -> None:
         first = world.partition({"a"}, {"b", "c"})
         second = world.partition({"a", "c"}, {"b"})
@@ -201,7 +201,7 @@ def test_a_host_that_comes_later_is_on_its_side_of_the_partition() -> None:
     on_host(body)
 
 
-def test_what_is_sent_into_a_partition_arrives_after_it_with_growing_patience() -> None:
+def test_data_sent_into_a_partition_is_retransmitted_with_backoff() -> None:
     async def body(world: World) -> float:
         reader, writer = await asyncio.open_connection("b", 80)
         world.partition({"a"}, {"b"})
@@ -216,7 +216,7 @@ def test_what_is_sent_into_a_partition_arrives_after_it_with_growing_patience() 
     assert 1 < on_host(body) < 110  # It is sent again at 0.2, 0.6, 1.4, ... 102.2 s.
 
 
-def test_a_sender_gives_up_in_the_end() -> None:
+def test_a_sender_gives_up_after_a_long_partition() -> None:
     async def body(world: World) -> None:
         reader, writer = await asyncio.open_connection("b", 80)
         world.partition({"a"}, {"b"})
@@ -362,7 +362,7 @@ def test_a_flood_of_datagrams_overflows_the_buffer_of_a_paused_host() -> None:
     assert 500 < on_host(body) < 1000
 
 
-def test_names_change_and_fail() -> None:
+def test_dns_names_can_change_and_fail() -> None:
     async def body(world: World) -> None:
         world.network.dns["service"] = ("b",)
         _, writer = await asyncio.open_connection("service", 80)
@@ -413,7 +413,7 @@ def test_acknowledgements_that_are_cut_off_give_no_room() -> None:
     on_host(body)
 
 
-def test_connections_beyond_the_backlog_wait_for_a_free_place() -> None:
+def test_connections_beyond_the_backlog_wait_for_a_free_slot() -> None:
     async def body(world: World) -> None:
         async def busy() -> None:
             await asyncio.start_server(lambda reader, writer: writer.close(), port=80, backlog=2)
@@ -452,9 +452,7 @@ def test_a_connect_that_is_cancelled_leaves_no_connection_at_either_end(after_s:
     on_host(body)
 
 
-def test_a_datagram_that_is_sent_into_a_cut_is_lost_even_if_the_cut_is_mended_before_it_would_arrive() -> (
-    None
-):
+def test_a_datagram_sent_into_a_cut_is_lost_even_if_the_cut_heals_before_arrival() -> None:
     link = NetworkLink("a", "b", Conditions(latency_s=(1.0, 1.0)), Tape(1).stream("link"))
     assert link.datagram(5.0, 100) == (6.0,)
     link.cut = True
@@ -464,6 +462,6 @@ def test_a_datagram_that_is_sent_into_a_cut_is_lost_even_if_the_cut_is_mended_be
 @pytest.mark.parametrize(
     "wrong", [{"loss": 1.5}, {"latency_s": (2, 1)}, {"tail_s": (-1, 1)}, {"bytes_per_s": 0}, {"tail": -0.1}]
 )
-def test_conditions_that_cannot_be_are_refused(wrong: Any) -> None:
+def test_invalid_link_conditions_are_refused(wrong: Any) -> None:
     with pytest.raises(InvalidArgument):
         Conditions(**wrong)

@@ -109,7 +109,9 @@ def quiet() -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("declare", [as_tick, as_step, as_handler, as_reminder])
-def test_how_often_a_failing_function_runs(declare: Callable[[App, Function], Function]) -> None:
+def test_each_kind_of_failure_gets_its_expected_number_of_attempts(
+    declare: Callable[[App, Function], Function],
+) -> None:
     without_limit = pytest.approx(1200 / 3.75, rel=0.05)  # The pauses grow to between 2.5 and 5 seconds.
     row = {ValueError: 10, ConnectionError: 10, Unavailable: without_limit, Death: 5}
     assert {failure: simulate(partial(count, declare, failure), seed=1) for failure in row} == row

@@ -116,7 +116,7 @@ def test_bytes_arrive_in_order(run: Run) -> None:
     run(body)
 
 
-def test_a_refused_connection(run: Run) -> None:
+def test_a_refused_connection_behaves_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         async with serving(echo) as port:
             pass
@@ -126,7 +126,7 @@ def test_a_refused_connection(run: Run) -> None:
     run(body)
 
 
-def test_an_unknown_name(run: Run) -> None:
+def test_an_unknown_host_name_behaves_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         with pytest.raises(socket.gaierror):
             await asyncio.open_connection("no-such-host.invalid", 80)
@@ -143,7 +143,7 @@ def test_an_address_in_use(run: Run) -> None:
     run(body)
 
 
-def test_half_close_and_eof(run: Run) -> None:
+def test_half_close_and_eof_behave_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         loop = asyncio.get_running_loop()
         protocols: list[Recorder] = []
@@ -252,7 +252,7 @@ def test_a_slow_reader_pauses_the_writer(run: Run) -> None:
     run(body)
 
 
-def test_buffered_protocols(run: Run) -> None:
+def test_buffered_protocols_behave_as_on_a_real_loop(run: Run) -> None:
     class Buffered(asyncio.BufferedProtocol):
         def __init__(self) -> None:
             self.buffer = bytearray(7)
@@ -281,7 +281,7 @@ def test_buffered_protocols(run: Run) -> None:
     run(body)
 
 
-def test_abort_and_connection_lost_once(run: Run) -> None:
+def test_abort_calls_connection_lost_once(run: Run) -> None:
     async def body() -> None:
         async with serving(echo) as port:
             transport, protocol = await asyncio.get_running_loop().create_connection(
@@ -321,7 +321,7 @@ def test_the_context_of_a_server_reaches_its_connections(run: Run) -> None:
     run(body)
 
 
-def test_servers_that_start_later_and_wait_closed(run: Run) -> None:
+def test_deferred_serving_and_wait_closed_behave_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         server = await asyncio.start_server(echo, "127.0.0.1", 0, start_serving=False)
         assert not server.is_serving()
@@ -358,7 +358,7 @@ def test_waiting_for_a_closed_server_waits_for_its_connections_from_3_12_on(run:
     run(body)
 
 
-def test_unix_sockets(run: Run, tmp_path: Path) -> None:
+def test_unix_sockets_behave_as_on_a_real_loop(run: Run, tmp_path: Path) -> None:
     async def body() -> None:
         path = str(tmp_path / "socket")
         server = await asyncio.start_unix_server(echo, path)
@@ -372,7 +372,7 @@ def test_unix_sockets(run: Run, tmp_path: Path) -> None:
     run(body)
 
 
-def test_calls_on_sockets(run: Run) -> None:
+def test_sock_methods_behave_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         loop = asyncio.get_running_loop()
         listening = new_socket()
@@ -422,7 +422,7 @@ def test_a_connected_socket_becomes_a_transport(run: Run) -> None:
     run(body)
 
 
-def test_readers_and_writers(run: Run) -> None:
+def test_add_reader_and_add_writer_behave_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         loop = asyncio.get_running_loop()
         async with serving(echo) as port:
@@ -469,7 +469,7 @@ class Datagrams(asyncio.DatagramProtocol):
         self.queue.put_nowait(type(exc).__name__)
 
 
-def test_datagrams(run: Run) -> None:
+def test_datagrams_behave_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         loop = asyncio.get_running_loop()
         server, _ = await loop.create_datagram_endpoint(lambda: Datagrams(True), ("127.0.0.1", 0))
@@ -520,7 +520,7 @@ def test_tls(run: Run) -> None:
     run(body)
 
 
-def test_start_tls_in_mid_stream(run: Run) -> None:
+def test_start_tls_in_mid_stream_behaves_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         server, client = contexts()
 
@@ -568,7 +568,7 @@ def test_a_cancelled_connect_leaves_nothing(run: Run) -> None:
     run(body)
 
 
-def test_the_errors_of_wrong_arguments(run: Run) -> None:
+def test_wrong_arguments_raise_the_same_errors_as_on_a_real_loop(run: Run) -> None:
     async def body() -> None:
         loop = asyncio.get_running_loop()
         for arguments in (
@@ -591,7 +591,7 @@ def test_the_errors_of_wrong_arguments(run: Run) -> None:
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 @pytest.mark.parametrize("option", [None, socket.SO_REUSEADDR, socket.SO_REUSEPORT])
-def test_who_may_share_a_port(run: Run, kind: int, option: int | None) -> None:
+def test_socket_options_decide_whether_a_port_can_be_shared(run: Run, kind: int, option: int | None) -> None:
     async def body() -> list[str]:
         seen = []
         with new_socket(kind) as first, new_socket(kind) as second:

@@ -55,7 +55,7 @@ async def visit() -> None:
 
 
 @pytest.mark.slow
-def test_nobody_gets_the_answer_of_another(tmp_path: Path) -> None:
+def test_no_principal_gets_the_response_of_another(tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-m",

@@ -93,7 +93,7 @@ def test_an_unknown_driver_is_stopped_and_reported_although_it_hides_the_error(
 
 
 @pytest.mark.slow
-def test_so_is_one_that_uses_a_unix_socket_or_datagrams_or_looks_a_name_up() -> None:
+def test_a_driver_that_uses_unix_sockets_datagrams_or_dns_is_stopped_too() -> None:
     unix = struct.pack("H", socket.AF_UNIX) + b"/run/mysqld/mysqld.sock"
     assert_refused(forked(lambda: LIBC.connect(LIBC.socket(1, 1, 0), unix, len(unix))), "mysqld.sock")
     assert_refused(forked(lambda: LIBC.sendto(LIBC.socket(2, 2, 0), b"1", 1, 0, address(8125), 16)), ":8125")

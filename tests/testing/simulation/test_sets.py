@@ -81,7 +81,9 @@ def on_hosts(expression: str, folder: Path) -> list[str]:
         "hash('tea') % 1000",
     ],
 )
-def test_processes_differ(expression: str, tmp_path: Path) -> None:
+def test_set_order_differs_between_simulated_processes_and_is_repeatable(
+    expression: str, tmp_path: Path
+) -> None:
     found = on_hosts(expression, tmp_path)
     assert len(set(found)) > 1
     assert on_hosts(expression, tmp_path) == found
@@ -98,5 +100,5 @@ def test_processes_differ(expression: str, tmp_path: Path) -> None:
         ("changed({'a', 'b'})", "raised"),
     ],
 )
-def test_all_else_is_as_in_python(expression: str, value: object, tmp_path: Path) -> None:
+def test_simulated_sets_otherwise_behave_as_in_python(expression: str, value: object, tmp_path: Path) -> None:
     assert set(on_hosts(expression, tmp_path)) == {repr(value)}

@@ -42,7 +42,7 @@ def test_only_the_faults_that_matter_are_left() -> None:
     assert labels(shrunk_by(lambda active: {"fault/1", "fault/3"} <= active)) == {"fault/1", "fault/3"}
 
 
-def test_a_fault_that_only_moves_what_links_draw_is_removed_with_the_links_noise() -> None:
+def test_a_fault_that_only_shifts_random_draws_is_removed_with_the_link_noise() -> None:
     def breaks(active: frozenset[str]) -> bool:
         # Neither fault 0 nor the noise of the link can go alone, and the disk's noise has to stay.
         return {"fault/1", "disk/a"} <= active and ("fault/0" in active) == ("link/a>b" in active)
@@ -51,7 +51,7 @@ def test_a_fault_that_only_moves_what_links_draw_is_removed_with_the_links_noise
     assert labels(shrunk) == {"fault/1"}
 
 
-def test_the_budget_holds_to_the_end() -> None:
+def test_shrinking_stays_within_its_budget_to_the_end() -> None:
     for budget in range(30):
         assert shrunk_by(lambda active: "fault/2" in active, budget).runs <= budget
 

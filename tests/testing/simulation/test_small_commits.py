@@ -79,7 +79,7 @@ def small_commits(
 
 
 @virtual
-async def test_events_views_and_a_move_to_another_engine() -> None:
+async def test_events_views_and_a_migration_fit_into_small_commits() -> None:
     app = App("small")
     numbers, sums = Topic(app, "numbers", int, key=str, partitions=1), app.map("sums", int)
     View(app, numbers, into=sums, fold=operator.add, initial=0)
@@ -106,7 +106,7 @@ async def test_events_views_and_a_move_to_another_engine() -> None:
 
 
 @virtual
-async def test_expiry() -> None:
+async def test_expiry_fits_into_small_commits() -> None:
     app = App("small")
     seats = app.map("seats", list[int])
     async with FaultyCluster(app) as cluster:
@@ -117,7 +117,7 @@ async def test_expiry() -> None:
 
 
 @virtual
-async def test_long_calls_ticks_and_workflows() -> None:
+async def test_long_calls_ticks_and_workflows_fit_into_small_commits() -> None:
     app = App("small")
     marks, queue = app.map("marks", int), app.queue("all")
 
@@ -155,7 +155,7 @@ async def test_long_calls_ticks_and_workflows() -> None:
 
 
 @virtual
-async def test_locks_and_actors() -> None:
+async def test_locks_and_actors_fit_into_small_commits() -> None:
     app = App("small")
     places = app.semaphore("places", 60)
 
@@ -175,7 +175,7 @@ async def test_locks_and_actors() -> None:
 
 
 @virtual
-async def test_messages_of_a_queue_that_come_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_duplicate_queue_messages_fit_into_small_commits(monkeypatch: pytest.MonkeyPatch) -> None:
     class Broker:
         check = send = acknowledge = pause = release = close = staticmethod(await_nothing)
 
@@ -203,7 +203,7 @@ def noise(size: int) -> bytes:
 
 
 @virtual
-async def test_a_call_that_reads_much_and_a_move_of_large_values() -> None:
+async def test_large_reads_and_a_migration_of_large_values_fit_into_small_commits() -> None:
     app = App("small")
     files = app.map("files", bytes)
 
@@ -228,7 +228,7 @@ async def test_a_call_that_reads_much_and_a_move_of_large_values() -> None:
 
 
 @virtual
-async def test_dead_letters_of_large_events_and_batches() -> None:
+async def test_dead_letters_of_large_events_and_batches_fit_into_small_commits() -> None:
     app = App("small")
     marks, handled = app.map("marks", int), list[int]()
     single, many = (Topic(app, name, bytes, partitions=1) for name in ("single", "many"))
@@ -255,7 +255,7 @@ async def test_dead_letters_of_large_events_and_batches() -> None:
 
 
 @virtual
-async def test_a_join_of_a_backlog_of_large_events() -> None:
+async def test_a_join_of_a_backlog_of_large_events_fits_into_small_commits() -> None:
     app, pairs = App("small"), list[int]()
     left, right = (Topic(app, name, bytes, key=lambda _: "one", partitions=1) for name in ("left", "right"))
     Join(app, "pairs", left, right, window=Sliding(1), then=lambda _txn, a, b: pairs.append(a[0] - b[0]))
@@ -271,7 +271,7 @@ async def test_a_join_of_a_backlog_of_large_events() -> None:
 
 
 @virtual
-async def test_batches_large_payloads_and_a_full_mailbox() -> None:
+async def test_batches_large_payloads_and_a_full_mailbox_fit_into_small_commits() -> None:
     app = App("small")
     letter = app.signal("letter", bytes)
 
@@ -295,7 +295,7 @@ async def test_batches_large_payloads_and_a_full_mailbox() -> None:
 
 
 @virtual
-async def test_the_snapshot_of_a_merged_map() -> None:
+async def test_the_snapshot_of_a_merged_map_fits_into_small_commits() -> None:
     app = App("small", payload_codec=Encrypting())
     files = EventualMap(app, "files", Register[bytes])
     async with FaultyCluster(app) as cluster:
@@ -312,7 +312,7 @@ async def test_the_snapshot_of_a_merged_map() -> None:
 
 
 @virtual
-async def test_verify_leaves_nothing() -> None:
+async def test_the_cleanup_of_verify_fits_into_small_commits() -> None:
     store = MemoryEngine(clock=SystemClock()).store
     for number in NUMBERS:
         await store.commit(Commit((Put(f"run/{number}", b""),)))

@@ -132,7 +132,7 @@ def test_a_wait_on_the_loop_and_another_file_are_refused() -> None:
         beside_a_writer(attach)
 
 
-def test_time_and_chance_are_those_of_the_universe() -> None:
+def test_sqlite_uses_the_time_and_randomness_of_the_universe() -> None:
     async def main(_world: World) -> Any:
         await asyncio.sleep(60)
         async with aiosqlite.connect("file:real.db?mode=rwc", uri=True) as db:

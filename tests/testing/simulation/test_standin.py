@@ -184,7 +184,7 @@ def test_a_partition_leaves_the_outcome_of_a_write_unknown_and_heals() -> None:
     on_a_host(body)
 
 
-def test_a_write_whose_answer_is_cut_off_was_applied() -> None:
+def test_a_write_whose_response_is_lost_was_applied() -> None:
     async def body(world: World, engine: StandIn, client: StandInClient) -> None:
         world.block({"engine"}, {"a"})
         with pytest.raises(Unavailable):
@@ -196,7 +196,7 @@ def test_a_write_whose_answer_is_cut_off_was_applied() -> None:
     on_a_host(body)
 
 
-def test_what_was_acknowledged_outlives_a_crash_of_the_engine() -> None:
+def test_acknowledged_writes_survive_a_crash_of_the_engine() -> None:
     async def body(world: World, engine: StandIn, client: StandInClient) -> None:
         await client.store.commit(put("k", b"1"))
         lease = await client.store.grant(1.0)
@@ -311,7 +311,7 @@ def test_a_weak_engine_loses_its_newest_writes_with_the_leader() -> None:
     assert on_a_host(body, weak={Weakness.LOST_WRITES}) == weak
 
 
-def test_a_client_that_repeats_applies_a_write_twice() -> None:
+def test_a_client_that_retries_applies_a_write_twice() -> None:
     async def body(world: World, engine: StandIn, client: StandInClient) -> int:
         engine._losing = (world.tape.stream("losing"), 0.9)
         revisions = []

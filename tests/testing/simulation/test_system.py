@@ -97,7 +97,7 @@ def test_a_program_that_exits_at_once_runs_nothing_more() -> None:
     assert seen == ["before"]
 
 
-def test_what_a_thread_would_do_may_sleep_while_others_go_on() -> None:
+def test_code_in_a_simulated_thread_may_sleep_while_other_tasks_run() -> None:
     async def program() -> None:
         loop = asyncio.get_running_loop()
 
@@ -177,7 +177,7 @@ def test_today_is_the_date_of_the_host() -> None:
     run(main)
 
 
-def test_the_machine_is_that_of_the_host() -> None:
+def test_machine_information_is_that_of_the_simulated_host() -> None:
     async def program() -> None:
         assert os.uname().nodename == platform.node() == "a"
         assert os.cpu_count() == len(os.sched_getaffinity(0)) == 4
@@ -185,7 +185,7 @@ def test_the_machine_is_that_of_the_host() -> None:
     on_host(program)
 
 
-def test_a_refusal_is_told_although_the_program_caught_it() -> None:
+def test_a_refusal_is_reported_although_the_program_caught_it() -> None:
     async def program() -> None:
         with pytest.raises(Refused):
             subprocess.run([sys.executable], check=True)
@@ -217,7 +217,7 @@ def test_a_function_that_is_imported_between_universes_is_simulated(
 
 
 @pytest.mark.parametrize("imported_before", [False, True])
-def test_a_lookup_by_c_ares_is_refused_with_the_way_out(
+def test_a_lookup_by_c_ares_is_refused_with_a_workaround(
     imported_before: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Like the real one once it has been used, this library starts no thread that Python could see.

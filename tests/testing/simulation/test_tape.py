@@ -27,7 +27,7 @@ def test_streams_do_not_disturb_each_other() -> None:
     assert draws(tape, "link") == draws(Tape(7), "link")
 
 
-def test_a_stream_goes_on_where_it_was() -> None:
+def test_a_random_stream_continues_where_it_was() -> None:
     tape = Tape(7)
     assert draws(tape, "link", 3) + draws(tape, "link", 2) == draws(Tape(7), "link", 5)
 
@@ -38,7 +38,7 @@ def test_edits_change_the_draws_they_name_and_no_others() -> None:
     assert draws(edited, "link", 4) == [plain[0], 0.5, plain[2], None]
 
 
-def test_the_longest_prefix_wins() -> None:
+def test_the_edit_with_the_longest_prefix_wins() -> None:
     edits = Edits({"*": Edit(), "link/*": Edit(2), "link/a": Edit(None, {0: 0.25})})
     assert edits.find("link/a") == Edit(None, {0: 0.25})
     assert edits.find("link/b") == Edit(2)
@@ -80,6 +80,6 @@ def test_edited_values_survive_json() -> None:
 @pytest.mark.parametrize(
     "text", ["", "[]", "{", '{"a": "b"}', '{"a": [0, {"x": 1}]}', '{"a": [0, {"0": 2}]}']
 )
-def test_what_is_no_edit_is_refused(text: str) -> None:
+def test_an_invalid_edit_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgument):
         Edits.from_json(text)

@@ -39,7 +39,7 @@ def pinned(name: str, count: int, **options: Any) -> dict[int, Result]:
     return {each.seed: each for each in explore_pinned(target(name), requests, jobs=2, **options)}
 
 
-def test_results_say_what_came_of_a_universe() -> None:
+def test_results_report_the_outcome_of_a_universe() -> None:
     ok, violated, crashed, unknown = (
         run_universe(each, UniverseRequest(seed=1))
         for each in (
@@ -97,7 +97,7 @@ def test_a_universe_that_hangs_is_not_run_again() -> None:
 
 
 @pytest.mark.slow
-def test_leaving_the_iterator_ends_what_is_under_way() -> None:
+def test_leaving_the_iterator_stops_running_universes() -> None:
     results: Iterator[Result] = explore(
         scenarios.hangs,
         [UniverseRequest(seed=seed) for seed in range(4)],
@@ -135,7 +135,7 @@ def test_a_target_may_be_made_by_a_function() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["nothing", f"{FILE}:nothing", "no_such_module:x", "no_such_file.py:x"])
-def test_a_target_that_is_not_there_is_named(name: str) -> None:
+def test_a_missing_target_is_named_in_the_error(name: str) -> None:
     with pytest.raises(InvalidArgument, match=r"nothing|no_such"):
         run_pinned(Target(name), UniverseRequest(seed=1))
 

@@ -156,7 +156,7 @@ async def serve_echo() -> None:
     await server.serve_forever()
 
 
-def test_a_restarted_host_starts_anew() -> None:
+def test_a_restarted_host_starts_fresh() -> None:
     starts: list[float] = []
 
     async def serve() -> None:
@@ -175,7 +175,7 @@ def test_a_restarted_host_starts_anew() -> None:
     assert starts[1] - starts[0] == pytest.approx(5, abs=0.01)
 
 
-def test_a_paused_host_goes_on_later_and_its_kernel_does_all_the_time() -> None:
+def test_a_paused_host_resumes_later_and_its_kernel_keeps_running() -> None:
     ticks: list[float] = []
 
     async def tick() -> None:
@@ -326,7 +326,7 @@ def uuid_time() -> float:
     return (uuid.uuid1().time - 0x01B21DD213814000) / 1e7
 
 
-def test_drift_and_jumps() -> None:
+def test_host_clocks_drift_and_jump() -> None:
     seen: list[tuple[float, float]] = []
 
     async def look() -> None:
@@ -392,7 +392,7 @@ def test_every_source_of_randomness_is_the_hosts_own_and_repeatable() -> None:
         lambda: socket.socketpair(),  # noqa: PLW0108
     ],
 )
-def test_what_escapes_is_refused_with_the_line_that_does_it(do: Any) -> None:
+def test_escaping_the_simulation_is_refused_with_the_offending_line(do: Any) -> None:
     async def escape() -> None:
         do()
 

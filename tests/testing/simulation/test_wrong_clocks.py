@@ -153,7 +153,7 @@ async def test_a_node_that_starts_with_a_wrong_clock_runs_no_tick_early() -> Non
 
 
 @virtual
-async def test_nodes_without_timers_or_runs_ask_nobody_for_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nodes_without_timers_or_runs_send_no_time_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[object] = []
 
     async def note(_: ClusterClock, member: object) -> None:

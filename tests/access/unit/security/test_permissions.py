@@ -181,7 +181,7 @@ async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
         assert await handle.result() == ADA.name
 
 
-async def test_nobody_is_taken_for_the_app_by_mistake() -> None:
+async def test_no_caller_is_mistaken_for_the_app() -> None:
     with pytest.raises(NotRunning), acting_as(EVE):
         pass
     async with Cluster(app, nodes=1, lease_s=30):
@@ -189,7 +189,7 @@ async def test_nobody_is_taken_for_the_app_by_mistake() -> None:
             await misplaced()
 
 
-def test_strangers_are_denied_by_default() -> None:
+def test_anonymous_callers_are_denied_by_default() -> None:
     assert not app.authorizer.admit(CHIEF, "call", "Bank.close")
     for target in ("Bank.inner", "Other.method", "Bank.close"):
         assert app.authorizer.admit(

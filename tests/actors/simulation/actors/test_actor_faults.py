@@ -37,7 +37,7 @@ async def fault_at(number: int, fault: Fault) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
-def test_a_fault_at_every_commit(fault: Fault) -> None:
+def test_actors_survive_a_fault_at_every_commit(fault: Fault) -> None:
     for number in range(fault_at(0, fault)):
         fault_at(number + 1, fault)
 

@@ -32,7 +32,7 @@ from coterie.testing import Cluster
 
 
 @virtual
-async def test_messages_take_turns_and_reads_cost_no_request_to_the_store() -> None:
+async def test_actor_messages_run_serially_and_reads_cost_no_store_request() -> None:
     async with Pads(2) as c:
         for key in (await c.key_on(0), await c.key_on(1)):
             await asyncio.gather(*(c.pad(key).slow(item, 0.1) for item in "abc"))

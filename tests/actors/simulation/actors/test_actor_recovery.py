@@ -136,7 +136,7 @@ async def test_a_message_outlives_its_node_and_its_caller(route: str) -> None:
 
 @pytest.mark.parametrize("method", ["pay", "pay_later"])
 @virtual
-async def test_no_other_message_overtakes_it(method: str) -> None:
+async def test_no_message_overtakes_an_interrupted_message(method: str) -> None:
     async with Bank() as c:
         await c.crash_during(getattr(c.ann, method), "map")
         await c.ann.deposit(2)
@@ -202,13 +202,13 @@ async def impatient_caller(number: int, fault: Fault) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
-def test_a_fault_at_every_commit_of_a_message_whose_deadline_passes(fault: Fault) -> None:
+def test_a_message_whose_deadline_passes_survives_a_fault_at_every_commit(fault: Fault) -> None:
     for number in range(impatient_caller(0, fault)):
         impatient_caller(number + 1, fault)
 
 
 @virtual
-async def test_it_is_finished_after_an_outage_of_any_length() -> None:
+async def test_an_interrupted_message_is_finished_after_an_outage_of_any_length() -> None:
     async with Bank(1) as c:
         await c.crash_during(c.ann.pay, "actor")
         await asyncio.sleep(30 * 86400)
@@ -226,7 +226,7 @@ async def test_a_duplicate_gets_the_reply_of_the_finished_message() -> None:
 
 
 @virtual
-async def test_an_error_of_the_program_ends_the_message() -> None:
+async def test_an_application_error_finishes_the_message() -> None:
     async with Bank() as c:
         c.errors.append(Refused())
         with pytest.raises(Refused):

@@ -132,7 +132,9 @@ async def test_a_message_is_parked_for_a_month(action: str, expected: tuple[int,
 
 @pytest.mark.parametrize("every_s", [None, 100])
 @virtual
-async def test_ending_the_message_of_a_reminder_ends_that_run(every_s: float | None) -> None:
+async def test_cancelling_the_unfinished_message_of_a_reminder_ends_only_that_occurrence(
+    every_s: float | None,
+) -> None:
     async with Till() as c:
         c.error = ValueError("no")
         await c.ann.later(every_s=every_s)

@@ -80,7 +80,9 @@ async def lost(steps: list[Step], folder: Path, choices: random.Random) -> list[
     return losses
 
 
-async def test_our_default_loses_nothing(tmp_path: Path, choices: random.Random) -> None:
+async def test_the_default_settings_lose_no_commit_in_a_power_cut(
+    tmp_path: Path, choices: random.Random
+) -> None:
     steps = await recorded(tmp_path, "")
     assert sum(step.kind == "sync" for step in steps) >= COMMITS
     assert sum(step.kind == "write" and step.name == "power.db" for step in steps) > KEYS

@@ -83,7 +83,7 @@ def depot(tmp_path: Path) -> Iterator[Depot]:
 
 
 @pytest.mark.slow
-def test_locks_are_listed_a_deadlock_is_named_and_a_lock_taken_away(depot: Depot) -> None:
+def test_the_locks_command_lists_locks_names_a_deadlock_and_force_releases(depot: Depot) -> None:
     while not (facts := depot.facts())["deadlocks"]:
         pass
     locks = {(each["kind"], each["name"]): each for each in facts["locks"]}
@@ -112,7 +112,7 @@ def test_locks_are_listed_a_deadlock_is_named_and_a_lock_taken_away(depot: Depot
 
 
 @pytest.mark.slow
-def test_without_locks_it_says_so(tmp_path: Path) -> None:
+def test_locks_list_reports_that_no_lock_is_held(tmp_path: Path) -> None:
     (tmp_path / "depot.py").write_text(PROGRAM)
     ran = coterie("locks", "list", "depot.py", cwd=tmp_path)
     assert (ran.returncode, ran.stdout) == (0, "Nothing is held.\n")

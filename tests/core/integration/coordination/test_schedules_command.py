@@ -84,7 +84,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 
 @pytest.mark.slow
-def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -> None:
+def test_the_schedules_command_shows_schedules_while_they_run_and_afterwards(place: Place) -> None:
     found = place.until(
         lambda schedules: (
             schedules["sweep"]["ticks"].get("done", 0) > 2

@@ -15,7 +15,9 @@ pytestmark = pytest.mark.servers
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ENGINES)
 @pytest.mark.parametrize("what", ["lock", "lead"])
-async def test_a_stopped_holder_cannot_write_when_it_goes_on(what: str, name: str, tmp_path: Path) -> None:
+async def test_a_suspended_lock_holder_cannot_write_when_it_resumes(
+    what: str, name: str, tmp_path: Path
+) -> None:
     async with (
         engine_url(name, tmp_path) as url,
         worker(url, "keep"),

@@ -47,7 +47,7 @@ async def clear(store: Store) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ENGINES)
-async def test_the_scenarios_of_the_unit_tests(name: str, tmp_path: Path) -> None:
+async def test_the_coordination_unit_scenarios_pass_on_real_engines(name: str, tmp_path: Path) -> None:
     async with engine_url(name, tmp_path) as url:
         engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
         try:

@@ -69,7 +69,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
     shop.engine.dispose()
 
 
-async def test_a_transaction_on_own_tables_sends_a_message_only_with_its_commit(shop: Shop) -> None:
+async def test_an_sql_transaction_sends_a_message_only_with_its_commit(shop: Shop) -> None:
     box = Postbox(shop.app, "main")
     async with shop.session() as call:  # No node runs yet.
         for text, end in (("lost", "rollback"), ("a secret", "commit")):
@@ -83,7 +83,7 @@ async def test_a_transaction_on_own_tables_sends_a_message_only_with_its_commit(
         assert await box.deliver() == ["a secret"]
 
 
-async def test_own_tables_refuse_a_forbidden_message_and_one_of_another_app(shop: Shop) -> None:
+async def test_an_sql_transaction_refuses_a_forbidden_message_and_one_of_another_app(shop: Shop) -> None:
     box, shop.app.authorizer = Postbox(shop.app, "main"), NobodyPosts()
     async with shop.running(), shop.session() as call:
         with acting_as(Principal("user", "eve")), pytest.raises(PermissionDenied, match="on strike"):
@@ -106,7 +106,7 @@ def client_of(app: App) -> httpx.AsyncClient:
     return httpx.AsyncClient(transport=httpx.ASGITransport(app.asgi()), base_url="http://localhost")
 
 
-async def test_its_routes_are_served_only_by_an_app_that_uses_it() -> None:
+async def test_extension_routes_are_served_only_by_an_app_that_uses_the_extension() -> None:
     office, plain = Office(), App("plain")
     async with Cluster(office.app, nodes=1), client_of(office.app) as http:
         await office.send("hello")
@@ -117,7 +117,7 @@ async def test_its_routes_are_served_only_by_an_app_that_uses_it() -> None:
         assert (await http.get("/letters")).status_code == 404
 
 
-async def test_its_routes_are_behind_the_authentication_of_the_node() -> None:
+async def test_extension_routes_require_the_authentication_of_the_node() -> None:
     token = "a-token-of-some-length"
     node = Node(Office().app, NodeConfig(engine="memory:", http="127.0.0.1:0", http_token=token))
     await node.start()
@@ -131,7 +131,7 @@ async def test_its_routes_are_behind_the_authentication_of_the_node() -> None:
 
 
 @pytest.mark.parametrize("running", [lambda app: Cluster(app, nodes=1), lambda app: app.connect("memory:")])
-async def test_it_cannot_be_declared_while_the_app_runs(running: Any) -> None:
+async def test_an_extension_cannot_be_declared_while_the_app_runs(running: Any) -> None:
     app = App("late")
     async with running(app):
         with pytest.raises(

@@ -66,7 +66,9 @@ def listed(*words: str) -> dict[str, str]:
     return {title: " ".join(names) for title, names in found.items() if names}
 
 
-def test_an_option_comes_first_then_the_variable_then_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_extension_option_overrides_the_environment_which_overrides_the_file(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def capacity(*options: str) -> tuple[int, str]:
         found = coterie("config", "with_post.py", "--json", *options).json["capacity"]
         return found["value"], found["source"]
@@ -83,7 +85,7 @@ def test_an_option_comes_first_then_the_variable_then_the_file(monkeypatch: pyte
     assert "COTERIE_CAPACITY is no setting" in coterie("config", "only_tasks.py").stderr
 
 
-def test_a_setting_may_be_secret_or_only_for_the_file() -> None:
+def test_an_extension_setting_may_be_secret_or_file_only() -> None:
     Path("coterie.toml").write_text('[post]\nholidays = ["sunday"]\nstamp_key = "hunter2-hunter2-hunter2"')
     ran = coterie("config", "with_post.py", "--json")
     assert ran.json["post.holidays"]["value"] == ["sunday"]
@@ -107,7 +109,7 @@ def test_a_wrong_file_is_explained(program: str, text: str, error: str) -> None:
     assert re.search(error, ran.stderr, re.DOTALL), ran.stderr
 
 
-def test_the_help_lists_its_command_only_for_a_program_that_uses_it() -> None:
+def test_the_help_lists_an_extension_command_only_for_an_app_that_uses_it() -> None:
     core = {
         "Develop": "init run up check check-history sim",
         "Look": "doctor status logs",
@@ -119,7 +121,7 @@ def test_the_help_lists_its_command_only_for_a_program_that_uses_it() -> None:
     assert listed() == core | {"Extensions": "letters"}
 
 
-def test_the_help_lists_its_options_only_for_a_program_that_uses_it() -> None:
+def test_the_help_lists_extension_options_only_for_an_app_that_uses_them() -> None:
     def options(*words: str) -> set[str]:
         return set(re.findall(r"^  (--[\w-]+)", coterie(*words, "--help").stdout, re.MULTILINE))
 
@@ -128,14 +130,14 @@ def test_the_help_lists_its_options_only_for_a_program_that_uses_it() -> None:
     assert options("status", "with_post.py") - options("status") == {"--capacity"}
 
 
-def test_its_command_works() -> None:
+def test_an_extension_command_works() -> None:
     assert coterie("letters", "with_post.py").stdout == "No letter waits.\n"
     send("hello")
     assert coterie("letters", "with_post.py").stdout.split() == ["text", "hello"]
     assert coterie("letters", "list", "with_post.py", "--json").json == [{"text": "hello"}]
 
 
-def test_the_doctor_reports_its_finding() -> None:
+def test_the_doctor_reports_the_finding_of_an_extension() -> None:
     def checks(*options: str) -> list[str]:
         findings = coterie("doctor", "with_post.py", "--json", *options).json["findings"]
         return [each["check"] for finding in findings for each in (finding, *finding["symptoms"])]
@@ -149,7 +151,7 @@ def test_the_doctor_reports_its_finding() -> None:
     assert "there is no check" in coterie("doctor", "only_tasks.py", "--ignore", "postbox_full").stderr
 
 
-def test_its_option_and_its_command_are_unknown_to_other_programs() -> None:
+def test_extension_options_and_commands_are_unknown_to_other_apps() -> None:
     ran = coterie("config", "only_tasks.py", "--capacity", "1")
     assert (ran.returncode, "no such option '--capacity'" in ran.stderr) == (2, True)
     ran = coterie("letters", "only_tasks.py")
@@ -157,7 +159,7 @@ def test_its_option_and_its_command_are_unknown_to_other_programs() -> None:
 
 
 @pytest.mark.usefixtures("installed")
-def test_if_it_is_installed_they_are_refused_as_those_of_an_unused_extension() -> None:
+def test_options_and_commands_of_an_installed_but_unused_extension_are_refused() -> None:
     assert "Extensions" not in listed("only_tasks.py")
     assert "coterie letters list shop:app" in coterie("letters", "--help").stdout
     for words in (("config", "only_tasks.py", "--capacity", "1"), ("letters", "only_tasks.py")):

@@ -25,7 +25,7 @@ async def wait_for_statistics(server: Any) -> None:
     await eventually(lambda: server.fetchval(is_alone))
 
 
-async def test_new_keys_and_records_update_no_row_that_a_backup_would_keep_and_leave_few_answers() -> None:
+async def test_inserts_update_almost_no_rows_and_leave_few_stored_results() -> None:
     async with lab.start("postgres", settings={"fsync": "off"}) as cluster, back_door(cluster) as server:
         async with engine_at(cluster.url) as engine:
             for number in range(600):
@@ -39,7 +39,7 @@ async def test_new_keys_and_records_update_no_row_that_a_backup_would_keep_and_l
         assert await server.fetchval("SELECT sum(n_tup_upd) FROM pg_stat_user_tables") < 50
 
 
-async def test_a_lease_is_found_without_the_old_renewals_that_a_backup_keeps() -> None:
+async def test_a_lease_lookup_skips_old_row_versions_that_a_backup_retains() -> None:
     renewals = """DO $$ BEGIN
       FOR n IN 1..1000 LOOP UPDATE coterie.leases SET ends = now() - n * interval '1 s'; END LOOP;
       UPDATE coterie.leases SET ends = now() + interval '1 hour';
@@ -82,7 +82,7 @@ async def test_a_commit_reads_few_rows_of_a_table_that_was_analyzed_while_it_was
 
 
 @pytest.mark.parametrize("operation", ["scan", "range", "watch"])
-async def test_a_prefix_is_read_only_to_its_end_also_by_a_cached_plan(operation: str) -> None:
+async def test_a_prefix_scan_stops_at_the_end_of_the_prefix_even_with_a_cached_plan(operation: str) -> None:
     settings = {**QUICK, "fsync": "off", "plan_cache_mode": "force_generic_plan", "autovacuum": "off"}
     async with lab.start("postgres", settings=settings) as cluster, back_door(cluster) as server:
         async with engine_at(cluster.url) as engine:

@@ -71,12 +71,12 @@ async def lose_the_answer_of_a_commit(cluster: lab.Cluster, url: str) -> None:
         await engine.store.commit(create("after"))
 
 
-async def test_a_commit_whose_answer_is_lost_is_applied_once() -> None:
+async def test_a_commit_whose_response_is_lost_is_applied_once() -> None:
     async with lab.start("postgres", network="proxy") as cluster:
         await lose_the_answer_of_a_commit(cluster, cluster.url)
 
 
-async def test_a_commit_that_was_given_up_is_not_applied_after_the_next() -> None:
+async def test_an_abandoned_commit_is_not_applied_after_the_next_commit() -> None:
     stall = """
         CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
           WHILE NOT EXISTS (SELECT FROM coterie.kv WHERE key = 'next') LOOP PERFORM pg_sleep(0.01); END LOOP;
@@ -99,7 +99,7 @@ async def test_a_commit_that_was_given_up_is_not_applied_after_the_next() -> Non
         assert await engine.store.get("late") is None
 
 
-async def test_what_was_sent_and_not_answered_is_unknown_and_the_rest_is_not_applied() -> None:
+async def test_unanswered_commits_are_unknown_and_unsent_commits_are_not_applied() -> None:
     async with lab.start("postgres") as cluster, engine_at(cluster.url, timeout_s=1.5) as engine:
         store = engine.store
         await store.commit(Commit((Put("key", b"1"),)))
@@ -121,7 +121,7 @@ async def test_what_was_sent_and_not_answered_is_unknown_and_the_rest_is_not_app
         assert await store.get("queued") is None
 
 
-async def test_commits_are_on_the_disk_though_the_server_would_not_wait_for_it() -> None:
+async def test_commits_are_durable_even_if_the_server_defaults_to_asynchronous_commit() -> None:
     lazy = {"synchronous_commit": "off", "wal_writer_delay": "10000ms", **QUICK}
     async with lab.start("postgres", settings=lazy) as cluster, engine_at(cluster.url) as engine:
         assert engine.store.guarantees.durability is Durability.POWER_LOSS
@@ -136,7 +136,7 @@ async def test_commits_are_on_the_disk_though_the_server_would_not_wait_for_it()
         assert [stored.record.value for stored in (await engine.log.read("topic", 0, 0)).records] == [b"kept"]
 
 
-async def test_leases_go_on_over_a_restart_and_end_in_their_time() -> None:
+async def test_leases_survive_a_server_restart_and_expire_on_time() -> None:
     async with lab.start("postgres", settings=QUICK) as cluster, engine_at(cluster.url) as engine:
         store = engine.store
         long = await store.grant(60)

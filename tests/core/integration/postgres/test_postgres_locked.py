@@ -42,7 +42,7 @@ async def waiting(locker: Any, condition: str = "true") -> set[int]:
 
 
 @pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.servers("pgbouncer"))])
-async def test_the_next_connection_ends_a_late_read_even_of_a_process_that_is_gone(pooled: bool) -> None:
+async def test_the_next_connection_ends_a_timed_out_read_even_of_a_dead_process(pooled: bool) -> None:
     async with served(pooled=pooled) as (url, locker):
         await locker.execute("LOCK coterie.meta")
 
@@ -89,7 +89,7 @@ async def test_a_late_commit_ends_by_itself_and_a_read_in_time_outlives_its_canc
         assert await patient.store.get("late") is None
 
 
-async def test_a_queue_of_reads_that_are_all_late_leaves_few_backends() -> None:
+async def test_a_queue_of_timed_out_reads_leaves_few_backends() -> None:
     async with served(pooled=False) as (url, locker), engine_at(url, timeout_s=3) as engine:
         await locker.execute("LOCK coterie.kv")
         scans, most = [], 0

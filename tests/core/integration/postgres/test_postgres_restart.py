@@ -24,7 +24,7 @@ async def leases_of_members(server: Any) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("fault", ["restart", pytest.param("promotion", marks=pytest.mark.slow)])
-async def test_living_nodes_stay_while_locks_are_given_up_and_the_dead_leave(fault: str) -> None:
+async def test_after_a_server_outage_live_nodes_stay_members_and_dead_nodes_expire(fault: str) -> None:
     async with (
         lab.start("postgres", members=1 if fault == "restart" else 3, settings=QUICK) as servers,
         Cluster(app, nodes=3, engine=servers.url, lease_s=LEASE_S) as cluster,
@@ -49,7 +49,7 @@ async def test_living_nodes_stay_while_locks_are_given_up_and_the_dead_leave(fau
             pass
 
 
-async def test_after_a_crash_a_large_lease_is_spared_too_and_a_long_one_only_for_a_minute() -> None:
+async def test_after_a_crash_large_leases_get_a_grace_period_of_at_most_a_minute() -> None:
     async with lab.start("postgres", settings=QUICK) as servers:
         async with engine_at(servers.url) as engine:
             lease = await engine.store.grant(3600)

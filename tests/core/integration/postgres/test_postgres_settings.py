@@ -26,7 +26,7 @@ async def refused(url: str, error: type[Exception], match: str) -> None:
     assert "secret" not in str(raised.value)
 
 
-async def test_a_wrong_login_database_or_port_is_told_apart_at_once() -> None:
+async def test_wrong_login_database_and_port_fail_fast_with_distinct_errors() -> None:
     async with lab.start("postgres", user="ann", password="secret") as cluster:
         async with engine_at(cluster.url) as engine:
             await engine.store.commit(create("key"))
@@ -44,7 +44,7 @@ async def test_a_wrong_login_database_or_port_is_told_apart_at_once() -> None:
             )
 
 
-async def test_servers_that_only_speak_the_protocol_are_refused_before_anything_is_made() -> None:
+async def test_protocol_compatible_servers_are_refused_before_anything_is_created() -> None:
     versions = {
         "CockroachDB": "CockroachDB CCL v24.3.1 (x86_64-pc-linux-gnu, built 2024/12/09, go1.22.8)",
         "YugabyteDB": "PostgreSQL 15.2-YB-2.25.0.0-b0 on x86_64-pc-linux-gnu, compiled by clang, 64-bit",
@@ -62,7 +62,7 @@ async def test_servers_that_only_speak_the_protocol_are_refused_before_anything_
             await admin.close()
 
 
-async def test_several_who_start_at_once_make_one_schema_and_a_newer_one_is_left_alone() -> None:
+async def test_concurrent_starts_create_one_schema_and_leave_a_newer_schema_alone() -> None:
     async with lab.start("postgres", settings={"fsync": "off"}) as cluster:
 
         async def first_commit(key: str) -> Durability:
@@ -97,7 +97,7 @@ async def count_up(store: Store, times: int) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-async def test_a_stricter_isolation_costs_repeats_and_no_update(isolation: str) -> None:
+async def test_a_stricter_isolation_level_costs_retries_but_loses_no_update(isolation: str) -> None:
     settings = {"default_transaction_isolation": isolation}
     async with (
         lab.start("postgres", settings=settings) as cluster,
@@ -119,7 +119,7 @@ async def test_a_stricter_isolation_costs_repeats_and_no_update(isolation: str) 
         assert (await second.log.bounds("topic", 0)).next == 20
 
 
-async def test_what_synchronous_standbys_hold_outlives_the_primary() -> None:
+async def test_writes_on_synchronous_standbys_survive_the_loss_of_the_primary() -> None:
     names = 'ANY 2 ("postgres-1", "postgres-2")'
     settings = {"synchronous_standby_names": names, "synchronous_commit": "remote_apply", **QUICK}
     async with lab.start("postgres", members=3, settings=settings) as cluster:
@@ -146,7 +146,7 @@ async def test_what_synchronous_standbys_hold_outlives_the_primary() -> None:
 
 
 @pytest.mark.slow  # Only Debian's build speaks TLS.
-async def test_tls_is_asked_for_by_the_url() -> None:
+async def test_the_url_can_require_tls() -> None:
     async with lab.start("postgres", user="ann", password="secret", tls=True) as cluster:
         made = cluster.certificates
         assert made is not None
@@ -157,7 +157,7 @@ async def test_tls_is_asked_for_by_the_url() -> None:
             await engine.store.commit(create("key"))
 
 
-async def test_a_page_of_large_records_ends_early_and_the_next_goes_on(postgres_url: str) -> None:
+async def test_a_page_of_large_records_ends_early_and_the_next_page_continues(postgres_url: str) -> None:
     async with engine_at(postgres_url) as engine:
         log = engine.log
         await log.create("topic", 1)
@@ -178,7 +178,7 @@ async def test_a_page_of_large_records_ends_early_and_the_next_goes_on(postgres_
         assert pages > 2
 
 
-async def test_records_that_somebody_has_deleted_by_hand_are_missed() -> None:
+async def test_manually_deleted_records_are_reported_as_corrupt_data() -> None:
     async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:
         await engine.log.create("topic", 1)
         await engine.log.append("topic", 0, [Record(b"x")] * 5)

@@ -11,7 +11,13 @@ import pytest
 from lab import servers as lab
 from postgres_tools import QUICK, engine_at
 
-from coterie._core.engines.postgres.log import _APPEND, _APPEND_HERE, PendingAppend, pack_appends, pack_here
+from coterie._core.engines.postgres.log import (
+    _APPEND,
+    _APPEND_HERE,
+    PendingAppend,
+    pack_appends,
+    pack_single_partition,
+)
 
 pytestmark = pytest.mark.servers("postgres")
 
@@ -60,9 +66,9 @@ async def database() -> AsyncIterator[Database]:
         await connection.close()
 
 
-async def test_appends_to_one_place_are_what_append_makes_of_them(database: Database) -> None:
+async def test_the_single_partition_fast_path_matches_the_general_append(database: Database) -> None:
     async def append(*appends: PendingAppend) -> tuple[Any, ...]:
-        here = pack_here(appends)
+        here = pack_single_partition(appends)
         assert here is not None
         return await database.both((_APPEND_HERE, here), (_APPEND, pack_appends(appends)))
 
@@ -78,7 +84,7 @@ async def test_appends_to_one_place_are_what_append_makes_of_them(database: Data
     assert before == await database.everything("general")
     assert [row["record"] for row in before["records"]] == [b"e", b"a", b"b", b"c", b"d"]
     for place in ("topic", "nothing"):
-        values = pack_here([PendingAppend(place, 1, [b"h"])])
+        values = pack_single_partition([PendingAppend(place, 1, [b"h"])])
         assert values is not None
         with pytest.raises(asyncpg.PostgresError) as raised:
             await database.ask("short", _APPEND_HERE, values)
@@ -86,6 +92,6 @@ async def test_appends_to_one_place_are_what_append_makes_of_them(database: Data
     assert await database.everything("short") == before
 
 
-def test_appends_to_two_places_are_not_taken_for_one() -> None:
-    assert pack_here([PendingAppend("a", 0, []), PendingAppend("a", 1, [])]) is None
-    assert pack_here([PendingAppend("a", 0, []), PendingAppend("b", 0, [])]) is None
+def test_appends_to_two_partitions_do_not_use_the_single_partition_fast_path() -> None:
+    assert pack_single_partition([PendingAppend("a", 0, []), PendingAppend("a", 1, [])]) is None
+    assert pack_single_partition([PendingAppend("a", 0, []), PendingAppend("b", 0, [])]) is None

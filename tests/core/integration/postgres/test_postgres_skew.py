@@ -79,7 +79,9 @@ async def raw_list(connection: Any, name: str) -> list[int]:
 
 
 @pytest.mark.parametrize(("isolation", "anomaly"), [("repeatable_read", "G2"), ("serializable", "")])
-async def test_the_plain_client(isolation: str, anomaly: str) -> None:
+async def test_write_skew_with_a_plain_client_depends_on_the_isolation_level(
+    isolation: str, anomaly: str
+) -> None:
     async with lab.start("postgres") as cluster:
         first, second = await asyncpg.connect(cluster.url), await asyncpg.connect(cluster.url)
         try:
@@ -117,7 +119,7 @@ class OurTransaction:
 
 
 @pytest.mark.parametrize("isolation", ["read committed", "repeatable read"])
-async def test_our_store_on_a_server_of_any_isolation(isolation: str) -> None:
+async def test_the_store_prevents_write_skew_at_any_server_isolation_level(isolation: str) -> None:
     settings = {"default_transaction_isolation": isolation}
     async with (
         lab.start("postgres", settings=settings) as cluster,

@@ -16,7 +16,7 @@ ENTRIES = 1500
 EACH = 100
 
 
-async def test_a_lease_may_end_with_more_entries_than_are_read_at_once(postgres_url: str) -> None:
+async def test_a_lease_can_expire_with_more_entries_than_one_read_returns(postgres_url: str) -> None:
     async with engine_at(postgres_url) as engine:
         store = engine.store
         lease = await store.grant(60)
@@ -41,7 +41,7 @@ async def test_a_lease_may_end_with_more_entries_than_are_read_at_once(postgres_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("expires", [False, True])
-async def test_a_lease_may_end_with_more_entries_than_the_server_has_locks(expires: bool) -> None:
+async def test_a_lease_can_expire_with_more_entries_than_the_server_has_locks(expires: bool) -> None:
     async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:
         store = engine.store
         lease = await store.grant(3600)

@@ -43,7 +43,7 @@ def roles(*engines: SqliteEngine) -> list[object]:
 
 
 @pytest.mark.slow
-async def test_a_watch_follows_what_other_processes_write(tmp_path: Path) -> None:
+async def test_a_watch_sees_writes_of_other_processes(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         watches = [process.watch("k/") for process in (leader, second, third)]
         for watch in watches:
@@ -60,7 +60,7 @@ async def test_a_watch_follows_what_other_processes_write(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-async def test_a_watch_begins_anew_with_the_next_writer(tmp_path: Path) -> None:
+async def test_a_watch_restarts_with_the_next_writer(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         watch = third.watch("k")
         await second.put("k", "1")
@@ -75,7 +75,7 @@ async def test_a_watch_begins_anew_with_the_next_writer(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_records_wake_those_who_wait_in_other_processes(tmp_path: Path) -> None:
+async def test_appended_records_wake_readers_in_other_processes(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         await second.ask("create", "t")
         waiting = [process.begin("wait", "t", 0) for process in (leader, second, third)]
@@ -100,7 +100,9 @@ async def test_a_record_that_comes_while_a_process_joins_is_not_missed(tmp_path:
         await follower.close()
 
 
-async def test_the_writer_says_from_when_on_it_tells_of_records(tmp_path: Path, open_at: Open) -> None:
+async def test_the_writer_confirms_when_a_subscription_to_records_takes_effect(
+    tmp_path: Path, open_at: Open
+) -> None:
     """A process that looked at the file before then looks again, or it would miss what came between."""
     leader = await open_at(tmp_path / "a.db")
     await leader.log.create("t", 1)
@@ -122,7 +124,7 @@ async def test_the_writer_says_from_when_on_it_tells_of_records(tmp_path: Path, 
 
 
 @pytest.mark.slow
-async def test_a_watch_that_was_given_up_at_a_stopped_writer_still_begins_with_a_snapshot(
+async def test_a_watch_that_timed_out_on_a_suspended_writer_still_begins_with_a_snapshot(
     tmp_path: Path, open_at: Open
 ) -> None:
     leader = await Process.start(tmp_path / "a.db")
@@ -147,7 +149,7 @@ async def test_a_watch_that_was_given_up_at_a_stopped_writer_still_begins_with_a
 
 
 @pytest.mark.slow
-async def test_paths_that_no_unix_socket_can_have(tmp_path: Path) -> None:
+async def test_a_database_path_too_long_for_a_unix_socket_works(tmp_path: Path) -> None:
     path = tmp_path / ("long-" * 20) / ("longer-" * 20) / "a.db"
     async with processes(path, 3) as (leader, second, third):
         await third.put("key", "1")
@@ -173,7 +175,7 @@ async def test_all_names_of_a_file_have_one_writer(tmp_path: Path) -> None:
             await process.kill()
 
 
-async def test_garbage_on_the_socket_harms_nobody(tmp_path: Path, open_at: Open) -> None:
+async def test_garbage_on_the_writer_socket_is_harmless(tmp_path: Path, open_at: Open) -> None:
     leader, follower = await open_at(tmp_path / "a.db"), await open_at(tmp_path / "a.db")
     chance = random.Random(4)
     encode = msgspec.msgpack.encode
@@ -203,7 +205,9 @@ async def test_garbage_on_the_socket_harms_nobody(tmp_path: Path, open_at: Open)
 
 
 @pytest.mark.parametrize("role", ["writer", "follower"])
-async def test_what_cannot_be_stored_fails_alone(tmp_path: Path, open_at: Open, role: str) -> None:
+async def test_an_unstorable_operation_does_not_fail_the_rest_of_its_batch(
+    tmp_path: Path, open_at: Open, role: str
+) -> None:
     leader, follower = await open_at(tmp_path / "a.db"), await open_at(tmp_path / "a.db")
     engine = leader if role == "writer" else follower
     store, log = engine.store, engine.log
@@ -266,7 +270,7 @@ async def test_a_close_beside_busy_peers_loses_nothing(tmp_path: Path, open_at: 
     assert sorted(map(str, roles(*engines[1:]))) == ["follower", "follower", "writer"]
 
 
-async def test_a_follower_that_closes_hears_all_its_answers(tmp_path: Path, open_at: Open) -> None:
+async def test_a_closing_follower_receives_all_its_responses(tmp_path: Path, open_at: Open) -> None:
     leader, follower = await open_at(tmp_path / "a.db"), await open_at(tmp_path / "a.db")
     asked = [asyncio.ensure_future(follower.store.commit(Commit((Put(f"{n}", b""),)))) for n in range(1000)]
     await asyncio.sleep(0)

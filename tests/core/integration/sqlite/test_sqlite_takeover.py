@@ -22,7 +22,7 @@ async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_the_others_go_on_when_the_writer_is_killed(tmp_path: Path) -> None:
+async def test_followers_continue_when_the_writer_is_killed(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         assert [await process.role() for process in (leader, second, third)] == [
             "writer",
@@ -40,7 +40,7 @@ async def test_the_others_go_on_when_the_writer_is_killed(tmp_path: Path) -> Non
         assert await second.ask("get", "after") == ["", after]
 
 
-async def test_a_writer_that_closes_hands_over_what_it_did(tmp_path: Path) -> None:
+async def test_a_closing_writer_hands_over_its_results(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         writing = [
             process.begin("burst", f"{name}-", 300)
@@ -89,7 +89,7 @@ async def test_the_log_of_a_new_writer_is_not_deleted_by_a_process_that_leaves(t
             assert await heir.ask("keys", "") == ["after", "before"]
 
 
-async def test_a_stopped_writer_leaves_outcomes_unknown_and_then_goes_on(tmp_path: Path) -> None:
+async def test_a_suspended_writer_leaves_outcomes_unknown_and_then_continues(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     leader = await Process.start(path)
     follower = await Process.start(path, operation_timeout_s=0.5)
@@ -114,7 +114,7 @@ async def test_a_stopped_writer_leaves_outcomes_unknown_and_then_goes_on(tmp_pat
         await follower.kill()
 
 
-async def test_a_newcomer_reads_while_the_writer_is_stopped(tmp_path: Path) -> None:
+async def test_a_new_process_can_read_while_the_writer_is_suspended(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 1) as (leader,):
         await leader.put("key", "1")
         leader.stop()
@@ -129,7 +129,7 @@ async def test_a_newcomer_reads_while_the_writer_is_stopped(tmp_path: Path) -> N
             await newcomer.kill()
 
 
-async def test_a_lease_ends_though_its_writer_died(tmp_path: Path) -> None:
+async def test_a_lease_expires_although_its_writer_died(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         lease = await second.ask("grant", 0.5)
         await leader.put("mine", "", lease=lease)

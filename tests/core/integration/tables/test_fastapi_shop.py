@@ -84,7 +84,7 @@ async def customers_of(shop: dict[str, Any]) -> AsyncIterator[Customers]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
-async def test_each_order_comes_to_its_end(shop: dict[str, Any]) -> None:
+async def test_each_order_of_the_fastapi_shop_reaches_its_final_state(shop: dict[str, Any]) -> None:
     async with Cluster(shop["app"], nodes=1), customers_of(shop) as customers:
         for ending in ENDINGS:
             await customers.order(ending)

@@ -40,7 +40,7 @@ class Orders(Shop):
 
 
 @pytest.mark.slow
-async def test_only_what_commits_happens(urls: Urls) -> None:
+async def test_outbox_rows_take_effect_only_if_their_transaction_commits(urls: Urls) -> None:
     shop = Orders(urls)
     async with shop.running(2) as cluster, shop.session() as call:
         lost = await call("start", shop.note, "rolled back")
@@ -85,7 +85,7 @@ async def test_an_open_transaction_does_not_hold_up_the_relay(urls: Urls) -> Non
                 await asyncio.sleep(0.02)
 
 
-async def test_the_doctor_reports_an_outbox_that_stands_still_and_a_bad_row(urls: Urls) -> None:
+async def test_the_doctor_reports_a_stalled_outbox_and_a_bad_row(urls: Urls) -> None:
     shop = Orders(urls)
     async with shop.session() as call:
         await call("signal", shop.order.handle("茶"), shop.paid, "a")
@@ -123,7 +123,7 @@ async def test_a_bad_row_holds_up_only_its_own_run(urls: Urls, monkeypatch: pyte
         assert await shop.order.options(id="late").run() == "ab"
 
 
-async def test_a_run_in_the_outbox_is_due(urls: Urls) -> None:
+async def test_a_run_in_the_outbox_has_the_status_due(urls: Urls) -> None:
     shop = Orders(urls)
     async with shop.session() as call:
         run = await call("start", shop.note, "early")
@@ -169,7 +169,7 @@ async def test_rows_that_are_due_for_a_retry_do_not_hold_up_new_ones(
             await asyncio.sleep(0.02)
 
 
-async def test_a_row_keeps_its_secret(urls: Urls) -> None:
+async def test_an_outbox_row_is_encrypted_by_the_payload_codec(urls: Urls) -> None:
     shop = Shop(urls, Encrypting())
 
     @shop.app.task

@@ -57,7 +57,7 @@ def drop_connections(shop: Shop) -> None:
 
 
 @on_servers
-async def test_a_lost_connection_is_no_attempt(urls: Urls) -> None:
+async def test_a_lost_connection_does_not_count_as_an_attempt(urls: Urls) -> None:
     shop, calls = Shop(urls), list[str]()
 
     def unlucky(session: Session, what: str) -> str:

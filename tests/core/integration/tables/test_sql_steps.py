@@ -59,17 +59,21 @@ async def commits_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     assert results == ["task", "stepwithinwithin"]
 
 
-async def test_it_commits_once_although_answers_are_lost(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_sql_step_commits_once_although_responses_are_lost(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await commits_once(urls, monkeypatch)
 
 
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
-async def test_without_its_record_it_does_not(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_its_step_record_an_sql_step_does_not_commit_exactly_once(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with fails_without("records of SQL steps"):
         await commits_once(urls, monkeypatch)
 
 
-async def test_only_what_has_committed_is_undone_and_a_retry_begins_anew(urls: Urls) -> None:
+async def test_only_committed_sql_steps_are_undone_and_a_retry_starts_over(urls: Urls) -> None:
     shop, is_broken = Shop(urls), [True]
 
     def refund(session: Session, what: str) -> str:
@@ -121,7 +125,7 @@ async def test_a_step_that_has_failed_cannot_commit_later(
     await late_attempt_is_void(urls, monkeypatch)
 
 
-async def test_conflicts_are_no_attempts(urls: Urls) -> None:
+async def test_serialization_conflicts_do_not_count_as_attempts(urls: Urls) -> None:
     shop = Shop(urls)
 
     def count(session: Session, _what: str) -> str:
@@ -132,7 +136,7 @@ async def test_conflicts_are_no_attempts(urls: Urls) -> None:
         assert sorted(await asyncio.gather(*(task("") for _ in range(10)))) == shop.sales == [*"0123456789"]
 
 
-async def test_misuse_is_refused_and_rolled_back(urls: Urls) -> None:
+async def test_misuse_of_an_sql_step_is_refused_and_rolled_back(urls: Urls) -> None:
     shop = Shop(urls)
     stock = shop.app.map("stock", int)
 
@@ -185,7 +189,9 @@ async def test_a_node_does_not_start_without_its_tables(urls: Urls, change: str,
             pass
 
 
-async def test_a_record_stays_as_long_as_its_run(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_sql_step_record_is_retained_as_long_as_its_run(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shop = Shop(urls)
     task = shop.app.task(shop.transaction(sell))
     async with shop.running() as cluster:

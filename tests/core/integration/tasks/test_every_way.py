@@ -155,7 +155,9 @@ async def behaves_as_always(shop: Shop, start: str, caplog: pytest.LogCaptureFix
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", STARTS)
-async def test_a_task_behaves_the_same(shop: Shop, start: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_task_behaves_the_same_however_it_is_started(
+    shop: Shop, start: str, caplog: pytest.LogCaptureFixture
+) -> None:
     await behaves_as_always(shop, start, caplog)
 
 

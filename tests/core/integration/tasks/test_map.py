@@ -16,7 +16,7 @@ from coterie.testing import Cluster
 pytestmark = pytest.mark.slow
 
 
-async def test_only_the_guilty_inputs_fail() -> None:
+async def test_only_the_bad_inputs_of_a_map_fail() -> None:
     guilty = {
         "segfault": "Segmentation fault",
         "exit": "SystemExit",
@@ -49,7 +49,7 @@ async def test_an_input_keeps_its_key_and_one_that_hangs_times_out(tmp_path: Pat
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_many_inputs_from_synchronous_code(workers: int) -> None:
+def test_synchronous_code_can_map_many_inputs(workers: int) -> None:
     count = 50_000 if workers else 50
     with Cluster(app, nodes=1, workers=workers, lease_s=20).sync:
         batch = square.sync.map((n for n in range(count)), id="all")

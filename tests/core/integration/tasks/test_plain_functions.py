@@ -30,7 +30,7 @@ def off_the_loop() -> bool:
     return threading.current_thread() is not threading.main_thread()
 
 
-async def test_a_task_can_be_started_awaited_used_as_a_step_and_run_here() -> None:
+async def test_a_plain_task_can_be_started_awaited_used_as_a_step_and_run_locally() -> None:
     app = App("jobs")
 
     @app.task
@@ -90,7 +90,7 @@ async def items(mapping: object) -> AsyncIterator[tuple[str, int]]:
         yield item.key, item.value
 
 
-async def test_undos_and_schedules_may_be_plain() -> None:
+async def test_undos_and_schedules_may_be_plain_functions() -> None:
     app, done = App("jobs"), list[tuple[str, bool]]()
 
     def fail() -> None:
@@ -234,7 +234,7 @@ async def test_a_lock_stays_with_a_thread_that_has_timed_out() -> None:
         assert await stock.get("tea") is None
 
 
-async def test_a_node_takes_only_what_it_has_room_for() -> None:
+async def test_a_node_claims_only_as_many_runs_as_it_has_threads() -> None:
     app, may_end, began = App("jobs"), threading.Event(), list[int]()
 
     @app.task
@@ -253,7 +253,7 @@ async def test_a_node_takes_only_what_it_has_room_for() -> None:
         assert [await run.result() for run in runs] == sorted(began) == list(range(100))
 
 
-async def test_tasks_that_pause_between_attempts_leave_their_threads_to_others() -> None:
+async def test_tasks_in_backoff_release_their_threads() -> None:
     app, attempts = App("jobs"), Counter[int]()
 
     @app.task(retry=Retry(attempts=2, base_s=600, longest_s=600))
@@ -307,7 +307,7 @@ async def test_a_queue_has_a_limit_for_each_node_also_when_one_dies() -> None:
     assert list(most.values()) == [2, 2, 2]
 
 
-async def test_a_child_borrows_the_room_of_its_parent() -> None:
+async def test_a_child_borrows_the_slot_of_its_parent() -> None:
     app = App("jobs")
     single = app.queue("single", per_node=1)
 
@@ -388,7 +388,7 @@ class Order:
     """Stands for an object of an ORM."""
 
 
-def test_what_cannot_work_is_refused_at_the_declaration() -> None:
+def test_an_invalid_plain_function_is_refused_at_the_declaration() -> None:
     app = App("jobs")
 
     def untyped(number): ...

@@ -19,7 +19,7 @@ def cut_off(cluster: FaultyCluster, node: str, seconds: float) -> None:
 
 
 @virtual
-async def test_the_second_silent_node_is_waited_for_in_each_run() -> None:
+async def test_a_run_waits_for_its_second_unresponsive_node_instead_of_a_third_attempt() -> None:
     app, attempts = App("jobs"), list[int]()
 
     @app.task

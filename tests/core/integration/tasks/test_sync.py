@@ -60,7 +60,7 @@ price, swept = app.query("price", int), app.map("swept", int)
 sums = app.schedules(add)
 
 
-def test_runs(cluster: Any) -> None:
+def test_the_sync_api_starts_signals_and_awaits_runs(cluster: Any) -> None:
     assert add.sync(1, 2) == add.sync.start(1, 2).result() == add.sync.options(id="x").run(1, 2) == 3
     assert add.options(id="x").sync.start(1, 2).sync.status().status == "done"
     assert [run.result() for run in add.sync.start_many([(1, 1), (2, 2)], id=lambda a, _: str(a))] == [2, 4]
@@ -70,7 +70,7 @@ def test_runs(cluster: Any) -> None:
     assert run.result() is True
 
 
-def test_a_task_is_not_lost_for_want_of_sync() -> None:
+def test_starting_a_task_from_sync_code_without_sync_is_refused() -> None:
     for call in (add, add.start, add.options(id="x").start):
         with pytest.raises(InvalidArgument, match=r"write add\.sync"):
             call(1, 2)
@@ -87,7 +87,7 @@ def test_maps(cluster: Any) -> None:
     assert {item.key: stock.sync.get(item.key) for item in stock.sync.scan()} == {"rum": 5, "tea": 1}
 
 
-def test_following_a_run(cluster: BlockingCluster) -> None:
+def test_the_sync_api_can_follow_a_run(cluster: BlockingCluster) -> None:
     run: BlockingHandle[int] = quote.sync.options(id="x").start()
     prices = run.follow(price)
     assert next(prices) == run.query(price) == 1
@@ -97,7 +97,7 @@ def test_following_a_run(cluster: BlockingCluster) -> None:
     assert len(quote.sync.find("done")) == 1
 
 
-def test_watches(cluster: BlockingCluster) -> None:
+def test_the_sync_api_supports_watches(cluster: BlockingCluster) -> None:
     stock.sync.put("tea", 1)
     changes = stock.sync.watch()
     assert next(changes).value == 1
@@ -106,7 +106,7 @@ def test_watches(cluster: BlockingCluster) -> None:
     changes.close()
 
 
-def test_schedules(cluster: BlockingCluster) -> None:
+def test_the_sync_api_supports_schedules(cluster: BlockingCluster) -> None:
     sweep.sync.pause()
     sweep.sync.trigger()
     sums.sync.add("one", 1, 2, every_s=3600).pause()
@@ -114,7 +114,7 @@ def test_schedules(cluster: BlockingCluster) -> None:
     assert (stored.id, stored.arguments, stored.history()) == ("one", {"a": 1, "b": 2}, [])
 
 
-def test_coordination(cluster: BlockingCluster) -> None:
+def test_the_sync_api_supports_locks_semaphores_and_elections(cluster: BlockingCluster) -> None:
     with app.sync.read_write_lock("prices").read, app.sync.semaphore("tills", 2):
         pass
     with (election := app.sync.election("boss")):
@@ -140,7 +140,7 @@ def test_a_lock_excludes_other_threads(cluster: Any) -> None:
         assert stock.sync.get("tea") == 40
 
 
-def test_principals_and_deadlines(cluster: Any) -> None:
+def test_the_sync_api_passes_on_principals_and_deadlines(cluster: Any) -> None:
     async def who() -> str:
         return str(principal())
 
@@ -151,7 +151,7 @@ def test_principals_and_deadlines(cluster: Any) -> None:
 
 
 @pytest.mark.parametrize("is_named", [False, True])
-def test_the_configured_engine_is_out_of_reach(
+def test_a_test_with_a_cluster_cannot_reach_the_configured_engine(
     cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_named: bool
 ) -> None:
     monkeypatch.setenv("COTERIE_ENGINE", url := f"sqlite:///{tmp_path}/staging.db")
@@ -164,14 +164,14 @@ def test_the_configured_engine_is_out_of_reach(
         thread.submit(asyncio.run, connect()).result()
 
 
-async def test_the_same_fixture_serves_async_tests(cluster: Any) -> None:
+async def test_the_sync_cluster_fixture_also_serves_async_tests(cluster: Any) -> None:
     assert await add(1, 2) == await asyncio.to_thread(add.sync, 1, 2) == 3
     with ThreadPoolExecutor(1) as stranger:
         assert await asyncio.wrap_future(stranger.submit(add.sync, 1, 2)) == 3
 
 
 @pytest.mark.slow
-def test_it_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
+def test_the_sync_api_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
     program = """
         import os
         from coterie import App
@@ -285,7 +285,7 @@ async def test_a_view_can_hand_a_call_back_to_the_loop_with_asgiref() -> None:
         assert await names.get("tea") == 1
 
 
-def test_a_thread_that_a_task_starts_is_no_part_of_it_so_a_retry_repeats_its_effects() -> None:
+def test_a_retry_repeats_the_effects_of_a_thread_that_the_task_started() -> None:
     threaded = App("threaded")
     counts = threaded.map("counts", int)
 

@@ -48,7 +48,7 @@ async def three_nodes(source: str, tmp_path: Path) -> AsyncIterator[dict[str, An
             yield declared
 
 
-async def test_it_does_not_stall_node_after_node(tmp_path: Path) -> None:
+async def test_a_task_that_holds_the_gil_does_not_stall_node_after_node(tmp_path: Path) -> None:
     async with three_nodes(PROGRAM, tmp_path) as declared:
         await declared["task"]()
     assert len((tmp_path / "attempts").read_text()) <= 2

@@ -36,7 +36,7 @@ async def all_end(processes: list[int]) -> None:
 
 
 @pytest.mark.slow
-async def test_a_bad_call_fails_alone(tmp_path: Path) -> None:
+async def test_a_bad_call_in_a_worker_process_fails_no_other_call(tmp_path: Path) -> None:
     async with Cluster(app, nodes=1, workers=2, lease_s=20):
         neighbour = await forever.start(str(tmp_path / "pids"))
         processes = await processes_in(tmp_path / "pids")
@@ -74,7 +74,7 @@ async def test_a_timeout_kills_the_worker_and_its_children(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_the_processes_end_when_idle_and_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_processes_exit_when_idle_and_restart_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "_IDLE_S", 0.2)
     async with Cluster(app, nodes=1, lease_s=20):
         await all_end([worker := await pid(), psutil.Process(worker).ppid()])
@@ -87,7 +87,7 @@ async def test_the_processes_end_when_idle_and_come_back(monkeypatch: pytest.Mon
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_proc", [True, False])
-async def test_what_earlier_runs_have_leaked_does_not_count_against_memory_mb(
+async def test_memory_leaked_by_earlier_runs_does_not_count_against_memory_mb(
     monkeypatch: pytest.MonkeyPatch, *, has_proc: bool
 ) -> None:
     if not has_proc:
@@ -100,7 +100,7 @@ async def test_what_earlier_runs_have_leaked_does_not_count_against_memory_mb(
             assert await leak_within_limit(0) == await leak_within_limit(0)
 
 
-async def test_without_workers_it_runs_on_a_thread() -> None:
+async def test_without_workers_a_process_task_runs_on_a_thread() -> None:
     async with Cluster(app, nodes=1, workers=0):
         assert await pid() == os.getpid()
 
@@ -142,7 +142,7 @@ if {guard}:
 @pytest.mark.parametrize(
     ("guard", "said"), [('__name__ == "__main__"', "True"), ("True", "under `if __name__")]
 )
-def test_a_script_needs_a_guard(guard: str, said: str, tmp_path: Path) -> None:
+def test_a_script_with_worker_processes_needs_a_main_guard(guard: str, said: str, tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT.format(guard=guard))
     command = [sys.executable, "script.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)

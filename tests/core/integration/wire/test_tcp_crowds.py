@@ -33,7 +33,7 @@ async def test_connections_beyond_the_limit_are_refused(wires: Wires) -> None:
     assert await call(wires.channel()) == 1
 
 
-async def test_a_host_may_have_so_many_handshakes(wires: Wires) -> None:
+async def test_concurrent_handshakes_are_limited_per_host(wires: Wires) -> None:
     await wires.listen(max_handshakes=3)
     known = await wires.raw()
     waiting = [await wires.stranger() for _ in range(3)]
@@ -66,7 +66,7 @@ async def test_a_flood_from_one_host_does_not_keep_others_out(wires: Wires) -> N
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there all of 127.0.0.0/8 is this machine")
-async def test_silent_strangers_of_many_hosts_make_room_for_a_member(wires: Wires) -> None:
+async def test_idle_unauthenticated_connections_are_evicted_for_a_member(wires: Wires) -> None:
     await wires.listen(max_connections=4, hello_timeout_s=600)
     strangers = [await wires.stranger(local_addr=(f"127.0.0.{host}", 0)) for host in (2, 3, 3, 4)]
     await eventually(lambda: len(wires.listener.connections) == 4)
@@ -90,7 +90,7 @@ async def test_a_flood_does_not_fill_the_log(wires: Wires, caplog: pytest.LogCap
     assert caplog.records[-1].levelno == logging.WARNING
 
 
-async def test_nothing_is_kept_of_who_has_left(wires: Wires) -> None:
+async def test_no_state_is_retained_for_disconnected_peers(wires: Wires) -> None:
     await wires.listen(max_handshakes=1)
     for _ in range(3):
         raw = await wires.stranger()
@@ -102,6 +102,6 @@ async def test_nothing_is_kept_of_who_has_left(wires: Wires) -> None:
 
 @pytest.mark.parametrize("name", ["max_connections", "max_handshakes", "max_in_flight", "credit_items"])
 @pytest.mark.parametrize("value", [0, -1, 1 << 30])
-def test_limits_must_make_sense(name: str, value: int) -> None:
+def test_invalid_connection_limits_are_refused(name: str, value: int) -> None:
     with pytest.raises(InvalidConfiguration, match=f"{name} must be between 1 and"):
         WireConfig(**{name: value})  # type: ignore[arg-type]

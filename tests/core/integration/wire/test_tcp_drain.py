@@ -17,7 +17,7 @@ KEY = "a key of some length"
 LARGE = packed(b"x" * 1_000_000)
 
 
-async def test_draining_answers_what_was_accepted(wires: Wires) -> None:
+async def test_a_drain_answers_accepted_calls(wires: Wires) -> None:
     await wires.listen()
     raw, channel = await wires.raw(), wires.channel()
     await raw.send(CallRequest(1, "wait", None, ONE))
@@ -43,7 +43,7 @@ async def test_draining_answers_what_was_accepted(wires: Wires) -> None:
     assert await draining == 0
 
 
-async def test_what_is_answered_at_the_last_moment_still_leaves(wires: Wires) -> None:
+async def test_a_reply_at_the_end_of_a_drain_is_still_sent(wires: Wires) -> None:
     """The reply is given to the socket before the connection is closed."""
     await wires.listen()
     raw = await wires.raw()
@@ -61,7 +61,7 @@ async def test_what_is_answered_at_the_last_moment_still_leaves(wires: Wires) ->
     ]
 
 
-async def test_a_drain_waits_until_each_caller_knows(wires: Wires) -> None:
+async def test_a_drain_waits_until_each_caller_has_acknowledged_the_goodbye(wires: Wires) -> None:
     """What was sent before the caller read the goodbye is refused, and not cut off."""
     await wires.listen()
     quick, slow = await wires.raw(), await wires.raw()
@@ -77,7 +77,7 @@ async def test_a_drain_waits_until_each_caller_knows(wires: Wires) -> None:
     assert await slow.rest() == [Refusal(1, "unavailable", "the node is draining")]
 
 
-async def test_a_caller_that_never_answers_does_not_hold_a_drain_up_beyond_its_time(wires: Wires) -> None:
+async def test_an_unresponsive_caller_does_not_delay_a_drain_beyond_its_timeout(wires: Wires) -> None:
     await wires.listen()
     raw = await wires.raw()
     assert await wires.listener.drain(0.05) == 0
@@ -87,7 +87,7 @@ async def test_a_caller_that_never_answers_does_not_hold_a_drain_up_beyond_its_t
     assert await draining == 0
 
 
-async def test_a_drain_waits_for_the_proof_of_who_was_welcomed(
+async def test_a_drain_waits_for_handshakes_in_progress(
     wires: Wires, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A caller may send requests behind its proof."""
@@ -110,7 +110,7 @@ async def test_a_drain_waits_for_the_proof_of_who_was_welcomed(
     assert not caplog.records  # It is nothing to worry about.
 
 
-async def test_a_caller_that_comes_too_late_is_sure_and_worries_nobody(
+async def test_a_caller_rejected_by_a_drain_gets_not_applied_and_logs_nothing(
     wires: Wires, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def drained(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -20,7 +20,7 @@ OTHER = "another key, as long"
 ONE = b"\x01"
 
 
-async def test_the_right_key(wires: Wires) -> None:
+async def test_a_caller_with_the_right_cluster_key_is_accepted(wires: Wires) -> None:
     await wires.listen(cluster_key=KEY)
     assert wires.wires[0].guarantees.authenticated
     assert not wires.wires[0].guarantees.encrypted
@@ -37,7 +37,9 @@ async def test_the_right_key(wires: Wires) -> None:
     ],
     ids=["wrong", "missing", "not asked for"],
 )
-async def test_another_key_or_none(wires: Wires, listener: str, caller: str, says: str) -> None:
+async def test_a_caller_with_a_wrong_or_missing_cluster_key_is_refused(
+    wires: Wires, listener: str, caller: str, says: str
+) -> None:
     await wires.listen(cluster_key=listener)
     channel = wires.channel(cluster_key=caller)
     with pytest.raises(Unavailable if caller else PermissionDenied, match=says) as caught:
@@ -50,7 +52,7 @@ async def test_another_key_or_none(wires: Wires, listener: str, caller: str, say
 
 
 @pytest.mark.parametrize("proof", [b"", b"\x00" * 32, b"x" * 31, b"x" * 33])
-async def test_a_caller_that_skips_or_forges_the_proof(wires: Wires, proof: bytes) -> None:
+async def test_a_caller_that_skips_or_forges_the_key_proof_is_rejected(wires: Wires, proof: bytes) -> None:
     await wires.listen(cluster_key=KEY)
     raw = await wires.stranger()
     await raw.send(Hello(MAGIC, VERSION, b"n" * 16), KeyProof(proof), CallRequest(1, "echo", None, ONE))
@@ -130,11 +132,11 @@ def relay(caller: CallerHandshake, listener: ListenerHandshake) -> None:
 
 
 @pytest.mark.parametrize("key", ["", KEY, "ключ 🔑 of the cluster"])
-def test_the_machines_agree(key: str) -> None:
+def test_the_caller_and_listener_state_machines_complete_a_handshake(key: str) -> None:
     relay(CallerHandshake(key, b"a" * 16), ListenerHandshake(key, b"b" * 16))
 
 
-def test_a_listener_that_only_echoes_is_found_out() -> None:
+def test_a_listener_that_only_echoes_is_detected() -> None:
     caller = CallerHandshake(KEY, b"a" * 16)
     for proof in (b"", b"a" * 16, b"x" * 32):
         with pytest.raises(PermissionDenied):
@@ -183,7 +185,7 @@ class Deaf:
     ],
     ids=["silent", "closes", "version", "nonce", "reject", "request"],
 )
-async def test_a_listener_that_does_not_do_its_part(
+async def test_a_call_is_not_applied_if_the_listener_breaks_off_the_handshake(
     wires: Wires, answers: Any, close: bool, says: str
 ) -> None:
     deaf = Deaf(wires, *answers, then_close=close)
@@ -204,5 +206,5 @@ def test_a_short_key_is_refused(key: str) -> None:
         WireConfig(cluster_key=key)
 
 
-def test_the_key_is_not_shown() -> None:
+def test_the_cluster_key_is_not_shown() -> None:
     assert KEY not in repr(WireConfig(cluster_key=KEY))

@@ -75,7 +75,9 @@ GARBAGE = [
 
 @pytest.mark.parametrize("data", GARBAGE, ids=range(len(GARBAGE)))
 @pytest.mark.parametrize("greeted", [False, True], ids=["first", "later"])
-async def test_garbage(wires: Wires, good: Any, data: bytes, greeted: bool) -> None:
+async def test_garbage_bytes_are_a_protocol_error(
+    wires: Wires, good: Any, data: bytes, greeted: bool
+) -> None:
     raw = await (wires.raw() if greeted else wires.stranger())
     await raw.write(data)
     assert (await reason(raw)).startswith("protocol_error: ")
@@ -93,7 +95,7 @@ BEFORE_THE_HELLO = [
 
 
 @pytest.mark.parametrize("message", BEFORE_THE_HELLO, ids=lambda message: type(message).__name__)
-async def test_anything_before_the_hello(wires: Wires, good: Any, message: Any) -> None:
+async def test_a_message_before_the_hello_is_a_protocol_error(wires: Wires, good: Any, message: Any) -> None:
     raw = await wires.stranger()
     await raw.send(message)
     assert await reason(raw) == "protocol_error: a connection begins with a hello"
@@ -110,7 +112,7 @@ async def test_anything_before_the_hello(wires: Wires, good: Any, message: Any) 
         (Hello(MAGIC, VERSION, b""), "a nonce has 16 bytes, not 0"),
     ],
 )
-async def test_a_bad_hello(wires: Wires, good: Any, hello: Hello, why: str) -> None:
+async def test_a_bad_hello_is_a_protocol_error(wires: Wires, good: Any, hello: Hello, why: str) -> None:
     raw = await wires.stranger()
     await raw.send(hello)
     assert await reason(raw) == f"protocol_error: {why}"
@@ -125,7 +127,7 @@ async def test_a_hello_may_have_fields_of_a_later_version(wires: Wires, good: An
     assert await raw.receive() == CallReply(1, ONE)
 
 
-async def test_a_hello_larger_than_a_hello_is_refused_by_its_length(wires: Wires, good: Any) -> None:
+async def test_an_oversized_hello_is_refused_by_its_length(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
     await raw.write(PREFIX.pack(4097))
     assert await reason(raw) == "protocol_error: a frame of 4097 bytes; the limit is 4096"
@@ -145,7 +147,9 @@ UNEXPECTED = [
 
 
 @pytest.mark.parametrize("message", UNEXPECTED, ids=lambda message: type(message).__name__)
-async def test_messages_that_only_the_other_end_may_send(wires: Wires, good: Any, message: Any) -> None:
+async def test_a_listener_only_message_from_a_caller_is_a_protocol_error(
+    wires: Wires, good: Any, message: Any
+) -> None:
     raw = await wires.raw()
     await raw.send(message)
     kind = type(message).__name__
@@ -179,7 +183,7 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize("content", MALFORMED, ids=range(len(MALFORMED)))
-async def test_a_malformed_frame(wires: Wires, good: Any, content: bytes) -> None:
+async def test_a_malformed_frame_is_a_protocol_error(wires: Wires, good: Any, content: bytes) -> None:
     raw = await wires.raw()
     await raw.send(CallRequest(1, "echo", None, ONE))
     assert await raw.receive() == CallReply(1, ONE)
@@ -205,7 +209,7 @@ async def test_calls_before_the_malformed_frame_are_answered(wires: Wires, good:
     assert len(messages) == 101
 
 
-async def test_one_byte_at_a_time(wires: Wires, good: Any) -> None:
+async def test_requests_sent_one_byte_at_a_time_are_answered(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
     raw.writer.get_extra_info("socket").setsockopt(6, 1, 1)  # no delay
     calls = [CallRequest(number, "echo", None, ONE) for number in (1, 2)]
@@ -216,7 +220,7 @@ async def test_one_byte_at_a_time(wires: Wires, good: Any) -> None:
     assert [await raw.receive(), await raw.receive()] == [CallReply(1, ONE), CallReply(2, ONE)]
 
 
-async def test_everything_at_once(wires: Wires, good: Any) -> None:
+async def test_a_hello_and_many_requests_sent_at_once_are_answered(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
     hello = Hello(MAGIC, VERSION, b"n" * 16)
     await raw.send(hello, *(CallRequest(index, "echo", None, ONE) for index in range(1000)))
@@ -224,7 +228,7 @@ async def test_everything_at_once(wires: Wires, good: Any) -> None:
     assert [await raw.receive() for _ in range(1000)] == [CallReply(index, ONE) for index in range(1000)]
 
 
-async def test_an_id_that_is_under_way(wires: Wires, good: Any) -> None:
+async def test_reusing_the_id_of_a_call_in_flight_is_a_protocol_error(wires: Wires, good: Any) -> None:
     for second in (CallRequest(1, "wait", None, ONE), CallRequest(1, "count", None, ONE, None, 5)):
         for first in (CallRequest(1, "wait", None, ONE), CallRequest(1, "endless", None, ONE, None, 1)):
             raw = await wires.raw()
@@ -232,7 +236,7 @@ async def test_an_id_that_is_under_way(wires: Wires, good: Any) -> None:
             assert "the call 1 is under way already" in await reason(raw)
 
 
-async def test_what_ended_or_never_was_may_be_cancelled(wires: Wires, good: Any) -> None:
+async def test_cancelling_a_finished_or_unknown_call_is_ignored(wires: Wires, good: Any) -> None:
     raw = await wires.raw()
     await raw.send(CallRequest(1, "echo", None, ONE), Cancel(1), Cancel(77), Credit(1, 5), Credit(78, 5))
     assert await raw.receive() == CallReply(1, ONE)
@@ -251,7 +255,7 @@ async def test_credit_below_one_lets_nothing_through(wires: Wires, good: Any, cr
 
 
 @pytest.mark.parametrize("credit", [65, 2**63, 2**64 - 1])
-async def test_credit_above_the_limit_is_the_limit(wires: Wires, good: Any, credit: int) -> None:
+async def test_credit_above_the_limit_is_capped(wires: Wires, good: Any, credit: int) -> None:
     raw = await wires.raw()
     for message in (CallRequest(1, "endless", None, ONE, None, credit), Credit(1, credit)):
         await raw.send(message, Ping())
@@ -272,7 +276,9 @@ NUMBERS = [0, -1, 2**31, 2**63 - 1, 2**63, 2**64 - 1, -(2**63)]
 
 
 @pytest.mark.parametrize("number", NUMBERS)
-async def test_any_number_as_an_id_or_a_timeout(wires: Wires, good: Any, number: int) -> None:
+async def test_any_number_as_a_call_id_or_timeout_gets_a_response(
+    wires: Wires, good: Any, number: int
+) -> None:
     raw = await wires.raw()
     for message in (
         CallRequest(number, "echo", None, ONE),
@@ -287,7 +293,7 @@ async def test_any_number_as_an_id_or_a_timeout(wires: Wires, good: Any, number:
             raw = await wires.raw()
 
 
-async def test_the_largest_float_as_a_timeout(wires: Wires, good: Any) -> None:
+async def test_the_largest_float_as_a_timeout_does_not_break_the_connection(wires: Wires, good: Any) -> None:
     raw = await wires.raw()
     await raw.send(CallRequest(1, "count", 1e308, ONE, None, 0))  # It waits for credit.
     await raw.send(CallRequest(2, "echo", None, ONE))
@@ -306,7 +312,7 @@ async def test_a_body_of_the_limit_arrives_and_one_above_does_not(wires: Wires, 
     assert wires.answers.started == 3
 
 
-async def test_a_request_beyond_the_body_limit_but_within_the_frame(wires: Wires) -> None:
+async def test_a_request_over_the_body_limit_fails_but_keeps_the_connection(wires: Wires) -> None:
     """The limit of a body is that of the caller; a listener takes any frame within its own limit."""
     await wires.listen(max_body_bytes=1024)
     raw = await wires.raw()
@@ -329,7 +335,7 @@ async def test_many_calls_at_once_are_refused_beyond_the_limit(wires: Wires) -> 
     assert [await raw.receive() for _ in range(10)] == [CallReply(index, ONE) for index in range(10)]
 
 
-async def test_a_listener_that_breaks_the_protocol_is_left(wires: Wires) -> None:
+async def test_a_caller_disconnects_from_a_listener_that_breaks_the_protocol(wires: Wires) -> None:
     answers = [b"\xc1", encode([CallRequest(1, "echo", None, ONE)]), b"\x91\x92\x00\x00", b"x" * 5000]
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -38,7 +38,7 @@ async def test_a_peer_that_never_proves_the_key_is_dropped(wires: Wires) -> None
     assert [type(message).__name__ for message in await raw.rest()] == ["Welcome", "Reject"]
 
 
-async def test_a_silent_peer_is_asked_and_dropped(wires: Wires) -> None:
+async def test_a_silent_peer_is_pinged_and_then_dropped(wires: Wires) -> None:
     await wires.listen(keepalive_s=0.05)
     raw = await wires.raw()
     await raw.send(CallRequest(1, "wait", None, ONE))
@@ -72,7 +72,7 @@ async def test_an_idle_channel_stays_connected(wires: Wires) -> None:
     assert cast("Any", channel)._connection is connection
 
 
-async def test_a_listener_that_falls_silent_loses_the_calls(wires: Wires) -> None:
+async def test_calls_fail_when_the_listener_falls_silent(wires: Wires) -> None:
     """As when its machine loses power: nothing closes the connection."""
     deaf = Silent(wires)
     address = await deaf.start()
@@ -122,7 +122,7 @@ async def test_a_peer_that_vanishes_cancels_its_calls(wires: Wires) -> None:
     assert wires.answers.cancelled == 6
 
 
-async def test_a_peer_that_shuts_its_sending_end_is_done(wires: Wires) -> None:
+async def test_a_peer_that_half_closes_is_dropped_and_its_calls_are_cancelled(wires: Wires) -> None:
     await wires.listen()
     raw = await wires.raw()
     await raw.send(CallRequest(1, "wait", None, ONE))
@@ -132,7 +132,7 @@ async def test_a_peer_that_shuts_its_sending_end_is_done(wires: Wires) -> None:
     await eventually(lambda: wires.answers.cancelled == 1)
 
 
-async def test_from_a_reader_that_stops_nothing_more_is_taken_and_then_it_is_dropped(wires: Wires) -> None:
+async def test_a_peer_that_stops_reading_gets_backpressure_and_is_then_dropped(wires: Wires) -> None:
     await wires.listen(stall_s=1.0, write_buffer_bytes=65536)
     channel = wires.channel()
     raw = await wires.raw()
@@ -266,7 +266,7 @@ async def test_closing_is_not_held_up_by_a_peer_that_reads_a_little(wires: Wires
         await closing
 
 
-async def test_leaving_many_streams_leaves_nothing_behind(wires: Wires) -> None:
+async def test_abandoned_streams_leak_nothing(wires: Wires) -> None:
     await wires.listen()
     channel = wires.channel()
     for _ in range(50):
@@ -277,7 +277,7 @@ async def test_leaving_many_streams_leaves_nothing_behind(wires: Wires) -> None:
     await eventually(lambda: wires.listener.pending == 0)
 
 
-async def test_late_calls_leave_nothing_behind(wires: Wires) -> None:
+async def test_timed_out_calls_leak_nothing(wires: Wires) -> None:
     await wires.listen()
     channel = wires.channel()
     for _ in range(5):
@@ -308,12 +308,12 @@ async def test_an_address_in_use(wires: Wires) -> None:
         ("unix:/no/such/directory/socket", "cannot listen at unix:/no/such/directory/socket: No such file"),
     ],
 )
-async def test_addresses_that_cannot_be(wires: Wires, address: str, says: str) -> None:
+async def test_listening_on_an_invalid_address_is_refused(wires: Wires, address: str, says: str) -> None:
     with pytest.raises(InvalidConfiguration, match=says):
         await wires.listen(address)
 
 
-async def test_nobody_there(wires: Wires) -> None:
+async def test_a_call_to_an_address_without_a_listener_is_not_applied(wires: Wires) -> None:
     await wires.listen()
     await wires.listener.close()
     channel = wires.channel()
@@ -326,7 +326,9 @@ async def test_nobody_there(wires: Wires) -> None:
     assert channel.pending == 0
 
 
-async def test_a_datagram_to_nobody_leaves_no_complaint_behind(wires: Wires, tmp_path: Path) -> None:
+async def test_a_datagram_to_a_missing_listener_leaves_no_unhandled_exception(
+    wires: Wires, tmp_path: Path
+) -> None:
     complaints: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context))
     before = len(asyncio.all_tasks())

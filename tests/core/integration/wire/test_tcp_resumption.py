@@ -68,7 +68,9 @@ async def test_no_call_fails_and_each_session_begins_with_the_preferred_group(
     ("groups", "quick"),
     [("P-384:X25519", True), ("P-521:X25519", True), ("P-384:P-256", False), ("X25519:P-384", False)],
 )
-def test_the_configuration_of_openssl_decides(tmp_path: Path, groups: str, quick: bool) -> None:
+def test_the_openssl_configuration_decides_whether_a_resuming_context_is_used(
+    tmp_path: Path, groups: str, quick: bool
+) -> None:
     file = tmp_path / "openssl.cnf"
     file.write_text(f"openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nGroups={groups}\n")
     program = """

@@ -49,7 +49,7 @@ async def hang_up(channel: Any) -> None:
     await channel._disconnect(channel._connection)
 
 
-async def test_calls_streams_and_large_bodies(wires: Wires, pki: Pki) -> None:
+async def test_calls_streams_and_large_bodies_work_over_tls(wires: Wires, pki: Pki) -> None:
     _, _, channel = await pair(wires, pki)
     assert await call(channel, 0, "who") == "spiffe://coterie/app/shop/node/client"
     for size in (16_350, 16_384, 131_072, 5_000_000):
@@ -66,7 +66,7 @@ async def test_a_caller_cannot_claim_an_identity(wires: Wires) -> None:
     assert await raw.receive() == CallReply(1, packed(""))
 
 
-async def test_the_cluster_key_gives_certificates(wires: Wires) -> None:
+async def test_certificates_are_derived_from_the_cluster_key(wires: Wires) -> None:
     await wires.listen(credentials=from_key(KEY, "a"), cluster_key=KEY)
     assert (await call(wires.channel(credentials=from_key(KEY, "b")), 0, "who")).endswith("/node/b")
     await refused(wires, wires.channel(credentials=from_key(KEY[:-1] + "2", "b")), "same cluster key or CA")
@@ -75,19 +75,21 @@ async def test_the_cluster_key_gives_certificates(wires: Wires) -> None:
     assert local.current is None  # Loopback costs no certificate.
 
 
-async def test_plain_callers_are_refused(wires: Wires, pki: Pki) -> None:
+async def test_plaintext_callers_are_refused(wires: Wires, pki: Pki) -> None:
     await wires.listen(credentials=pki.host("server"))
     with pytest.raises(PermissionDenied, match="demands mutual TLS"):
         await call(wires.channel())
 
 
-async def test_a_caller_does_not_fall_back_to_plain(wires: Wires, pki: Pki) -> None:
+async def test_a_caller_does_not_fall_back_to_plaintext(wires: Wires, pki: Pki) -> None:
     await wires.listen()
     await refused(wires, wires.channel(credentials=pki.host("client")), "answered without TLS")
 
 
 @pytest.mark.parametrize(("age_s", "why"), [(2 * DAY, "expired"), (-2 * HOUR, "not valid")])
-async def test_certificates_out_of_date(wires: Wires, pki: Pki, age_s: float, why: str) -> None:
+async def test_expired_and_not_yet_valid_certificates_are_refused(
+    wires: Wires, pki: Pki, age_s: float, why: str
+) -> None:
     bad, good = pki.host("bad", age_s=age_s), pki.host("good")
     await wires.listen(credentials=good)
     await refused(wires, wires.channel(credentials=bad), f"node/bad .*{why}.* the clock says")
@@ -126,7 +128,7 @@ async def test_an_intruder_is_refused_and_logged_once(
     assert await call(channel) == 1
 
 
-async def test_other_apps_need_to_be_named(wires: Wires, pki: Pki) -> None:
+async def test_other_apps_are_refused_unless_listed_as_peers(wires: Wires, pki: Pki) -> None:
     other = pki.host("x", app="blog", peers=["*"])
     await wires.listen(credentials=pki.host("a"))
     await refused(wires, wires.channel(credentials=other), "blog/node/x is not among the members or peers")
@@ -160,7 +162,7 @@ async def test_a_connection_ends_when_the_certificate_expires(wires: Wires, pki:
 
 
 @pytest.mark.parametrize("end", ["server", "client"])
-async def test_rotation_drops_no_call(wires: Wires, pki: Pki, end: str) -> None:
+async def test_certificate_rotation_drops_no_call(wires: Wires, pki: Pki, end: str) -> None:
     server, client, channel = await pair(wires, pki)
     first = channel._connection
     slow = asyncio.ensure_future(call(channel, "slow", "wait"))
@@ -196,7 +198,7 @@ async def test_a_long_call_outlives_its_certificates(wires: Wires, pki: Pki) -> 
     assert await slow == "slow"
 
 
-async def test_nobody_else_can_extend_a_connection(wires: Wires, pki: Pki) -> None:
+async def test_a_peer_cannot_extend_the_connection_of_another_peer(wires: Wires, pki: Pki) -> None:
     server, _, channel = await pair(wires, pki)
     for name, connection in (("other", channel._connection.tls.name), ("client", bytes(80))):
         newer: Any = wires.channel(credentials=pki.host(name, age_s=-HOUR))
@@ -241,7 +243,9 @@ def test_half_rotated_files_are_not_used(pki: Pki, name: str, why: str) -> None:
 
 
 @pytest.mark.slow
-async def test_certificates_of_another_pki(wires: Wires, tmp_path: Path) -> None:
+async def test_certificates_of_an_external_pki_are_checked_against_members_and_peers(
+    wires: Wires, tmp_path: Path
+) -> None:
     names = {"shop": "URI:spiffe://example.org/ns/shop", "printer": "DNS:printer.example.org"}
     foreign_pki(tmp_path, names)
     shop = FileCredentials(tmp_path / "shop", clock=SystemClock())
@@ -272,7 +276,7 @@ async def test_a_peer_that_stops_within_the_handshake_is_dropped(wires: Wires, p
 
 
 @pytest.mark.parametrize("address", BEYOND)
-async def test_beyond_loopback_needs_protection(wires: Wires, address: str) -> None:
+async def test_listening_beyond_loopback_needs_a_cluster_key_or_tls(wires: Wires, address: str) -> None:
     for options in ({}, {"mesh": True}):
         with pytest.raises(InvalidConfiguration, match="needs a cluster key or mutual TLS") as caught:
             await wires.listen(address, **options)

@@ -1,4 +1,4 @@
-"""The transcripts in docs/wire-format.md are held against a listener, byte by byte.
+"""The transcripts in docs/wire-format.md and transcripts.txt are held against a listener, byte by byte.
 
 A line is `C` or `S` (who sends it: the caller or the server), the bytes in hex, and a comment after `#`.
 The caller's nonce is 00 01 .. 0f and the listener's is 10 11 .. 1f.
@@ -21,11 +21,12 @@ from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.system import SystemEntropy
 
 PAGE = Path(__file__).parents[4] / "docs" / "wire-format.md"
+MORE = Path(__file__).with_name("transcripts.txt")
 
 
 @dataclass(frozen=True)
 class Transcript:
-    """One conversation of the page: its title, its cluster key, and who sends what."""
+    """One conversation: its title, its cluster key, and who sends what."""
 
     title: str
     key: str
@@ -34,7 +35,8 @@ class Transcript:
 
 def transcripts() -> list[Transcript]:
     found = []
-    for block in re.findall(r"```transcript\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL):
+    (shown,) = re.findall(r"```transcript\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+    for block in (shown, *MORE.read_text(encoding="utf-8").split("\n\n")):
         title, key, lines = "", "", []
         for line in block.splitlines():
             if match := re.fullmatch(r"# (.*?)(?:; key: (.*))?", line):
@@ -54,7 +56,7 @@ class Fixed(SystemEntropy):
 
 
 @pytest.mark.parametrize("transcript", transcripts(), ids=lambda transcript: transcript.title)
-async def test_transcript(wires: Wires, transcript: Transcript) -> None:
+async def test_the_listener_matches_each_documented_transcript(wires: Wires, transcript: Transcript) -> None:
     await wires.listen(cluster_key=transcript.key, mesh=True, entropy=Fixed())
     raw = await wires.stranger()
     for sender, group in groupby(transcript.lines, key=lambda line: line[0]):
@@ -65,13 +67,13 @@ async def test_transcript(wires: Wires, transcript: Transcript) -> None:
             assert (await raw.reader.readexactly(len(data))).hex(" ") == data.hex(" ")
 
 
-def test_there_are_transcripts() -> None:
+def test_the_protocol_page_has_distinct_transcripts() -> None:
     titles = [transcript.title for transcript in transcripts()]
     assert len(titles) >= 5
     assert len(set(titles)) == len(titles)
 
 
-def test_every_frame_of_a_caller_is_what_the_program_would_send() -> None:
+def test_documented_caller_frames_match_the_real_encoding() -> None:
     for transcript in transcripts():
         for sender, data in transcript.lines:
             if sender == "C" and not transcript.title.startswith(("A malformed", "A frame above")):
@@ -82,7 +84,7 @@ def test_every_frame_of_a_caller_is_what_the_program_would_send() -> None:
                 )
 
 
-def test_every_kind_of_message_is_in_the_table() -> None:
+def test_the_protocol_page_lists_every_message_type() -> None:
     page = PAGE.read_text(encoding="utf-8")
     rows = dict(re.findall(r"^\| (\d+) \| `(\w+)` \|", page, re.MULTILINE))
     kinds = {str(cls.__struct_config__.tag): cls for cls in messages.Message.__args__}
@@ -92,7 +94,7 @@ def test_every_kind_of_message_is_in_the_table() -> None:
         assert f"| {tag} | `{cls.__name__}` | {f'`{fields}`' if fields else '-'} |" in page
 
 
-def test_every_limit_is_in_the_table() -> None:
+def test_the_protocol_page_lists_every_limit() -> None:
     page = PAGE.read_text(encoding="utf-8")
     config = WireConfig()
     for name in (

@@ -48,11 +48,11 @@ def ticks(expression: str, zone: str, start: str, count: int) -> list[str]:
         ("30 9/6 1 1,7 ?", ["01-01 09:30", "01-01 15:30", "01-01 21:30"]),
     ],
 )
-def test_what_expressions_mean(expression: str, expected: list[str]) -> None:
+def test_cron_expressions_give_the_expected_ticks(expression: str, expected: list[str]) -> None:
     assert ticks(expression, "UTC", "2026-01-01", 3) == [f"{text}+0000" for text in expected]
 
 
-def test_a_time_that_is_left_out_runs_when_the_clock_jumps() -> None:
+def test_a_time_skipped_by_daylight_saving_runs_when_the_clock_jumps() -> None:
     assert ticks("30 2 * * *", BERLIN, "2026-03-28", 3) == [
         "03-28 02:30+0100",
         "03-29 03:00+0200",  # The clock goes from 02:00 to 03:00.
@@ -66,7 +66,7 @@ def test_a_time_that_is_left_out_runs_when_the_clock_jumps() -> None:
     assert ticks("15 2 * * *", LORD_HOWE, "2026-10-04", 1) == ["10-04 02:30+1100"]
 
 
-def test_a_time_that_comes_twice_runs_the_first_time() -> None:
+def test_a_time_repeated_by_daylight_saving_runs_only_the_first_time() -> None:
     assert ticks("30 2 * * *", BERLIN, "2026-10-24", 3) == [
         "10-24 02:30+0200",
         "10-25 02:30+0200",
@@ -74,7 +74,7 @@ def test_a_time_that_comes_twice_runs_the_first_time() -> None:
     ]
 
 
-def test_intervals_go_by_the_time_that_passes() -> None:
+def test_cron_intervals_follow_elapsed_time_across_daylight_saving() -> None:
     assert ticks("30 * * * *", NEW_YORK, "2026-03-08T01:00", 2) == ["03-08 01:30-0500", "03-08 03:30-0400"]
     assert ticks("30 * * * *", NEW_YORK, "2026-11-01T00:45", 3) == [
         "11-01 01:30-0400",
@@ -134,7 +134,7 @@ EXPRESSIONS = st.tuples(
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(EXPRESSIONS, ZONES, AROUND)
-def test_intervals_are_what_a_look_at_every_minute_finds(expression: str, zone: str, around: str) -> None:
+def test_cron_intervals_match_a_minute_by_minute_search(expression: str, zone: str, around: str) -> None:
     cron = Cron(expression, zone)
     start = at(around) - 86400
     end = start + 2 * 86400
@@ -156,7 +156,7 @@ def test_a_daily_time_runs_once_on_every_day(hour: int, minute: int, zone: str, 
 
 
 @given(st.floats(0.05, 1e6), st.floats(0, 4e9))
-def test_every_is_never_its_own_successor_and_misses_nothing(seconds: float, moment: float) -> None:
+def test_an_interval_schedule_always_advances_and_skips_no_tick(seconds: float, moment: float) -> None:
     every = Every(seconds)
     first = every.next_after(moment)
     second = every.next_after(first)
@@ -165,7 +165,7 @@ def test_every_is_never_its_own_successor_and_misses_nothing(seconds: float, mom
 
 
 @pytest.mark.parametrize("seconds", [0.05, 0.1, 0.3, 1, 7.7])
-def test_every_goes_on_at_the_times_of_this_century(seconds: float) -> None:
+def test_an_interval_schedule_does_not_drift_at_current_timestamps(seconds: float) -> None:
     every, start = Every(seconds), at("2026-11-21T10:45:39")
     moment = first = every.next_after(start)
     for _ in range(5000):
@@ -174,7 +174,7 @@ def test_every_goes_on_at_the_times_of_this_century(seconds: float) -> None:
 
 
 @pytest.mark.slow
-def test_who_is_far_behind_gets_the_last_ticks() -> None:
+def test_a_schedule_that_is_far_behind_gets_only_the_latest_ticks() -> None:
     now = at("2026-06-01")
     found, cut = due(Every(1), 0.0, now, most=100)
     assert cut
@@ -205,7 +205,7 @@ def test_who_is_far_behind_gets_the_last_ticks() -> None:
         ("* * * * *", ""),
     ],
 )
-def test_nonsense_is_named(expression: str, message: str) -> None:
+def test_an_invalid_cron_expression_is_explained(expression: str, message: str) -> None:
     if not message:
         Cron(expression)
         return
@@ -213,7 +213,7 @@ def test_nonsense_is_named(expression: str, message: str) -> None:
         Cron(expression)
 
 
-def test_zones_and_intervals_that_cannot_be_are_refused() -> None:
+def test_invalid_time_zones_and_intervals_are_refused() -> None:
     with pytest.raises(InvalidConfiguration, match="no time zone 'Mars/Olympus'"):
         Cron("@daily", "Mars/Olympus")
     for seconds in (0, -1, 0.01, float("nan"), float("inf")):

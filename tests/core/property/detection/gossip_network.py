@@ -11,7 +11,7 @@ from itertools import count
 from coterie._core.kernel.detection.config import DetectionConfig
 from coterie._core.kernel.detection.gossip import Gossip, OutgoingMessage
 from coterie._core.kernel.detection.messages import NodeHealth
-from coterie._core.kernel.detection.table import Known
+from coterie._core.kernel.detection.table import Peer
 
 __all__ = ["Network", "name"]
 
@@ -47,7 +47,7 @@ class Network:
         self.on_send: Callable[[float, str, OutgoingMessage], None] = lambda now, sender, send: None
         self._events: list[tuple[float, int, str, object]] = []
         self._order = count()
-        known = {name(i): Known(name(i), name(i), f"{name(i)}:1") for i in range(size)}
+        known = {name(i): Peer(name(i), name(i), f"{name(i)}:1") for i in range(size)}
         for each in known.values():
             self.start(each)
         if acquainted:
@@ -55,7 +55,7 @@ class Network:
                 node.sync(known)
                 node.take_changes()
 
-    def start(self, me: Known) -> Gossip:
+    def start(self, me: Peer) -> Gossip:
         """Start one more node, which knows nobody."""
         chance = random.Random(self.random.random())
         node = Gossip(me, self.config, now=self.now, chance=lambda bound: int(chance.random() * bound))

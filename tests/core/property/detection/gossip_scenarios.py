@@ -9,7 +9,7 @@ from gossip_network import Network, name
 from coterie._core.kernel.detection.config import DetectionConfig
 from coterie._core.kernel.detection.gossip import Gossip
 from coterie._core.kernel.detection.messages import Heartbeat, NodeHealth, Rumor
-from coterie._core.kernel.detection.table import Known
+from coterie._core.kernel.detection.table import Peer
 
 __all__ = [
     "a_cut_link_is_no_death",
@@ -29,8 +29,8 @@ def all_come_to_the_same_view(config: DetectionConfig, heard: list[Rumor]) -> No
     """Whatever the order of the news."""
 
     def view(order: list[Rumor]) -> dict[str, tuple[NodeHealth, int]]:
-        node = Gossip(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
-        node.sync({id_: Known(id_, "x", "x:1") for id_ in "abcd"})
+        node = Gossip(Peer("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
+        node.sync({id_: Peer(id_, "x", "x:1") for id_ in "abcd"})
         for rumor in order:
             node.received(Heartbeat("c", (), (rumor,)), 0.0)
         return {
@@ -115,8 +115,8 @@ def the_pause_was_its_own(config: DetectionConfig) -> None:
 
 def a_sleeper_buries_nobody(config: DetectionConfig) -> None:
     """A suspicion that a node had when it was paused goes on from there: nobody could refute it to it."""
-    node = Gossip(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
-    node.sync({id_: Known(id_, "x", f"{id_}:1") for id_ in "abcd"})
+    node = Gossip(Peer("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
+    node.sync({id_: Peer(id_, "x", f"{id_}:1") for id_ in "abcd"})
     node.received(Heartbeat("b", (), (Rumor("a", NodeHealth.SUSPECT, 0, "b"),)), 0.1)
     node.tick(60.0)
     assert node.state("a") is NodeHealth.SUSPECT

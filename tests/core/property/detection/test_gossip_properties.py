@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from coterie._core.kernel.detection.config import DetectionConfig
 from coterie._core.kernel.detection.messages import NodeHealth, Rumor
-from coterie._core.kernel.detection.table import Known
+from coterie._core.kernel.detection.table import Peer
 
 CONFIG = DetectionConfig()
 rumors = st.builds(
@@ -36,7 +36,7 @@ rumors = st.builds(
 
 
 @given(st.lists(rumors, max_size=5))
-def test_whatever_the_order_all_come_to_the_same_view(heard: list[Rumor]) -> None:
+def test_all_nodes_converge_on_one_view_in_any_message_order(heard: list[Rumor]) -> None:
     all_come_to_the_same_view(CONFIG, heard)
 
 
@@ -44,7 +44,7 @@ def rounds_until_all_know(size: int, *, loss: float, seed: int) -> float:
     """Return after how many periods all have heard of a node that only one of them was told of."""
     network = Network(size, loss=loss, seed=seed)
     network.run(1.0)
-    new = network.start(Known("new", "new", "new:1"))
+    new = network.start(Peer("new", "new", "new:1"))
     new.sync({name(0): network.nodes[name(0)].me})
     began = network.now
     network.run(20, until=lambda: network.all_say("new", NodeHealth.ALIVE, NodeHealth.SUSPECT))
@@ -52,7 +52,7 @@ def rounds_until_all_know(size: int, *, loss: float, seed: int) -> float:
 
 
 @pytest.mark.parametrize("size", [10, 100, 1000])
-def test_news_reaches_all_in_a_logarithm_of_periods(size: int) -> None:
+def test_a_rumor_reaches_all_nodes_in_logarithmic_time(size: int) -> None:
     assert rounds_until_all_know(size, loss=0.1, seed=2) <= 1.5 + math.log2(size)
 
 
@@ -69,30 +69,30 @@ def test_the_cost_of_a_node_does_not_grow_with_the_cluster(size: int) -> None:
 
 
 @pytest.mark.parametrize(("size", "seed"), [(2, 1), (3, 2), (5, 3), (50, 4)])
-def test_a_death_is_noticed_by_all_and_ends_in_dead(size: int, seed: int) -> None:
+def test_a_crashed_node_is_declared_dead_by_all_nodes(size: int, seed: int) -> None:
     a_death_is_noticed(CONFIG, size, seed)
 
 
 @pytest.mark.slow
-def test_with_slow_nodes_hardly_anybody_is_suspected_wrongly() -> None:
+def test_slow_nodes_cause_few_false_suspicions() -> None:
     slow_nodes_blame_nobody(CONFIG)
 
 
-def test_two_halves_that_held_each_other_to_be_dead_find_together() -> None:
+def test_partitions_that_declared_each_other_dead_merge_again() -> None:
     halves_find_together(CONFIG)
 
 
-def test_a_link_that_is_cut_between_two_is_no_death() -> None:
+def test_a_cut_link_between_two_nodes_does_not_mark_either_dead() -> None:
     a_cut_link_is_no_death(CONFIG)
 
 
-def test_a_pause_of_a_node_ends_with_its_return() -> None:
+def test_a_paused_node_is_alive_again_when_it_resumes() -> None:
     the_pause_was_its_own(CONFIG)
 
 
-def test_a_sleeper_buries_nobody() -> None:
+def test_a_node_that_was_paused_declares_no_other_node_dead() -> None:
     a_sleeper_buries_nobody(CONFIG)
 
 
-def test_messages_stay_small() -> None:
+def test_gossip_messages_stay_small() -> None:
     messages_stay_small(CONFIG)

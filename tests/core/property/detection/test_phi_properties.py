@@ -26,14 +26,14 @@ def fed(beats: list[float], config: PhiConfig = CONFIG) -> tuple[PhiAccrual, flo
 
 
 @given(gaps, silences, silences)
-def test_it_only_rises_until_the_next_heartbeat(beats: list[float], one: float, other: float) -> None:
+def test_phi_only_rises_until_the_next_heartbeat(beats: list[float], one: float, other: float) -> None:
     phi, now = fed(beats)
     earlier, later = sorted((one, other))
     assert 0 <= phi.phi(now + earlier) <= phi.phi(now + later) + 1e-9
 
 
 @given(gaps, st.floats(0, 5))
-def test_it_is_the_formula_of_the_paper(beats: list[float], silence: float) -> None:
+def test_phi_matches_the_formula_of_the_paper(beats: list[float], silence: float) -> None:
     phi, now = fed(beats)
     window = [0.375, 0.625, *beats][-8:]
     mean, deviation = statistics.fmean(window), max(statistics.pstdev(window), 0.1)
@@ -45,7 +45,7 @@ def test_it_is_the_formula_of_the_paper(beats: list[float], silence: float) -> N
 
 
 @given(st.floats(1, 10))
-def test_far_out_it_goes_on_smoothly(deviations: float) -> None:
+def test_phi_is_continuous_far_out_in_the_tail(deviations: float) -> None:
     phi, now = fed([])
     edge = phi.mean_s + 20 * math.sqrt(2) * phi.deviation_s
     below, above = phi.phi(now + edge - 1e-9), phi.phi(now + edge + 1e-9)
@@ -54,7 +54,9 @@ def test_far_out_it_goes_on_smoothly(deviations: float) -> None:
 
 
 @given(gaps, st.floats(4.1, 1000), st.floats(0, 5))
-def test_an_outage_is_not_learned_from(beats: list[float], outage: float, silence: float) -> None:
+def test_an_outage_does_not_skew_the_heartbeat_statistics(
+    beats: list[float], outage: float, silence: float
+) -> None:
     phi, now = fed(beats)
     before = phi.phi(now + silence)
     phi.heartbeat(now + outage)
@@ -62,7 +64,7 @@ def test_an_outage_is_not_learned_from(beats: list[float], outage: float, silenc
 
 
 @given(gaps, st.floats(0.1, 100), st.floats(0, 5))
-def test_a_pause_of_the_listener_is_forgiven(beats: list[float], pause: float, silence: float) -> None:
+def test_a_pause_of_the_observer_does_not_raise_phi(beats: list[float], pause: float, silence: float) -> None:
     phi, now = fed(beats)
     before = phi.phi(now + silence)
     later = now + silence + pause
@@ -76,7 +78,7 @@ def test_regular_heartbeats_raise_no_alarm_and_a_death_does_soon() -> None:
     assert phi.phi(now + 0.9) < 8 < phi.phi(now + 1.1)
 
 
-def test_who_beats_irregularly_gets_more_time() -> None:
+def test_a_node_with_irregular_heartbeats_gets_more_time() -> None:
     regular, now = fed([0.5] * 20)
     irregular, later = fed([0.2, 0.8] * 10)
     assert irregular.phi(later + 1.0) < regular.phi(now + 1.0)

@@ -50,7 +50,7 @@ def test_any_cut_gives_the_same_frames(content: list[bytes], places: list[int]) 
 
 
 @given(frames, st.lists(st.integers(0, 1 << 20), max_size=10), st.integers(0, 1 << 20))
-def test_a_stream_that_stops_gives_the_whole_frames(
+def test_a_truncated_stream_yields_its_complete_frames(
     content: list[bytes], places: list[int], stop: int
 ) -> None:
     stream = b"".join(PREFIX.pack(len(frame)) + frame for frame in content)
@@ -63,7 +63,7 @@ def test_a_stream_that_stops_gives_the_whole_frames(
 
 
 @given(st.binary(max_size=2000), st.lists(st.integers(0, 2000), max_size=20), st.integers(0, 1000))
-def test_garbage_raises_nothing_but_its_own_error_at_any_cut(
+def test_garbage_raises_only_a_protocol_error_however_it_is_chunked(
     data: bytes, places: list[int], limit: int
 ) -> None:
     whole = take(FrameSplitter(limit), [data])
@@ -79,7 +79,7 @@ def test_an_oversized_frame_ends_the_stream_after_those_before_it(
     assert take(FrameSplitter(LIMIT), cut(stream, places)) == (content, True)
 
 
-def test_a_cut_is_whole() -> None:
+def test_the_chunking_helper_loses_no_bytes() -> None:
     assert b"".join(cut(b"abcdef", [3, 1, 9])) == b"abcdef"
     with pytest.raises(ProtocolError):
         list(FrameSplitter(1).feed(b"\x00\x00\x00\x02ab"))

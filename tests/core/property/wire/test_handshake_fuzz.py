@@ -17,7 +17,7 @@ import msgspec
 import pytest
 from seeds import SEED
 
-from coterie._core.engines.common.steps import Steps
+from coterie._core.engines.common.steps import EagerStarter
 from coterie._core.engines.tcp import WireConfig
 from coterie._core.engines.tcp._handshake import CallerHandshake, ListenerHandshake
 from coterie._core.engines.tcp.channel import CallingConnection, TcpChannel
@@ -117,13 +117,15 @@ def converse(caller: Any, accepted: Any, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-async def test_whole_connections(rng: random.Random, tls: bool, caplog: pytest.LogCaptureFixture) -> None:
+async def test_fuzzed_connections_admit_only_members_and_leak_nothing(
+    rng: random.Random, tls: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     def config(key: str) -> WireConfig:
         credentials = KeyCredentials(key, "shop", "a", clock=SystemClock(), entropy=SystemEntropy())
         return WireConfig(credentials=credentials) if tls else WireConfig(cluster_key=key)
 
     caplog.set_level(logging.ERROR)
-    member, stranger, steps = config(KEY), config(OTHER), Steps(asyncio.get_running_loop())
+    member, stranger, steps = config(KEY), config(OTHER), EagerStarter(asyncio.get_running_loop())
     if stranger.credentials is not None:
         stranger.credentials.contexts().client.verify_mode = 0  # It does not care whom it talks to.
     listener = TcpListener(member, Handlers(request=None, stream=None), steps)

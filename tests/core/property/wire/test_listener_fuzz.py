@@ -119,5 +119,7 @@ async def scenario(chunks: list[bytes], *, greeted: bool) -> None:
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(streams, st.booleans())
-def test_whatever_a_peer_sends_a_good_caller_does_not_notice(chunks: list[bytes], greeted: bool) -> None:
+def test_fuzzed_input_from_one_peer_does_not_affect_another_caller(
+    chunks: list[bytes], greeted: bool
+) -> None:
     asyncio.run(scenario(chunks, greeted=greeted))

@@ -18,7 +18,7 @@ def seeds(count: int) -> list[UniverseRequest]:
     return [UniverseRequest(seed=seed) for seed in range(count)]
 
 
-def test_a_new_leader_leads_within_a_lease_and_a_fifth() -> None:
+def test_a_new_leader_takes_over_within_120_percent_of_a_lease() -> None:
     results = list(explore_pinned(Target(f"{FILE}:failover"), seeds(10), jobs=2))
     for result in results:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
@@ -31,7 +31,7 @@ def test_without_faults_candidates_lead_in_the_order_in_which_they_came() -> Non
         assert result.value["terms"] == 18
 
 
-def test_a_leader_that_is_done_keeps_the_office() -> None:
+def test_a_leader_whose_function_has_returned_stays_the_leader() -> None:
     for result in explore_pinned(Target(f"{FILE}:done_once"), seeds(5), jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 

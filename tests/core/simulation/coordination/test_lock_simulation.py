@@ -18,7 +18,7 @@ def seeds(count: int) -> list[UniverseRequest]:
     return [UniverseRequest(seed=seed) for seed in range(count)]
 
 
-def test_locks_exclude_by_their_fences_under_faults() -> None:
+def test_fenced_locks_are_mutually_exclusive_under_faults() -> None:
     results = list(explore_pinned(Target(f"{FILE}:under_faults"), seeds(40), jobs=2))
     for result in results:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
@@ -26,7 +26,7 @@ def test_locks_exclude_by_their_fences_under_faults() -> None:
     assert len({fired.kind for result in results for fired in result.fired}) >= 8
 
 
-def test_without_faults_locks_are_taken_in_the_order_of_asking() -> None:
+def test_without_faults_locks_are_granted_in_request_order() -> None:
     for result in explore_pinned(Target(f"{FILE}:calm"), seeds(10), jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
         assert result.value["taken"] == 18

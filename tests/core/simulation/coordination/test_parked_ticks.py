@@ -58,7 +58,7 @@ class Closing(FaultyCluster):
     [("resume", "done", (1, 1)), ("restart", "done", (2, 1)), ("end", "failed", (1, 0))],
 )
 @virtual
-async def test_a_parked_tick_stays_until_a_person_settles_it(how: Any, status: str, effects: Any) -> None:
+async def test_a_parked_tick_stays_until_an_operator_resolves_it(how: Any, status: str, effects: Any) -> None:
     async with Closing(2) as c:
         parked = await c.first_becomes("parked")
         await until(lambda: len(c.dues) > 55, within_s=600)

@@ -130,7 +130,7 @@ async def test_a_replay_changes_no_schedule_again() -> None:
 
 
 @virtual
-async def test_a_schedule_belongs_to_whoever_has_added_it_and_is_as_secret_as_its_runs() -> None:
+async def test_a_stored_schedule_belongs_to_its_creator_and_is_as_secret_as_its_runs() -> None:
     ada, eve = Principal("user", "ada"), Principal("user", "eve")
     async with Post(codec=Encrypting()) as c:
         with acting_as(ada):
@@ -146,7 +146,7 @@ async def test_a_schedule_belongs_to_whoever_has_added_it_and_is_as_secret_as_it
 
 
 @virtual
-async def test_the_doctor_reports_a_failing_one_among_many() -> None:
+async def test_the_doctor_reports_one_failing_schedule_among_many() -> None:
     async with Post(limit=200) as c:
         await asyncio.gather(*(c.letters.add(str(n), "ada", every_s=1e6) for n in range(110)))
         await c.letters.add("the last", "nobody", every_s=10)
@@ -160,7 +160,7 @@ async def test_the_doctor_reports_a_failing_one_among_many() -> None:
 
 
 @virtual
-async def test_their_number_is_limited() -> None:
+async def test_the_number_of_stored_schedules_is_limited() -> None:
     async with Post(limit=70) as c:
         await asyncio.gather(*(c.letters.add(str(n % 70), "ada", every_s=1e6) for n in range(140)))
         with pytest.raises(TooLarge, match=r"70 schedules.*limit="):

@@ -115,7 +115,7 @@ async def test_a_run_is_run_again_when_its_node_dies_and_the_dead_one_cannot_wri
 
 
 @virtual
-async def test_a_run_whose_node_has_died_is_shown_as_that_and_may_be_left() -> None:
+async def test_a_tick_of_a_dead_node_is_shown_as_orphaned_and_need_not_be_rerun() -> None:
     async with Ticking(policy=SchedulePolicy(crashed="leave"), takes_s=5) as c:
         async with c.caller(wire=c.network.wire("caller")) as operator:
             await c.after_a_tick(1)
@@ -135,7 +135,7 @@ async def test_a_run_whose_node_has_died_is_shown_as_that_and_may_be_left() -> N
     [("skip", [("missed", 4)]), ("latest", [("missed", 3), ("done", 1)]), ("all", [("done", 1)] * 4)],
 )
 @virtual
-async def test_what_becomes_of_ticks_that_no_node_was_up_for(missed: Any, outcomes: Any) -> None:
+async def test_ticks_missed_while_no_node_ran_follow_the_missed_policy(missed: Any, outcomes: Any) -> None:
     async with Ticking(policy=SchedulePolicy(missed=missed, grace_s=5)) as c:
         await c.after_a_tick(7)
         await c.stop(0)
@@ -164,7 +164,7 @@ async def test_what_becomes_of_a_tick_that_finds_another_run(overlap: Any, durin
 
 
 @virtual
-async def test_what_has_not_been_due_is_due_next() -> None:
+async def test_a_schedule_that_has_never_run_shows_its_next_tick() -> None:
     async with Ticking() as c:
         await c.after_a_tick(-1)
         shown = await c.shown()
@@ -229,7 +229,7 @@ def test_nonsense_is_refused() -> None:
 
 @pytest.mark.slow
 @virtual
-async def test_the_ticks_that_a_long_run_has_skipped_do_not_push_its_failure_out_of_the_history() -> None:
+async def test_skipped_ticks_do_not_push_a_failure_out_of_the_history() -> None:
     app = App("ticking")
     job = app.every(0.25)(raises)
     async with FaultyCluster(app):

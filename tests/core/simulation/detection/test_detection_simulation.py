@@ -23,6 +23,6 @@ def verdicts(file: Path, scenario: str, universes: int) -> list[tuple[Verdict, s
     ("scenario", "universes"),
     [("cut_off_from_the_store", 3), ("weather", 12)],
 )
-def test_it_holds_in_every_universe(scenario: str, universes: int) -> None:
+def test_failure_detection_scenarios_pass_in_every_universe(scenario: str, universes: int) -> None:
     for verdict, text in verdicts(SCENARIOS, scenario, universes):
         assert verdict is Verdict.OK, text

@@ -140,7 +140,7 @@ async def test_a_retry_starts_only_the_runs_that_are_new(again: str, how: str) -
 
 @pytest.mark.parametrize("how", ["signal", "with a start"])
 @virtual
-async def test_equal_signals_are_counted(how: str) -> None:
+async def test_a_retry_sends_only_the_additional_copies_of_equal_signals(how: str) -> None:
     app = App("signals")
     added = app.signal("added", str)
 
@@ -178,7 +178,7 @@ async def test_a_new_message_leaves_later_reads_and_writes_in_the_journal() -> N
 
 
 @virtual
-async def test_messages_take_their_turn_in_a_replay() -> None:
+async def test_a_replay_completes_messages_in_their_recorded_order() -> None:
     app = App("turns")
     mail, mails = mailer(app)
 
@@ -225,7 +225,7 @@ async def test_a_semaphore_does_not_stall_a_replay(again: str, listed: str) -> N
 
 
 @virtual
-async def test_another_message_parks_a_replay_that_has_given_up_its_order() -> None:
+async def test_a_different_message_parks_a_replay_that_abandoned_the_recorded_order() -> None:
     app = App("numbered")
     mail, mails = mailer(app)
 
@@ -247,7 +247,7 @@ async def test_another_message_parks_a_replay_that_has_given_up_its_order() -> N
 
 
 @virtual
-async def test_a_branch_gets_no_stale_read_in_a_replay_that_has_given_up_its_order() -> None:
+async def test_a_branch_gets_no_stale_read_in_a_replay_that_abandoned_the_recorded_order() -> None:
     app, seen = App("stale"), list[int]()
     numbers = app.map("numbers", int)
 
@@ -270,7 +270,7 @@ async def test_a_branch_gets_no_stale_read_in_a_replay_that_has_given_up_its_ord
 @pytest.mark.slow
 @pytest.mark.parametrize("is_blocked", [False, True], ids=["slow", "blocked"])
 @virtual
-async def test_something_new_waits_for_a_busy_branch_and_says_so(
+async def test_a_new_effect_in_a_retry_waits_for_a_busy_branch_and_logs_why(
     is_blocked: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     app, attempts = App("slow"), itertools.count()
@@ -294,7 +294,7 @@ async def test_something_new_waits_for_a_busy_branch_and_says_so(
 
 
 @virtual
-async def test_an_unfinished_section_waits_for_earlier_holders_of_its_lock() -> None:
+async def test_an_unfinished_critical_section_waits_for_earlier_holders_of_its_lock() -> None:
     app, delays = App("locks"), [{"a": 0, "b": 1}, {"a": 10, "b": 0}]
     paid = app.map("paid", int)
 

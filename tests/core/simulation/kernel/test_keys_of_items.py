@@ -241,7 +241,7 @@ async def in_branches_that_take_turns() -> None:
     ("after_s", "again"), [(5, "abc"), (15, "abc"), (5, "bac"), (15, "acb"), (5, "b"), (15, "cb")]
 )
 @pytest.mark.parametrize("name", [*IN_TASKS, *IN_WORKFLOWS])
-def test_each_is_charged_once_or_the_work_is_parked(name: str, after_s: int, again: str) -> None:
+def test_each_item_is_charged_once_or_the_work_is_parked(name: str, after_s: int, again: str) -> None:
     work = partial(
         succeeds, task if name in IN_TASKS else workflow, name, killed_after_s=after_s, again=again
     )
@@ -254,7 +254,7 @@ def test_each_is_charged_once_or_the_work_is_parked(name: str, after_s: int, aga
 
 @pytest.mark.parametrize("remedy", ["resume", "restart"])
 @virtual
-async def test_a_parked_run_goes_on_with_the_old_order_or_by_a_restart(remedy: str) -> None:
+async def test_a_parked_run_continues_with_the_old_order_or_after_a_restart(remedy: str) -> None:
     customers[:], bank.charged = "abc", {}
     async with FaultyCluster(app, nodes=1) as cluster:
         run = await workflow.options(id="it").start("with_the_key_of_the_step")
@@ -351,7 +351,7 @@ async def with_refunds(at_once: int) -> None:
 
 @pytest.mark.parametrize(("at_once", "after_s", "left"), [(1, 15, 1), (3, 5, 2)])
 @virtual
-async def test_a_cancel_refunds_nobody_in_place_of_another(at_once: int, after_s: int, left: int) -> None:
+async def test_a_cancel_never_refunds_the_wrong_item(at_once: int, after_s: int, left: int) -> None:
     customers[:], refunded[:] = "abc", []
     async with FaultyCluster(app, nodes=1) as cluster:
         run = await with_refunds.start(at_once)

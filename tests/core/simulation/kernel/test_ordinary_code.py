@@ -173,7 +173,7 @@ async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(ho
 
 
 @virtual
-async def test_the_late_write_of_a_loser_does_not_follow_its_undo() -> None:
+async def test_a_late_write_of_a_losing_branch_does_not_land_after_its_undo() -> None:
     app = App("race")
     seats = app.map("seats", str)
 
@@ -287,7 +287,9 @@ BUYERS = ["ada"]
 
 @pytest.mark.parametrize("what", ["keys that are numbers", "a varying default", "a captured map"])
 @virtual
-async def test_an_effect_is_not_taken_for_a_similar_one(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_effect_is_not_mistaken_for_a_similar_one(
+    what: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     app = App("similar")
     maps, names = {name: app.map(name, int) for name in "ab"}, ["a", "b"]
 
@@ -381,7 +383,7 @@ def putting(maps: dict[str, StrongMap[int]], name: str) -> Callable[[str, int], 
 
 @pytest.mark.parametrize("how", ["map", "lambda", "closure", "factory"])
 @virtual
-async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> None:
+async def test_a_body_whose_step_has_another_target_in_a_replay_is_parked(how: str) -> None:
     app = App("targets")
     maps, names = {name: app.map(name, int) for name in "ab"}, ["a"]
 

@@ -1,4 +1,4 @@
-"""The rules of `docs/kernel.md` that generated programs do not reach: kinds of data, sizes, secrets, errors.
+"""The rules of `docs/internals.md` that generated programs miss: kinds of data, sizes, secrets, errors.
 
 Most tests run a function as a step that fails once at its end, so that all of it is replayed.
 """
@@ -239,7 +239,7 @@ async def test_the_body_of_a_workflow_cannot_use_remember() -> None:
 
 
 @virtual
-async def test_a_lock_that_is_not_free_is_an_answer() -> None:
+async def test_failing_to_acquire_a_busy_lock_is_recorded_and_replayed() -> None:
     app = App("locks")
     twice, notes, lock = Twice(app), app.map("notes", str), app.lock("one", wait_s=0)
 
@@ -298,7 +298,7 @@ async def test_a_transaction_may_read_through_handles_but_not_act(how: str, call
 
 
 @virtual
-async def test_what_comes_from_an_encrypted_map_is_not_readable_in_a_journal() -> None:
+async def test_values_from_an_encrypted_map_are_not_readable_in_a_journal() -> None:
     app, secret = App("secrets", payload_codec=Encrypting()), "4111 1111 1111 1111"
     twice, cards = Twice(app), app.map("cards", str)
 
@@ -403,7 +403,7 @@ async def test_a_step_controls_another_run_once() -> None:
 
 
 @virtual
-async def test_a_person_restarts_a_step_that_has_diverged() -> None:
+async def test_an_operator_can_restart_a_step_that_has_diverged() -> None:
     app = App("restart")
     done, attempts = app.map("done", int), itertools.count()
 

@@ -42,7 +42,7 @@ def as_step(app: App, code: Callable[[], Awaitable[None]]) -> Any:
 
 @pytest.mark.parametrize("reasons", [["ab", "cd"], {"ab", "cd"}], ids=["kept", "not kept"])
 @virtual
-async def test_a_replayed_error_of_remember_has_no_other_values(reasons: object) -> None:
+async def test_an_error_of_remember_replays_with_the_same_arguments_or_parks(reasons: object) -> None:
     app, fail = App("errors"), failing_once()
     counts = app.map("counts", int)
 
@@ -73,7 +73,7 @@ async def test_a_replayed_error_of_remember_has_no_other_values(reasons: object)
 )
 @pytest.mark.parametrize("in_task", [False, True])
 @virtual
-async def test_a_section_only_goes_on_if_no_writer_has_been_there(
+async def test_a_critical_section_resumes_only_if_no_writer_has_held_its_lock(
     mine: str, theirs: str, goes_on: bool, in_task: bool
 ) -> None:
     app, fail = App("books"), failing_once()
@@ -102,7 +102,7 @@ async def test_a_section_only_goes_on_if_no_writer_has_been_there(
 
 
 @virtual
-async def test_a_task_that_a_failed_attempt_has_left_behind_is_no_other_holder() -> None:
+async def test_a_task_left_by_a_failed_attempt_does_not_count_as_another_lock_holder() -> None:
     app, attempts, left = App("books"), itertools.count(), list[asyncio.Task[None]]()
     report, books = app.map("report", int), app.lock("books")
 
@@ -160,7 +160,7 @@ class Withdrawal:
 
 @pytest.mark.parametrize("what", ["principal", "class"])
 @virtual
-async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what: str) -> None:
+async def test_effects_that_differ_in_a_detail_are_not_mistaken_for_each_other(what: str) -> None:
     app, fail, orders = App("details"), failing_once(), ["ab", "ba"]
     counts = app.map("counts", int)
 
@@ -189,7 +189,7 @@ async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what
 
 
 @virtual
-async def test_a_write_after_a_passing_error_is_explained() -> None:
+async def test_a_cleanup_write_after_a_transient_error_parks_with_an_explanation() -> None:
     app, fail = App("cleanup"), failing_once()
     states = app.map("states", str)
 
@@ -241,7 +241,7 @@ async def test_a_thread_reaches_the_node_through_its_loop_and_no_other() -> None
 
 @pytest.mark.parametrize("wait_s", [0, 0.5])
 @virtual
-async def test_the_lock_of_an_earlier_attempt_is_not_taken_for_somebody_at_work(wait_s: float) -> None:
+async def test_a_lock_left_by_an_earlier_attempt_is_not_mistaken_for_a_busy_lock(wait_s: float) -> None:
     app, attempts = App("locks"), itertools.count()
     done, lock = app.map("done", int), app.lock("work", wait_s=wait_s)
 
@@ -263,7 +263,7 @@ async def test_the_lock_of_an_earlier_attempt_is_not_taken_for_somebody_at_work(
 
 
 @virtual
-async def test_a_run_that_was_terminated_is_not_retried_and_a_match_validates() -> None:
+async def test_a_terminated_run_is_not_retried_and_a_regex_match_validates_a_signal() -> None:
     app = App("runs")
     code = app.signal("code", str, validate=lambda text: re.fullmatch(r"\d+", text))
 
@@ -311,7 +311,9 @@ async def test_a_replayed_error_of_remember_keeps_its_members_its_cause_and_its_
 @pytest.mark.slow
 @pytest.mark.parametrize("sides", [("write", "read"), ("read", "write")])
 @virtual
-async def test_the_replay_of_an_earlier_section_is_no_other_holder(sides: tuple[str, str]) -> None:
+async def test_a_replayed_critical_section_does_not_count_as_another_lock_holder(
+    sides: tuple[str, str],
+) -> None:
     app, fail = App("books"), failing_once()
     counts, books = app.map("counts", int), app.read_write_lock("books")
 
@@ -330,7 +332,7 @@ async def test_the_replay_of_an_earlier_section_is_no_other_holder(sides: tuple[
 
 
 @virtual
-async def test_a_recorded_timeout_is_not_waited_out() -> None:
+async def test_a_recorded_timeout_is_replayed_without_waiting() -> None:
     app, fail = App("waits"), failing_once()
     counts = app.map("counts", int)
 

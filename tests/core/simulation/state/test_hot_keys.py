@@ -101,7 +101,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @virtual
-async def test_those_who_want_one_key_share_commits_and_nodes_take_turns(way: str) -> None:
+async def test_transactions_on_a_hot_key_share_commits_and_nodes_take_turns(way: str) -> None:
     async with FaultyCluster(app, nodes=3) as cluster:
         async with Crowd(cluster, WAYS[way], 8, 8, 8) as crowd:
             await asyncio.sleep(0.1)
@@ -112,7 +112,7 @@ async def test_those_who_want_one_key_share_commits_and_nodes_take_turns(way: st
 
 
 @virtual
-async def test_nobody_waits_for_a_key_that_has_cooled_down() -> None:
+async def test_no_transaction_waits_for_a_key_that_has_cooled_down() -> None:
     async with FaultyCluster(app):
         await asyncio.gather(*(add("a") for _ in range(20)))
         for _ in range(10):
@@ -148,12 +148,12 @@ async def a_long_one_gets_through(long: Callable[[], Awaitable[object]], *client
 
 @pytest.mark.parametrize("clients", [(3,), (0, 1), (2, 2, 2)], ids=["here", "one that always wins", "all"])
 @pytest.mark.parametrize("long", [partial(add, "a", 0.2), add_up], ids=["get", "scan"])
-def test_a_long_transaction_gets_through(long: Any, clients: tuple[int, ...]) -> None:
+def test_a_long_transaction_on_a_hot_key_is_not_starved(long: Any, clients: tuple[int, ...]) -> None:
     simulate(partial(a_long_one_gets_through, long, *clients))
 
 
 @virtual
-async def test_a_long_one_that_cannot_win_lets_the_others_pass() -> None:
+async def test_a_long_transaction_that_always_conflicts_lets_others_pass() -> None:
     async def overwrite() -> None:
         await asyncio.sleep(0.1)
         await numbers.put("a", 0)
@@ -170,7 +170,7 @@ async def test_a_long_one_that_cannot_win_lets_the_others_pass() -> None:
 
 @pytest.mark.parametrize("refuses", [False, True])
 @virtual
-async def test_a_long_one_that_only_reads_one_key_holds_nobody_up(refuses: bool) -> None:
+async def test_a_long_transaction_that_only_reads_one_key_blocks_no_other(refuses: bool) -> None:
     @app.transactional
     async def ponder(txn: Transaction) -> int:
         number = await txn.get(numbers, "a", 0)
@@ -191,7 +191,7 @@ async def test_a_long_one_that_only_reads_one_key_holds_nobody_up(refuses: bool)
 
 
 @virtual
-async def test_long_ones_that_begin_at_the_same_moment_get_through_one_after_the_other() -> None:
+async def test_long_transactions_that_start_together_commit_one_after_the_other() -> None:
     async with FaultyCluster(app, nodes=2) as cluster, Crowd(cluster, partial(add_soon, "a"), 0, 1):
         await asyncio.wait_for(asyncio.gather(*(add("a", 0.2) for _ in range(3))), 3)
 
@@ -222,7 +222,7 @@ async def test_a_long_transaction_does_not_hold_up_another_hot_key() -> None:
 
 
 @virtual
-async def test_a_transaction_may_wait_for_one_that_stands_behind_it() -> None:
+async def test_a_transaction_may_wait_for_one_behind_it_in_the_wait_queue() -> None:
     released = asyncio.Event()
 
     @app.transactional
@@ -241,7 +241,7 @@ async def test_a_transaction_may_wait_for_one_that_stands_behind_it() -> None:
 
 
 @virtual
-async def test_who_gives_up_in_the_line_has_done_nothing() -> None:
+async def test_a_transaction_that_times_out_in_the_wait_queue_is_not_applied() -> None:
     async def hurried() -> None:
         inner, token = enter(now() + 0.005)
         try:
@@ -263,7 +263,7 @@ async def test_who_gives_up_in_the_line_has_done_nothing() -> None:
 
 @pytest.mark.slow
 @virtual
-async def test_a_line_has_a_limit() -> None:
+async def test_the_wait_queue_of_a_hot_key_is_bounded() -> None:
     async with FaultyCluster(app):
         await heat("a")
         waiting = [asyncio.create_task(look("a")) for _ in range(10_000)]
@@ -281,7 +281,7 @@ async def add_fenced(txn: Transaction, token: int) -> int:
 
 @pytest.mark.slow
 @virtual
-async def test_what_is_refused_for_one_does_not_touch_its_neighbours() -> None:
+async def test_a_refused_transaction_does_not_affect_others_in_its_shared_commit() -> None:
     def update_fenced() -> Awaitable[int]:
         return numbers.update("a", lambda number: number + 1, default=0, fence=Fence("lock", 4))
 

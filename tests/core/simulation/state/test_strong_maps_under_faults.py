@@ -29,7 +29,7 @@ STORMS = (
         wrong_clocks,
     ],
 )
-def test_the_promise_holds(scenario: Any) -> None:
+def test_strong_maps_keep_their_guarantees_under_faults(scenario: Any) -> None:
     for seed in range(2):
         simulate(scenario, seed)
 
@@ -37,13 +37,13 @@ def test_the_promise_holds(scenario: Any) -> None:
 @pytest.mark.slow
 @few_or_all("seeds", 2, 6)
 @pytest.mark.parametrize("scenario", STORMS)
-def test_the_promise_holds_in_a_storm(scenario: Any, seeds: int) -> None:
+def test_strong_maps_keep_their_guarantees_in_a_fault_storm(scenario: Any, seeds: int) -> None:
     for seed in range(seeds):
         simulate(scenario, seed)
 
 
 @pytest.mark.slow
-def test_a_node_may_die_at_every_commit() -> None:
+def test_strong_maps_survive_a_node_crash_at_every_commit() -> None:
     seed = 1
     while simulate(killed_at_a_commit, seed) >= seed:
         seed += 1

@@ -100,7 +100,7 @@ def test_in_a_step_each_input_counts_once_whatever_happens_to_a_write(fault: tup
 
 
 @on_cluster(app, nodes=2)
-async def test_a_bad_input_fails_alone_and_in_its_place() -> None:
+async def test_a_bad_input_fails_alone_and_keeps_its_position_in_the_results() -> None:
     batch = await behave.map(["one", "raise", "hiccup", "hang", "two"], chunk=4)
     one, raised, hiccup, hung, two = [each async for each in batch.results()]
     assert (one, hiccup, two) == ("one", "hiccup", "two")
@@ -175,7 +175,7 @@ async def test_a_cancelled_batch_stops_and_keeps_its_results() -> None:
 
 
 @on_cluster(app)
-async def test_bad_calls_say_what_is_wrong() -> None:
+async def test_invalid_batch_calls_are_explained() -> None:
     assert await (empty := await double.map([])).reduce(operator.add, 7) == 7
     assert await empty.progress() == Progress(0, 0, 0)
     with pytest.raises(NotFound, match="no batch double/nothing"):
@@ -255,7 +255,7 @@ async def test_a_step_that_maps_other_inputs_the_second_time_does_not_get_the_fi
 
 
 @virtual
-async def test_inputs_that_expire_fail_in_their_places() -> None:
+async def test_expired_inputs_fail_at_their_positions_in_the_results() -> None:
     program = App("late")
 
     @program.task(queue=program.queue("one", concurrency=1), expires=10)

@@ -30,7 +30,7 @@ def test_every_trip_completes_or_is_undone(universes: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["paused_owner", "racing_signals"])
-def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) -> None:
+def test_neither_a_paused_node_nor_a_race_breaks_a_run(scenario: str) -> None:
     for result in explore_pinned(
         Target(f"{FILE}:{scenario}"), [UniverseRequest(seed=seed) for seed in range(3)]
     ):
@@ -38,7 +38,7 @@ def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) 
 
 
 @pytest.mark.slow
-def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
+def test_a_queue_never_exceeds_its_limit_and_starves_no_run() -> None:
     requests = [UniverseRequest(seed=seed) for seed in range(12)]
     for result in explore_pinned(Target(f"{QUEUES}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
@@ -46,7 +46,7 @@ def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_runs_change_hands_safely(name: str) -> None:
+def test_run_ownership_is_transferred_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [UniverseRequest(seed=1)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
@@ -59,7 +59,7 @@ def test_runs_change_hands_safely(name: str) -> None:
         ("workflows: fence", "a_replaced_owner_starts_no_other_step"),
     ],
 )
-def test_a_careless_change_of_hands_is_found(safeguard: str, name: str) -> None:
+def test_an_ownership_transfer_without_its_safeguard_is_detected(safeguard: str, name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name, safeguard)), [UniverseRequest(seed=1)])
     assert result.verdict is not Verdict.OK
     assert re.search("AssertionError|TimeoutError|Parked", f"{result.message}{result.detail}"), result.message

@@ -15,21 +15,21 @@ from coterie.errors import InvalidConfiguration
 
 
 @pytest.mark.parametrize("name", ["", "1a", "a b", "a/b", "x" * 65, None, "é"])
-def test_names_are_checked(name: str) -> None:
+def test_declared_names_are_validated(name: str) -> None:
     with pytest.raises(InvalidConfiguration, match="must be a letter followed by"):
         App(name)
     with pytest.raises(InvalidConfiguration, match="a map"):
         App("a").map(name, int)
 
 
-def test_nothing_is_declared_twice() -> None:
+def test_duplicate_declarations_are_refused() -> None:
     app = App("a")
     app.map("m", int)
     with pytest.raises(InvalidConfiguration, match="map 'm' twice"):
         app.map("m", str)
 
 
-def test_what_runs_by_itself_must_be_async_and_take_what_it_gets() -> None:
+def test_leaders_and_transactions_must_be_async_and_take_their_first_argument() -> None:
     app = App("a")
 
     def plain(*_: Any) -> None: ...
@@ -109,7 +109,7 @@ def test_a_wrong_target_is_explained(program: Path, target: str, message: str) -
         load_app(target)
 
 
-def test_an_error_of_the_program_is_its_own(program: Path) -> None:
+def test_load_app_propagates_errors_of_the_application(program: Path) -> None:
     program.write_text("import no_such_dependency\n")
     with pytest.raises(ModuleNotFoundError, match="no_such_dependency"):
         load_app("program_for_target_tests")

@@ -136,7 +136,7 @@ def test_schedules_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
     assert (ran.returncode, "coterie schedules list --help" in ran.stderr) == (2, True)
 
 
-def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp_path: Path) -> None:
+def test_a_schedule_is_paused_resumed_and_backfilled_without_a_node(run: Run, tmp_path: Path) -> None:
     (tmp_path / "daily_for_commands.py").write_text(
         "from coterie import App\n"
         "app = App('daily')\n"
@@ -223,7 +223,7 @@ def check_refusal(run: Run, words: tuple[str, ...], message: str, hint: str) -> 
 
 
 @pytest.mark.parametrize("words", [(), ("maps",)], ids=["coterie", "maps"])
-def test_a_group_alone_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
+def test_a_command_group_without_a_subcommand_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
     ran = run(*words)
     assert (ran.returncode, ran.stdout) == (2, "")
     assert ran.stderr.startswith(f"Usage: {' '.join(('coterie', *words))} [OPTIONS] COMMAND")
@@ -232,7 +232,7 @@ def test_a_group_alone_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
 @pytest.mark.parametrize(
     "words", [("maps", "get", "APP", "numbers", "a"), ("maps", "scan", "APP", "numbers"), ("locks", "APP")]
 )
-def test_a_command_that_looks_where_nothing_is_stored_says_so(run: Run, words: tuple[str, ...]) -> None:
+def test_a_command_warns_when_the_engine_has_no_data(run: Run, words: tuple[str, ...]) -> None:
     place = "sqlite:///other.db"
     assert f"note:  nothing is stored on {place}; is it the right" in run(*words, "--engine", place).stderr
     assert run("maps", "put", "APP", "numbers", "b", "1", "--engine", place).stderr == ""
@@ -271,7 +271,7 @@ def test_a_value_may_come_from_standard_input(run: Run, monkeypatch: pytest.Monk
     assert run("maps", "get", "APP", "notes", "a").stdout == '"from a pipe"\n'
 
 
-def test_brackets_in_keys_and_values_are_no_markup(run: Run) -> None:
+def test_brackets_in_keys_and_values_are_not_treated_as_markup(run: Run) -> None:
     run("maps", "put", "APP", "notes", "[bold]k[/]", '"[red]v[/]"')
     assert '[bold]k[/]  "[red]v[/]"' in run("maps", "scan", "APP", "notes").stdout
 
@@ -281,7 +281,7 @@ def test_long_values_are_neither_cut_nor_wrapped_without_a_terminal(run: Run) ->
     assert "x" * 5000 in run("maps", "scan", "APP", "notes").stdout
 
 
-def test_data_moves(run: Run) -> None:
+def test_data_copy_moves_an_app_to_another_engine(run: Run) -> None:
     run("maps", "put", "APP", "numbers", "a", "1")
     there = "sqlite:///there.db"
     assert run("data", "copy", "APP", there, "--json").json == {"entries": 1, "events": 0}
@@ -290,7 +290,7 @@ def test_data_moves(run: Run) -> None:
     assert "has no data of the app 'sample'" in run("data", "copy", "APP", there, "--data", "empty").stderr
 
 
-def test_no_node_is_told(run: Run) -> None:
+def test_status_reports_that_no_node_is_running(run: Run) -> None:
     ran = run("status", "APP")
     assert ran.returncode == 0
     assert ran.stdout.startswith(f"no node of sample runs on sqlite:///{Path.cwd()}/.coterie/sample.db")
@@ -298,7 +298,7 @@ def test_no_node_is_told(run: Run) -> None:
     assert run("status", "APP", "--json").json == {"app": "sample", "nodes": []}
 
 
-def test_a_folder_that_cannot_be_used_is_no_bug_of_coterie(run: Run, tmp_path: Path) -> None:
+def test_an_unusable_folder_is_not_reported_as_an_internal_error(run: Run, tmp_path: Path) -> None:
     (tmp_path / "taken").write_text("")
     ran = run("init", "taken/x")
     assert ran.returncode == 1
@@ -312,7 +312,7 @@ def test_a_file_with_two_apps_needs_the_name_of_one(run: Run, tmp_path: Path) ->
     assert "name one of its apps: two.py:a, two.py:b" in run("status", "two.py").stderr
 
 
-def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Path) -> None:
+def test_a_damaged_or_newer_database_is_reported_and_left_untouched(run: Run, tmp_path: Path) -> None:
     import sqlite3
     from contextlib import closing
 
@@ -347,7 +347,7 @@ def test_the_target_of_a_copy_may_be_in_the_environment(run: Run, monkeypatch: p
 @pytest.mark.parametrize(
     "command", [("status", "APP"), ("maps", "get", "APP", "numbers", "a"), ("locks", "APP")]
 )
-def test_a_command_ends_though_the_engine_is_stopped(
+def test_a_command_exits_although_the_engine_is_suspended(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     """The kernel accepts connections for a stopped process."""

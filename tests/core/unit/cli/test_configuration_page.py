@@ -30,7 +30,7 @@ TAKES = {
 
 
 @pytest.mark.parametrize("command", TAKES)
-def test_each_command_takes_the_settings_that_the_page_says(command: str) -> None:
+def test_each_command_takes_the_settings_that_the_configuration_page_lists(command: str) -> None:
     found: click.Command | None = _cli
     for word in command.split():
         assert isinstance(found, click.Group)
@@ -43,20 +43,20 @@ def test_each_command_takes_the_settings_that_the_page_says(command: str) -> Non
         assert f"`{OPTIONS[name].flag}`" in PAGE
 
 
-def test_each_setting_has_a_row() -> None:
+def test_the_configuration_page_lists_each_setting() -> None:
     rows = re.findall(r"^\|[^|]*\| `(\w+)` \| `(--[\w-]+)` \| `(COTERIE_\w+)` \|", PAGE, re.MULTILINE)
     assert [row for row in rows if row[0] in OPTIONS] == [
         (name, option.flag, option.environment) for name, option in OPTIONS.items()
     ]
 
 
-def test_only_what_says_where_the_data_is_has_no_table() -> None:
+def test_only_data_location_settings_are_outside_a_toml_table() -> None:
     above = [name for name, option in OPTIONS.items() if not option.table]
     assert above == ["engine", "store", "events", "data"]
     assert not OPTIONS.keys() & set(GatewayConfig.__struct_fields__)
 
 
-def test_the_sample_file_is_right(tmp_path: Path) -> None:
+def test_the_sample_file_of_the_configuration_page_is_valid(tmp_path: Path) -> None:
     [sample] = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
     (tmp_path / "coterie.toml").write_text(sample)
     config, settings = resolve({}, {}, tmp_path)
@@ -68,7 +68,7 @@ def test_the_sample_file_is_right(tmp_path: Path) -> None:
     assert from_file == set(given)
 
 
-def test_the_sample_program_is_right() -> None:
+def test_the_sample_program_of_the_configuration_page_is_valid() -> None:
     [sample] = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     names: dict[str, object] = {}
     exec(compile(sample, "configuration.md", "exec"), names)

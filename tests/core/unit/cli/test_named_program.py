@@ -82,12 +82,12 @@ def test_which_program_is_chosen(run: Run, line: str, chosen: str) -> None:
         ("data copy stock.py", "missing argument 'URL'"),
     ],
 )
-def test_what_may_be_another_program_is_not_taken_for_a_name(run: Run, line: str, error: str) -> None:
+def test_an_argument_that_may_be_a_target_is_not_mistaken_for_a_name(run: Run, line: str, error: str) -> None:
     assert error in run(line)
 
 
 @pytest.mark.usefixtures("nothing_is_loaded")
-def test_the_caller_of_main_comes_first_then_coterie_toml_then_pyproject_toml(run: Run) -> None:
+def test_the_target_passed_to_main_overrides_coterie_toml_then_pyproject_toml(run: Run) -> None:
     Path("pyproject.toml").write_text('[tool.coterie]\nprogram = "project:api"')
     assert "chose <given>" in run("security api-keys", target="given")
     assert "chose <named.py>" in run("status")
@@ -105,7 +105,9 @@ def test_the_caller_of_main_comes_first_then_coterie_toml_then_pyproject_toml(ru
         ("[tool", "pyproject.toml cannot be read"),
     ],
 )
-def test_a_wrong_file_is_explained_and_hinders_only_who_needs_it(run: Run, text: str, error: str) -> None:
+def test_a_bad_config_file_is_explained_and_fails_only_commands_that_need_it(
+    run: Run, text: str, error: str
+) -> None:
     Path("coterie.toml").unlink()
     Path("pyproject.toml").write_text(text)
     assert error in run("maps list")

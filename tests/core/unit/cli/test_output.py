@@ -160,7 +160,7 @@ def test_secrets_are_never_shown(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_others_have_written_does_not_control_the_terminal() -> None:
+def test_untrusted_strings_cannot_control_the_terminal() -> None:
     script = (
         "from coterie._core.cli.output import fail, print_table\n"
         "from coterie.errors import NotFound\n"
@@ -175,7 +175,7 @@ def test_what_others_have_written_does_not_control_the_terminal() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
-def test_a_full_disk_is_no_bug(tmp_path: Path) -> None:
+def test_a_full_disk_is_not_reported_as_an_internal_error(tmp_path: Path) -> None:
     (tmp_path / "sample.py").write_text(PROGRAM)
     with Path("/dev/full").open("w") as full:
         done = subprocess.run(

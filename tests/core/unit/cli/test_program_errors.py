@@ -36,7 +36,7 @@ def test_only_frames_of_the_program_are_shown(program: Path) -> None:
     assert error.trace.splitlines()[-1] == "ZeroDivisionError: division by zero"
 
 
-def test_what_the_program_calls_is_kept(program: Path) -> None:
+def test_tracebacks_keep_the_frames_of_libraries_that_the_program_calls(program: Path) -> None:
     error = failure(program, "import json\njson.loads('{')\n")
     assert "decoder.py" in error.trace
     assert error.trace.index(program.name) < error.trace.index("decoder.py")
@@ -50,7 +50,7 @@ def test_causes_are_shown_with_their_frames(program: Path) -> None:
     assert "coterie/cli" not in trace
 
 
-def test_a_syntax_error_has_its_place_and_no_frames(program: Path) -> None:
+def test_a_syntax_error_shows_its_location_and_no_frames(program: Path) -> None:
     error = failure(program, "x = (\n")
     assert f'File "{program}", line 1' in error.trace
     assert "Traceback" not in error.trace
@@ -63,21 +63,21 @@ def test_a_missing_module_is_named_with_its_interpreter(program: Path) -> None:
     assert "surely_no_such_module" in (error.hint or "")
 
 
-def test_a_wrong_declaration_has_its_place(program: Path) -> None:
+def test_a_wrong_declaration_shows_its_location(program: Path) -> None:
     program.write_text("from coterie import App\n\napp = App('a b')\n")
     with pytest.raises(InvalidConfiguration, match="the name of an app") as caught:
         load(program.name, {})
     assert caught.value.__notes__ == [f"{program}, line 3: app = App('a b')"]
 
 
-def test_a_program_that_ends_itself_is_told(program: Path) -> None:
+def test_a_program_that_calls_sys_exit_at_import_is_reported(program: Path) -> None:
     program.write_text("import sys\nsys.exit(3)\n")
     with pytest.raises(InvalidConfiguration, match=r"ended itself.*sys.exit\(3\)") as caught:
         load(program.name, {})
     assert "__main__" in (caught.value.hint or "")
 
 
-def test_an_error_of_ours_is_not_blamed_on_the_program() -> None:
+def test_an_internal_error_is_not_blamed_on_the_program() -> None:
     ours = Path(coterie.__file__).with_name("anything.py")
     with pytest.raises(ZeroDivisionError) as caught:
         exec(compile("1 / 0", str(ours), "exec"))

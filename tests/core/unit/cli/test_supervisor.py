@@ -14,26 +14,26 @@ import pytest
 from coterie._core.cli.supervisor import NodeProcess, ProcessSupervisor, Restarts, _event, _lines, _reason
 
 
-def test_the_wait_doubles_up_to_a_bound() -> None:
+def test_the_restart_backoff_doubles_up_to_a_limit() -> None:
     restarts = Restarts(limit=100, first_s=0.2, longest_s=5.0)
     waits = [restarts.died(float(now), code=-9, was_ready=True) for now in range(8)]
     assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0, 5.0]
 
 
-def test_a_node_that_dies_often_is_given_up() -> None:
+def test_a_node_that_crashes_often_is_not_restarted_again() -> None:
     restarts = Restarts(limit=5, within_s=60)
     assert [restarts.died(float(now), code=1, was_ready=True) is None for now in range(5)] == [
         False, False, False, False, True,
     ]  # fmt: skip
 
 
-def test_deaths_of_long_ago_are_forgotten() -> None:
+def test_old_crashes_do_not_count_against_the_restart_limit() -> None:
     restarts = Restarts(limit=3, within_s=60, first_s=0.2)
     for now in range(0, 6000, 61):
         assert restarts.died(float(now), code=-9, was_ready=True) == 0.2
 
 
-def test_a_wrong_configuration_is_given_up_at_once() -> None:
+def test_a_node_with_a_wrong_configuration_is_not_restarted() -> None:
     assert Restarts().died(0.0, code=2, was_ready=False) is None
     # Once it was ready, its configuration was right; then what is wrong may mend itself.
     assert Restarts().died(0.0, code=2, was_ready=True) == 0.2
@@ -45,7 +45,7 @@ DEAF = (
 
 
 @pytest.mark.parametrize("signals", [1, 2, 3])
-async def test_a_node_that_cannot_end_is_killed(signals: int) -> None:
+async def test_a_node_that_does_not_exit_is_killed(signals: int) -> None:
     """After its time to drain, which a second signal takes away; by a third signal at once."""
     never_s = 3600.0
     shown: list[tuple[str, dict[str, Any]]] = []
@@ -89,7 +89,7 @@ def test_the_programs_own_json_is_not_taken_for_an_event(line: Any, ours: bool) 
     assert (_event(a_child(), json.dumps(line).encode()) is not None) == ours
 
 
-def test_text_is_no_event() -> None:
+def test_plain_output_of_a_node_is_not_parsed_as_an_event() -> None:
     assert _event(a_child(), b"hello") is None
     assert _event(a_child(), b"\xff\xfe") is None
 
@@ -105,7 +105,7 @@ async def test_lines_of_any_length_are_read() -> None:
     assert max(map(len, lines)) < 200_000
 
 
-def test_a_death_is_explained() -> None:
+def test_the_supervisor_explains_why_a_node_died() -> None:
     assert _reason(-9) == "it was killed by SIGKILL"
     assert _reason(3) == "it ended with exit code 3"
     assert _reason(-99) == "it was killed by signal 99"
@@ -118,7 +118,7 @@ print(helper.pid, end="")
 """
 
 
-async def test_a_death_is_noticed_although_a_program_that_the_node_has_started_lives_on() -> None:
+async def test_a_node_crash_is_noticed_although_its_subprocess_lives_on() -> None:
     child = NodeProcess(name="a", arguments=(sys.executable, "-c", LEAVES_A_HELPER), environment={})
     child.restarts = Restarts(limit=2)
     helpers: list[int] = []

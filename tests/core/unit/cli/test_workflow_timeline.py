@@ -76,7 +76,7 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
         ),
     ],
 )
-def test_what_a_run_is_at_follows_its_steps(
+def test_the_timeline_shows_the_current_step_after_the_recorded_steps(
     at: RunHead, replayed: Replayed, expected: tuple[object, ...]
 ) -> None:
     last = steps_of(at, {"000001": record("reserve", 4, 1)}, replayed, BEGAN + 9)[-1]

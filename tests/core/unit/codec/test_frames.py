@@ -12,7 +12,7 @@ def framed(*frames: bytes) -> bytes:
     return b"".join(PREFIX.pack(len(frame)) + frame for frame in frames)
 
 
-def test_whole_frames_in_one_chunk() -> None:
+def test_several_frames_in_one_chunk_are_split() -> None:
     splitter = FrameSplitter(100)
     assert list(splitter.feed(framed(b"one", b"", b"three"))) == [b"one", b"", b"three"]
     assert splitter.partial == 0
@@ -52,7 +52,7 @@ def test_an_oversized_frame_is_refused_by_its_length_alone() -> None:
     assert splitter.partial <= 4
 
 
-def test_frames_before_an_oversized_one_are_given() -> None:
+def test_frames_before_an_oversized_frame_are_delivered() -> None:
     frames = FrameSplitter(5).feed(framed(b"fine", b"too long"))
     assert next(frames) == b"fine"
     with pytest.raises(ProtocolError):
@@ -68,7 +68,7 @@ def test_the_limit_may_rise_between_two_frames_of_one_chunk() -> None:
     assert next(frames) == b"a long request"
 
 
-def test_what_is_held_is_what_was_received() -> None:
+def test_the_frame_splitter_buffers_only_the_bytes_received() -> None:
     splitter = FrameSplitter(1 << 24)
     assert list(splitter.feed(PREFIX.pack(1 << 24))) == []
     for _ in range(10):

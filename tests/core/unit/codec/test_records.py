@@ -9,10 +9,10 @@ from coterie.errors import CorruptData
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\xa1a", b"\xa1\xff", b"\x01\x01"])
-def test_what_is_no_record_is_told_as_such(data: bytes) -> None:
+def test_an_unreadable_record_raises_corrupt_data(data: bytes) -> None:
     with pytest.raises(CorruptData, match="the record of a sequence is not readable"):
         record_decoder(int, "a sequence")(data)
 
 
-def test_a_record_is_read() -> None:
+def test_a_valid_record_is_decoded() -> None:
     assert record_decoder(int, "a sequence")(b"\x07") == 7

@@ -146,7 +146,7 @@ CASES: list[tuple[Any, Any, tuple[str, str] | None]] = [
 
 
 @pytest.mark.parametrize(("tp", "data", "found"), CASES, ids=str)
-def test_a_field_that_is_not_known_is_found(tp: Any, data: Any, found: Any) -> None:
+def test_an_unknown_field_is_detected(tp: Any, data: Any, found: Any) -> None:
     codec: Codec[Any] = Codec(tp)
     codec.decode(msgspec.msgpack.encode(data))  # Decoding ignores it.
     find = field_finder(codec.info)
@@ -178,7 +178,7 @@ MAKER = Maker("a")
     ],
     ids=str,
 )
-def test_what_a_type_writes_it_knows(value: Any) -> None:
+def test_a_type_finds_no_unknown_fields_in_its_own_encoding(value: Any) -> None:
     codec: Codec[Any] = Codec(type(value))
     find = field_finder(codec.info)
     assert find is None or find(msgspec.msgpack.decode(codec.encode(value))) is None

@@ -26,7 +26,7 @@ class Model(pydantic.BaseModel):
 
 @pytest.mark.parametrize("tp", [int, Any, list[Any], dict[str, int], Model])
 @given(data=st.binary(max_size=100))
-def test_any_bytes_are_a_value_or_an_invalid_argument(tp: Any, data: bytes) -> None:
+def test_any_bytes_decode_to_a_value_or_raise_invalid_argument(tp: Any, data: bytes) -> None:
     codec = codec_for(tp)
     for decode in (codec.decode, codec.decode_json):
         with suppress(InvalidArgument):
@@ -52,7 +52,7 @@ def test_too_deep_a_value_is_an_invalid_argument(tp: Any) -> None:
         ([], "valid dictionary"),
     ],
 )
-def test_a_wrong_model_says_where(data: object, says: str) -> None:
+def test_an_invalid_model_error_names_the_field(data: object, says: str) -> None:
     with pytest.raises(InvalidArgument, match=says):
         codec_for(Model).decode(msgspec.msgpack.encode(data))
 
@@ -132,12 +132,12 @@ class Sealed:
         (Sealed([1]), False),  # type: ignore[arg-type] # the value counts, and not its annotation
     ],
 )
-def test_what_cannot_change_is_known(value: object, immutable: bool) -> None:
+def test_immutable_values_are_recognized(value: object, immutable: bool) -> None:
     assert is_immutable(value) is immutable
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_json_never_shows_a_number_that_it_lacks_as_null(value: float) -> None:
+def test_json_refuses_non_finite_floats_instead_of_writing_null(value: float) -> None:
     codec = codec_for(dict[str, float | None])
     assert codec.encode_json({"a": None, "b": 1.5}) == b'{"a":null,"b":1.5}'
     with pytest.raises(ValueError, match="not JSON compliant"):
@@ -159,7 +159,7 @@ class Page(msgspec.Struct, Generic[T]):
     items: list[T]
 
 
-def test_a_generic_struct_is_a_value() -> None:
+def test_a_generic_struct_can_be_encoded() -> None:
     codec = codec_for(Page[int])
     assert codec.decode(codec.encode_valid(Page([1]))) == codec.decode_json(codec.encode_json(Page([1])))
     with pytest.raises(InvalidArgument):

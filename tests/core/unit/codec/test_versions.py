@@ -138,7 +138,7 @@ def lines(*kept: Line) -> Any:
         ),
     ],
 )
-def test_what_a_version_does_not_know_stays_where_it_was(change: Any, differs: dict[str, Any]) -> None:
+def test_an_old_version_preserves_unknown_fields_in_place(change: Any, differs: dict[str, Any]) -> None:
     assert after(ARTICLE, change) == dataclasses.replace(ARTICLE, **differs)
 
 
@@ -150,7 +150,7 @@ def test_what_a_version_does_not_know_stays_where_it_was(change: Any, differs: d
         (lambda lines: [Line("new"), *lines], ["", "first", "", "third"]),
     ],
 )
-def test_lines_that_an_old_version_cannot_tell_apart_keep_their_order(change: Any, notes: list[str]) -> None:
+def test_list_items_that_look_equal_to_an_old_version_keep_their_order(change: Any, notes: list[str]) -> None:
     stored = NewArticle("tea", lines=[NewLine("a", 1, "first"), NewLine("b"), NewLine("a", 1, "third")])
     changed = after(stored, lambda old: dataclasses.replace(old, lines=change(old.lines)))
     assert [line.note for line in changed.lines] == notes
@@ -163,7 +163,7 @@ LINES = st.lists(
 
 
 @given(LINES, st.integers(0, 9), st.sampled_from(["add", "remove", "change", "reverse"]))
-def test_each_line_keeps_its_own_note(stored: list[NewLine], at: int, kind: str) -> None:
+def test_each_list_item_keeps_its_own_unknown_fields(stored: list[NewLine], at: int, kind: str) -> None:
     def change(old: Article) -> Article:
         at_ = at % (len(old.lines) + 1)
         if kind == "add":
@@ -229,7 +229,9 @@ class Trip(pydantic.BaseModel):
         (dict[str, int], {"a": 1, "b": 2}, {"a": 2}, {"a": 2}),
     ],
 )
-def test_an_object_of_another_class_takes_nothing_over(tp: Any, stored: Any, new: Any, result: Any) -> None:
+def test_an_object_of_another_class_inherits_no_unknown_fields(
+    tp: Any, stored: Any, new: Any, result: Any
+) -> None:
     written = msgspec.msgpack.decode(
         UnknownFields(Codec(tp)).keep(msgspec.msgpack.encode(stored), Codec(Any).encode(new))
     )
@@ -269,7 +271,7 @@ class NewVisit:
     free: int | bool = 0
 
 
-def test_defaults_are_left_out_wherever_they_stand() -> None:
+def test_defaults_are_omitted_at_any_depth() -> None:
     old = Visit(frozenset({Moment(1), Moment(2)}), Pair(3))
     new = NewVisit(frozenset({NewMoment(2), NewMoment(1)}), NewPair(3))
     assert canonical(old) == canonical(new)
@@ -310,7 +312,7 @@ class Checked(pydantic.BaseModel):
         (Checked, {"name": "a", "country": "UK"}, True),
     ],
 )
-def test_only_entries_with_unknown_fields_are_noted(tp: Any, stored: Any, noted: bool) -> None:
+def test_only_entries_with_unknown_fields_are_tracked(tp: Any, stored: Any, noted: bool) -> None:
     codec: Codec[Any] = Codec(tp)
     unknown, encoded = UnknownFields(codec), msgspec.msgpack.encode(stored)
     unknown.note("key", encoded, codec.decode(encoded))
@@ -319,7 +321,7 @@ def test_only_entries_with_unknown_fields_are_noted(tp: Any, stored: Any, noted:
     assert not unknown.places
 
 
-def test_the_places_of_unknown_fields_are_bounded() -> None:
+def test_the_number_of_tracked_entries_with_unknown_fields_is_bounded() -> None:
     codec: Codec[Any] = Codec(Maker)
     unknown, encoded = UnknownFields(codec), msgspec.msgpack.encode({"name": "a", "country": "UK"})
     for number in range(10_005):

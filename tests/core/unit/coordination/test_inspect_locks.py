@@ -56,14 +56,16 @@ def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> LockQue
         ),
     ],
 )
-def test_cycles_are_found_and_nothing_else(queues: list[LockQueueState], cycles: list[str]) -> None:
+def test_deadlock_detection_finds_cycles_and_nothing_else(
+    queues: list[LockQueueState], cycles: list[str]
+) -> None:
     found = [
         "".join(sorted(waiting.request.owner for waiting, _ in each.cycle)) for each in deadlocks(queues)
     ]
     assert found == cycles
 
 
-def test_a_deadlock_is_told_in_a_sentence() -> None:
+def test_a_deadlock_is_described_in_a_sentence() -> None:
     (found,) = deadlocks([queue("x", "a", "b"), queue("y", "b", "a")])
     assert str(found) == (
         "a on n waits for the lock 'y', held by b on n, which waits for the lock 'x', held by a on n"
@@ -101,7 +103,7 @@ async def test_a_real_deadlock_is_seen_and_ends_by_the_deadline(place: Place) ->
 
 
 @in_memory
-async def test_a_lock_is_taken_away_by_force(place: Place) -> None:
+async def test_a_lock_can_be_force_released(place: Place) -> None:
     a, b = await place.node("a"), await place.node("b")
     async with on(a):
         lease = await app.lock("x/y").acquire()
@@ -120,7 +122,7 @@ async def test_a_lock_is_taken_away_by_force(place: Place) -> None:
 
 
 @in_memory
-async def test_only_what_is_there_can_be_taken(place: Place) -> None:
+async def test_force_releasing_a_lock_that_is_not_held_is_refused(place: Place) -> None:
     with pytest.raises(NotFound, match="nobody holds the lock 'x'"):
         await release_lock(await place.operator(), "x")
     with pytest.raises(InvalidArgument, match="a kind is one of"):

@@ -23,7 +23,7 @@ from coterie._core.work.schedules.description import in_words
         (7 * 86400, "every 7 days"),
     ],
 )
-def test_an_interval(seconds: float, words: str) -> None:
+def test_an_interval_is_described_in_words(seconds: float, words: str) -> None:
     assert in_words(Every(seconds)) == words
 
 
@@ -51,13 +51,13 @@ def test_an_interval(seconds: float, words: str) -> None:
         ("0 12 1-30,L * *", "at 12:00, on day 1 to 30 and the last day of the month"),
     ],
 )
-def test_a_cron_expression(expression: str, words: str) -> None:
+def test_a_cron_expression_is_described_in_words(expression: str, words: str) -> None:
     assert in_words(Cron(expression)) == f"{words}, UTC"
     assert in_words(Cron(expression, "Europe/Berlin")) == f"{words}, Europe/Berlin"
 
 
 @pytest.mark.slow
-def test_of_two_schedules_with_other_ticks_the_words_differ() -> None:
+def test_schedules_with_different_ticks_have_different_descriptions() -> None:
     fields = (
         ("*", "0", "*/15", "0,15", "1-5"),
         ("*", "3", "*/6", "8-10"),

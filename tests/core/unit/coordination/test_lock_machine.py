@@ -29,7 +29,7 @@ def queue(*modes: str, places: int = 1) -> list[Queued]:
     ]
 
 
-def test_an_exclusive_one_holds_when_it_is_first_and_watches_the_one_before() -> None:
+def test_an_exclusive_request_is_granted_when_first_and_else_watches_its_predecessor() -> None:
     line = queue("x", "x", "x")
     assert [decide(line, str(n)) for n in range(3)] == [Granted(2), Waiting("0"), Waiting("1")]
 
@@ -45,12 +45,12 @@ def test_readers_hold_together_and_wait_for_the_last_writer_before_them() -> Non
     ]
 
 
-def test_a_semaphore_has_as_many_holders_as_places() -> None:
+def test_a_semaphore_has_as_many_holders_as_slots() -> None:
     line = queue("x", "x", "x", "x", places=2)
     assert [decide(line, str(n)) for n in range(4)] == [Granted(3), Granted(2), Waiting(None), Waiting(None)]
 
 
-def test_who_is_not_in_the_queue_is_told_so() -> None:
+def test_a_request_that_is_not_in_the_queue_is_reported_as_removed() -> None:
     assert decide(queue("x"), "9") == Removed()
     assert decide([], "9") == Removed()
 
@@ -65,7 +65,7 @@ QUEUES = st.lists(st.sampled_from("xs"), min_size=1, max_size=8)
 
 
 @given(QUEUES, st.randoms())
-def test_the_order_of_reading_does_not_matter(modes: list[str], chance: object) -> None:
+def test_the_order_of_reading_lock_requests_does_not_matter(modes: list[str], chance: object) -> None:
     line = queue(*modes)
     mixed = list(line)
     chance.shuffle(mixed)  # type: ignore[attr-defined]
@@ -74,7 +74,7 @@ def test_the_order_of_reading_does_not_matter(modes: list[str], chance: object) 
 
 @pytest.mark.slow
 @given(QUEUES, st.integers(1, 3), st.data())
-def test_never_two_writers_always_progress_and_nobody_holds_too_early(
+def test_the_lock_queue_is_exclusive_fair_and_always_makes_progress(
     modes: list[str], places: int, data: st.DataObject
 ) -> None:
     """Let holders and waiters leave in any order: the promises hold at each step."""

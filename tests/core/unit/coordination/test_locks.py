@@ -31,7 +31,7 @@ lock = app.lock("x")
 
 
 @in_memory
-async def test_a_free_lock_costs_one_commit_and_giving_it_back_another(place: Place) -> None:
+async def test_acquiring_and_releasing_a_free_lock_cost_one_commit_each(place: Place) -> None:
     async with on(await place.node()):
         async with lock:
             pass
@@ -131,7 +131,7 @@ async def test_a_release_wakes_one_waiter_only(place: Place) -> None:
 
 
 @in_memory
-async def test_a_crowd_enters_a_few_at_a_time_and_shares_its_scans(place: Place) -> None:
+async def test_many_waiters_enqueue_a_few_at_a_time_and_share_scans(place: Place) -> None:
     node, served = await place.node(lease_s=60.0), list[int]()
     flaky = place.flaky["a"]
 
@@ -157,7 +157,7 @@ async def test_a_crowd_enters_a_few_at_a_time_and_shares_its_scans(place: Place)
 
 
 @in_memory
-async def test_all_of_a_crowd_hear_of_an_outage_at_once(place: Place) -> None:
+async def test_all_waiters_fail_together_in_an_outage(place: Place) -> None:
     node = await place.node(lease_s=60.0)
     async with on(node), lock:
         pass  # The node has its lease now.
@@ -172,7 +172,7 @@ async def test_all_of_a_crowd_hear_of_an_outage_at_once(place: Place) -> None:
 
 
 @in_memory
-async def test_who_holds_a_lock_cannot_wait_for_it(place: Place) -> None:
+async def test_a_holder_cannot_wait_for_its_own_lock(place: Place) -> None:
     async with on(await place.node()):
         async with lock:
             with pytest.raises(InvalidArgument, match="wait for itself"):
@@ -195,7 +195,7 @@ async def test_who_holds_a_lock_cannot_wait_for_it(place: Place) -> None:
     ],
 )
 @in_memory
-async def test_no_wait_takes_only_a_free_lock(place: Place, impatient: Any, patient: Any) -> None:
+async def test_a_zero_wait_acquires_only_a_free_lock(place: Place, impatient: Any, patient: Any) -> None:
     async with on(await place.node()), impatient:
         with pytest.raises(DeadlineExceeded, match="was not free in time") as caught:
             await start(await place.node("b"), impatient.acquire)
@@ -235,7 +235,7 @@ def room_for_two(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("room_for_two")
 @in_memory
-async def test_only_so_many_may_wait(place: Place) -> None:
+async def test_the_number_of_waiters_is_limited(place: Place) -> None:
     async with on(await place.node()) as node, lock:
         waiting = start(node, lock.acquire)
         await place.until_queued(2)
@@ -246,7 +246,7 @@ async def test_only_so_many_may_wait(place: Place) -> None:
 
 @pytest.mark.usefixtures("room_for_two")
 @in_memory
-async def test_who_waits_is_not_turned_away_for_those_who_come_after_it(place: Place) -> None:
+async def test_a_waiter_is_not_rejected_because_of_later_requests(place: Place) -> None:
     a, b, *late = [await place.node(name, lease_s=60.0) for name in "abcde"]
     async with on(a):
         lease = await lock.acquire()
@@ -309,7 +309,7 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(place: Place) -> Non
 
 
 @in_memory
-async def test_a_cancellation_by_somebody_else_stays_one(place: Place) -> None:
+async def test_an_external_cancellation_of_a_lock_holder_propagates(place: Place) -> None:
     async def body() -> None:
         async with lock:
             await asyncio.sleep(60)
@@ -323,7 +323,7 @@ async def test_a_cancellation_by_somebody_else_stays_one(place: Place) -> None:
 
 
 @in_memory
-async def test_a_cancellation_by_somebody_else_stays_one_when_the_lease_is_lost_at_the_end(
+async def test_an_external_cancellation_propagates_even_if_the_lease_is_lost_too(
     place: Place,
 ) -> None:
     async def body() -> None:
@@ -338,7 +338,7 @@ async def test_a_cancellation_by_somebody_else_stays_one_when_the_lease_is_lost_
 
 
 @in_memory
-async def test_a_body_that_does_not_wait_hears_of_the_loss_at_its_end(place: Place) -> None:
+async def test_a_holder_that_never_awaits_gets_lease_lost_on_exit(place: Place) -> None:
     async def body() -> None:
         async with lock as lease:
             place.clocks["a"].ahead_s += 2 * LEASE_S  # As if the process had stood still.
@@ -468,13 +468,13 @@ async def test_a_commit_that_arrives_late_takes_no_lock(place: Place) -> None:
 
 
 @in_memory
-async def test_a_commit_that_arrives_late_blocks_nobody_though_its_lease_is_needed(place: Place) -> None:
+async def test_a_late_commit_blocks_no_waiter_although_its_lease_stays_in_use(place: Place) -> None:
     async with on(await place.node()), app.lock("y"):
         await arrive_late(place)
 
 
 @in_memory
-async def test_a_lease_that_is_granted_while_the_node_leaves_is_given_back(place: Place) -> None:
+async def test_a_lease_granted_while_the_node_leaves_is_released(place: Place) -> None:
     node = await place.node(lease_s=60.0)
     flaky = place.flaky["a"]
     flaky.stalled = {"grant"}
@@ -488,7 +488,7 @@ async def test_a_lease_that_is_granted_while_the_node_leaves_is_given_back(place
 
 
 @in_memory
-async def test_a_release_without_an_answer_is_done_later(place: Place) -> None:
+async def test_an_unanswered_release_is_retried_later(place: Place) -> None:
     async with on(await place.node()):
         lease = await lock.acquire()
         place.flaky["a"].cut = True
@@ -554,7 +554,7 @@ async def test_a_semaphore_of_another_size_is_an_error(place: Place) -> None:
 
 
 @in_memory
-async def test_names_do_not_touch_each_other(place: Place) -> None:
+async def test_locks_with_similar_names_are_independent(place: Place) -> None:
     async with (
         on(await place.node()),
         app.lock("a"),
@@ -567,12 +567,12 @@ async def test_names_do_not_touch_each_other(place: Place) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 201, "a\0b", 7])
-def test_names_that_cannot_be_keys_are_refused(name: Any) -> None:
+def test_lock_names_that_cannot_be_keys_are_refused(name: Any) -> None:
     with pytest.raises(InvalidArgument, match="the name of a lock"):
         app.lock(name)
 
 
-def test_sizes_that_make_no_sense_are_refused() -> None:
+def test_invalid_semaphore_sizes_are_refused() -> None:
     for places in (0, 501, 1.5):
         with pytest.raises(InvalidArgument, match="places"):
             app.semaphore("gate", places)  # type: ignore[arg-type]
@@ -581,13 +581,13 @@ def test_sizes_that_make_no_sense_are_refused() -> None:
 
 
 @virtual
-async def test_outside_of_a_node_there_is_nothing_to_hold() -> None:
+async def test_acquiring_a_lock_outside_of_a_node_raises_not_running() -> None:
     with pytest.raises(NotRunning):
         await lock.acquire()
 
 
 @in_memory
-async def test_an_engine_that_is_no_ground_for_locks_is_refused(place: Place) -> None:
+async def test_an_engine_too_weak_for_locks_is_refused(place: Place) -> None:
     node = await place.node()
     for weak in ({"consistency": Consistency.SEQUENTIAL}, {"multi_key_commit": False}):
         place.flaky["a"].guarantees = msgspec.structs.replace(place.store.guarantees, **weak)

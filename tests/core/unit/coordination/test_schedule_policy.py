@@ -63,7 +63,7 @@ def at(
     return decide(TENS, SchedulePolicy(), record, now=now, node=node, known_s=known_s, followed=followed)
 
 
-def test_a_node_whose_clock_jumps_leaves_the_schedule_to_the_others_while_they_go_on() -> None:
+def test_a_node_whose_clock_jumps_leaves_the_schedule_to_the_other_nodes() -> None:
     record = ScheduleRecord(tick=110.0, at=110.0, node="right")
     assert at(record, DAY_S + 111.0, node="wrong", known_s=1.0) == Wait(DAY_S + 125.0)
     assert at(record, 111.0 - DAY_S, node="wrong", known_s=1.0) == Wait(125.0 - DAY_S)
@@ -71,7 +71,7 @@ def test_a_node_whose_clock_jumps_leaves_the_schedule_to_the_others_while_they_g
     assert isinstance(alone, Decided)
 
 
-def test_what_a_clock_that_was_ahead_has_decided_does_not_hold_up_the_schedule() -> None:
+def test_a_decision_made_with_a_fast_clock_does_not_stall_the_schedule() -> None:
     done = TickRecord(tick=100.0, status=TickStatus.DONE)
     record = ScheduleRecord(tick=DAY_S, at=DAY_S, node="wrong", runs=(done,))
     corrected = at(record, 121.0, node="wrong", known_s=30.0)  # Its clock was set right.
@@ -83,7 +83,7 @@ def test_what_a_clock_that_was_ahead_has_decided_does_not_hold_up_the_schedule()
     assert isinstance(at(record, 115.0, node="other", known_s=16.0), Decided), "the other one may have died"
 
 
-def test_after_a_pause_of_all_nodes_the_first_one_back_goes_on_at_once() -> None:
+def test_after_all_nodes_were_paused_the_first_to_resume_continues_immediately() -> None:
     record = ScheduleRecord(tick=110.0, at=110.0, node="gone")
     assert run_of(at(record, DAY_S, node="new", followed=False)) is not None
 
@@ -96,14 +96,14 @@ def test_after_a_pause_of_all_nodes_the_first_one_back_goes_on_at_once() -> None
         ("all", [(110.0, "running", 1)], 110.0),
     ],
 )
-def test_what_becomes_of_missed_ticks(missed: str, expected: Any, running: float | None) -> None:
+def test_missed_ticks_follow_the_missed_policy(missed: str, expected: Any, running: float | None) -> None:
     decided = step(ScheduleRecord(tick=101.0), 148.0, missed=missed)
     assert told(decided) == expected
     assert run_of(decided) == running
 
 
 @pytest.mark.parametrize("missed", ["skip", "latest"])
-def test_a_tick_in_time_is_run_after_those_that_were_missed(missed: str) -> None:
+def test_a_current_tick_runs_after_the_missed_ticks(missed: str) -> None:
     assert told(step(ScheduleRecord(tick=101.0), 142.0, missed=missed)) == [
         (130.0, "missed", 3),
         (140.0, "running", 1),
@@ -132,7 +132,7 @@ def test_what_becomes_of_a_tick_that_finds_another_run(status: TickStatus) -> No
     assert told(step(finished(record), 122.0, overlap="queue"))[1:] == [(120.0, "running", 1)]
 
 
-def test_the_history_is_bounded_and_running_ones_stay_in_it() -> None:
+def test_the_tick_history_is_bounded_and_retains_running_ticks() -> None:
     slow = TickRecord(tick=10.0, status=TickStatus.RUNNING)
     record = ScheduleRecord(tick=10.0, runs=(slow,))
     for number in range(2, 200):

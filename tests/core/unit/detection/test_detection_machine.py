@@ -14,23 +14,23 @@ from coterie._core.kernel.detection.messages import (
     Nack,
     NodeHealth,
     PingRequest,
-    Probe,
+    Ping,
     Rumor,
     decode,
     encode,
 )
-from coterie._core.kernel.detection.table import Known
+from coterie._core.kernel.detection.table import Peer
 from coterie.errors import InvalidConfiguration
 
 CONFIG = DetectionConfig()
 
 
-def peers(*ids: str) -> dict[str, Known]:
-    return {id_: Known(id_, id_.upper(), f"{id_}:1") for id_ in ids}
+def peers(*ids: str) -> dict[str, Peer]:
+    return {id_: Peer(id_, id_.upper(), f"{id_}:1") for id_ in ids}
 
 
 def gossip(*others: str, config: DetectionConfig = CONFIG) -> Gossip:
-    node = Gossip(Known("me", "ME", "me:1"), config, now=0.0, chance=lambda bound: 0)
+    node = Gossip(Peer("me", "ME", "me:1"), config, now=0.0, chance=lambda bound: 0)
     node.sync(peers("me", *others))
     node.take_changes()
     return node
@@ -64,9 +64,9 @@ def run(node: Gossip, until: float) -> list[OutgoingMessage]:
     return sent
 
 
-def test_a_period_is_heartbeats_and_one_probe() -> None:
+def test_each_period_sends_heartbeats_and_one_probe() -> None:
     sent = gossip("a", "b", "c", "d", "e").tick(0.0)
-    (ping,) = of(Probe, sent)
+    (ping,) = of(Ping, sent)
     beaten = {send.to for send in sent}
     assert beaten >= set(gossip("a", "b", "c", "d", "e").table.after(3)), "a probe is as good as a heartbeat"
     assert len(sent) == len(beaten) <= 4
@@ -74,23 +74,23 @@ def test_a_period_is_heartbeats_and_one_probe() -> None:
     assert ping.address == f"{ping.to}:1"
 
 
-def test_a_ping_is_answered_by_whom_it_is_for_only() -> None:
+def test_only_the_addressed_node_answers_a_ping() -> None:
     node = gossip("a")
-    (ack,) = node.received(Probe("a", (), (), 7, "me"), 0.1)
+    (ack,) = node.received(Ping("a", (), (), 7, "me"), 0.1)
     assert (ack.to, ack.message.number) == ("a", 7)  # type: ignore[union-attr]
-    assert node.received(Probe("a", (), (), 7, "who had my address before"), 0.1) == []
+    assert node.received(Ping("a", (), (), 7, "who had my address before"), 0.1) == []
 
 
-def test_an_unknown_node_that_pings_is_taken_in_and_answered() -> None:
+def test_an_unknown_node_that_pings_is_added_and_answered() -> None:
     node = gossip()
-    (ack,) = node.received(Probe("x", (), (alive("x"),), 1, "me"), 0.1)
+    (ack,) = node.received(Ping("x", (), (alive("x"),), 1, "me"), 0.1)
     assert ack.address == "x:1"
     assert node.take_changes() == [StateChange("x", None, NodeHealth.ALIVE)]
 
 
-def test_who_does_not_answer_is_probed_by_others_and_then_suspected() -> None:
+def test_an_unresponsive_node_is_probed_indirectly_and_then_suspected() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Probe, node.tick(0.0))
+    (ping,) = of(Ping, node.tick(0.0))
     asks = of(PingRequest, run(node, 0.2))
     assert len(asks) == 3
     assert {ask.message.target for ask in asks} == {ping.to}  # type: ignore[union-attr]
@@ -103,9 +103,9 @@ def test_who_does_not_answer_is_probed_by_others_and_then_suspected() -> None:
     assert node.health.score == 0
 
 
-def test_an_answer_to_a_helper_is_an_answer() -> None:
+def test_an_ack_to_an_indirect_probe_keeps_the_node_alive() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Probe, node.tick(0.0))
+    (ping,) = of(Ping, node.tick(0.0))
     ask = of(PingRequest, run(node, 0.2))[0]
     node.received(Ack(ask.to, (), (), ping.message.number), 0.4)  # type: ignore[union-attr]
     run(node, 0.49)
@@ -113,10 +113,10 @@ def test_an_answer_to_a_helper_is_an_answer() -> None:
     assert node.statistics.failed == 0
 
 
-def test_a_helper_probes_and_tells_either_way() -> None:
+def test_an_indirect_prober_replies_with_an_ack_or_a_nack() -> None:
     node = gossip("a", "b", "c")
     (ping,) = node.received(PingRequest("a", (), (), 41, "b"), 0.0)
-    assert (ping.to, type(ping.message)) == ("b", Probe)
+    assert (ping.to, type(ping.message)) == ("b", Ping)
     (ack,) = node.received(Ack("b", (), (), ping.message.number), 0.1)  # type: ignore[union-attr]
     assert (ack.to, type(ack.message), ack.message.number) == ("a", Ack, 41)  # type: ignore[union-attr]
     node.received(PingRequest("a", (), (), 42, "b"), 1.0)
@@ -126,10 +126,10 @@ def test_a_helper_probes_and_tells_either_way() -> None:
     assert isinstance(nack.message, Nack)
 
 
-def test_silence_from_everybody_speaks_against_oneself_first() -> None:
+def test_a_node_that_gets_no_acks_first_doubts_its_own_health() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Probe, node.tick(0.0))
-    again = of(Probe, run(node, 0.5))
+    (ping,) = of(Ping, node.tick(0.0))
+    again = of(Ping, run(node, 0.5))
     assert node.state(ping.to) is NodeHealth.ALIVE
     assert node.health.score == 1
     assert ping.to in {send.to for send in again}
@@ -139,19 +139,19 @@ def test_silence_from_everybody_speaks_against_oneself_first() -> None:
     assert node.state(ping.to) in {NodeHealth.SUSPECT, NodeHealth.DEAD}
 
 
-def test_an_answer_that_comes_late_is_an_answer() -> None:
+def test_a_late_ack_keeps_the_node_alive() -> None:
     node = gossip("a", "b", "c", "d", "e")
-    (ping,) = of(Probe, node.tick(0.0))
+    (ping,) = of(Ping, node.tick(0.0))
     for late in (1.4, 4.9):
         run(node, late)
         node.received(Ack(ping.to, (), (), ping.message.number), late)  # type: ignore[union-attr]
-        again = [send for send in of(Probe, run(node, late + 0.1)) if send.to == ping.to]
+        again = [send for send in of(Ping, run(node, late + 0.1)) if send.to == ping.to]
         ping = again[0] if again else ping
     assert node.state(ping.to) is NodeHealth.ALIVE
     assert ping.to not in node._silent
 
 
-def test_without_anybody_to_ask_two_probes_decide() -> None:
+def test_without_indirect_probers_two_failed_probes_cause_a_suspicion() -> None:
     node = gossip("a")
     run(node, 0.5)
     assert node.state("a") is NodeHealth.ALIVE
@@ -159,7 +159,7 @@ def test_without_anybody_to_ask_two_probes_decide() -> None:
     assert node.state("a") is NodeHealth.SUSPECT
 
 
-def test_a_node_refutes_what_is_said_of_it() -> None:
+def test_a_node_refutes_rumors_about_itself() -> None:
     node = gossip("a", "b")
     node.received(beat("a", suspect("me")), 0.1)
     assert node.me.incarnation == 1
@@ -171,7 +171,7 @@ def test_a_node_refutes_what_is_said_of_it() -> None:
     assert node.me.incarnation == 6
 
 
-def test_a_lie_that_could_not_be_refuted_is_ignored() -> None:
+def test_a_rumor_with_an_irrefutable_incarnation_is_ignored() -> None:
     """Others would drop each message with an incarnation beyond the bound, and so all of this node."""
     node = gossip("b")
     node.received(beat("b", suspect("me", 2**53 - 1)), 0.0)
@@ -213,22 +213,22 @@ def test_each_confirmation_makes_a_suspicion_shorter() -> None:
     assert ends[0] > ends[1] == ends[2] > ends[3] > ends[4] == ends[5] == pytest.approx(2.0)
 
 
-def test_who_left_stays_gone() -> None:
+def test_a_node_that_has_left_stays_gone() -> None:
     node = gossip("a", "b")
     node.received(beat("b", Rumor("a", NodeHealth.LEFT, 0)), 0.0)
     node.received(beat("b", alive("a", 99), suspect("a", 99), dead("a", 99)), 0.1)
     assert node.state("a") is NodeHealth.LEFT
 
 
-def test_who_leaves_says_so_and_is_silent() -> None:
+def test_a_leaving_node_announces_it_and_then_sends_nothing() -> None:
     node = gossip("a", "b", "c")
     farewell = node.leave()
     assert len(farewell) == 3
     assert all(Rumor("me", NodeHealth.LEFT, 0) in send.message.rumors for send in farewell)
-    assert node.tick(99.0) == node.leave() == node.received(Probe("a", (), (), 1, "me"), 99.0) == []
+    assert node.tick(99.0) == node.leave() == node.received(Ping("a", (), (), 1, "me"), 99.0) == []
 
 
-def test_silence_of_heartbeats_calls_for_a_probe_at_once() -> None:
+def test_missing_heartbeats_trigger_an_immediate_probe() -> None:
     config = DetectionConfig(period_s=100, timeout_s=0.2, phi=8)  # Nobody's turn comes within this test.
     node = gossip("a", "b", config=config)
     node.tick(node.next_at)
@@ -247,10 +247,10 @@ def test_silence_of_heartbeats_calls_for_a_probe_at_once() -> None:
     node._probes.clear()
     node._plan()
     assert 1050 < node.next_at < 1250
-    assert [send.to for send in of(Probe, node.tick(node.next_at))].count("a") == 1
+    assert [send.to for send in of(Ping, node.tick(node.next_at))].count("a") == 1
 
 
-def test_the_pause_of_a_node_is_not_held_against_the_others() -> None:
+def test_a_node_does_not_suspect_others_because_of_its_own_pause() -> None:
     node = gossip("a", "b", "c")
     run(node, 1.0)
     for id_ in node.watched:
@@ -265,7 +265,7 @@ def test_the_pause_of_a_node_is_not_held_against_the_others() -> None:
     assert all(phi.phi(61.0) < CONFIG.phi for phi in node._phis.values())
 
 
-def test_who_is_no_member_is_known_while_it_answers_and_forgotten_when_dead() -> None:
+def test_a_non_member_is_tracked_while_it_responds_and_evicted_when_dead() -> None:
     node = gossip("a", "b")
     node.sync({"a": None})
     node.tick(0.0)
@@ -277,7 +277,7 @@ def test_who_is_no_member_is_known_while_it_answers_and_forgotten_when_dead() ->
     assert node.state("a") is None
 
 
-def test_a_dead_member_is_visited_so_that_it_can_say_that_it_lives() -> None:
+def test_a_member_declared_dead_is_contacted_so_that_it_can_refute() -> None:
     node = gossip("a", "b")
     node.received(beat("b", dead("a")), 0.0)
     visits = [send for send in run(node, 5.0) if send.to == "a"]
@@ -287,7 +287,7 @@ def test_a_dead_member_is_visited_so_that_it_can_say_that_it_lives() -> None:
     )
 
 
-def test_loads_are_told_and_passed_on() -> None:
+def test_node_loads_are_reported_and_gossiped() -> None:
     node = gossip("a", "b", "c")
     node.loads.load = 7
     node.received(
@@ -300,7 +300,7 @@ def test_loads_are_told_and_passed_on() -> None:
 
 
 def test_messages_are_bounded_and_foreign_bytes_are_refused() -> None:
-    message = Probe("me", (LoadReport("me", 1, 2),), (alive("a"), suspect("b")), 3, "a")
+    message = Ping("me", (LoadReport("me", 1, 2),), (alive("a"), suspect("b")), 3, "a")
     assert decode(encode(message)) == message
     no_text = b"\x94\x00\xa1\xff\x90\x90"
     for wrong in (b"", b"\x90", no_text, encode((1, "x")), encode((0, "x" * 65, (), ())), encode(9)):  # type: ignore[arg-type]

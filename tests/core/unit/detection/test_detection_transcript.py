@@ -12,8 +12,8 @@ from pathlib import Path
 
 from coterie._core.kernel.detection.config import DetectionConfig
 from coterie._core.kernel.detection.gossip import Gossip, OutgoingMessage
-from coterie._core.kernel.detection.messages import Ack, Message, Nack, PingRequest, Probe, Rumor
-from coterie._core.kernel.detection.table import Known
+from coterie._core.kernel.detection.messages import Ack, Message, Nack, PingRequest, Ping, Rumor
+from coterie._core.kernel.detection.table import Peer
 
 GOLDEN = Path(__file__).with_name("transcript.txt")
 
@@ -25,7 +25,7 @@ def said(rumor: Rumor) -> str:
 
 def shown(message: Message) -> str:
     words = [type(message).__name__.lower()]
-    if isinstance(message, Probe | Ack | PingRequest | Nack):
+    if isinstance(message, Ping | Ack | PingRequest | Nack):
         words.append(str(message.number))
     if isinstance(message, PingRequest):
         words.append(f"about {message.target}")
@@ -40,7 +40,7 @@ class Transcript:
         self.silent: set[str] = set()
         self._events: list[tuple[float, int, str, Message | None]] = []
         self._order = count()
-        known = {id_: Known(id_, id_, f"{id_}:1") for id_ in ids}
+        known = {id_: Peer(id_, id_, f"{id_}:1") for id_ in ids}
         self.nodes: dict[str, Gossip] = {}
         for place, id_ in enumerate(ids):
             # Chance that takes turns: the same for ever, and never always the same.
@@ -97,7 +97,7 @@ def transcript() -> str:
     return "\n".join(play.lines) + "\n"
 
 
-def test_the_protocol_is_as_it_was() -> None:
+def test_the_gossip_protocol_matches_its_recorded_transcript() -> None:
     assert transcript() == GOLDEN.read_text()
 
 

@@ -32,7 +32,7 @@ class Reader(HTMLParser):
 
 
 @given(st.text(st.characters(exclude_categories=["C"]), min_size=1))
-def test_text_and_attributes_mean_what_they_say(text: str) -> None:
+def test_html_text_and_attributes_are_escaped_correctly(text: str) -> None:
     made = element("p", element("b", text), title=text)
     assert Reader(made).seen == [("p", ("title", text)), ("b",), text]
 
@@ -45,7 +45,7 @@ def test_elements_nest_and_other_text_is_escaped_wherever_it_is() -> None:
     assert element("pre") == "<pre></pre>"
 
 
-def test_the_policy_allows_the_style_and_the_script_of_the_page() -> None:
+def test_the_content_security_policy_allows_the_style_and_script_of_the_page() -> None:
     template = Template(style="p > b { color: red; }", script="if (1 < 2 && 3 > 2) { }")
     page = template.render("<Nodes>", element("p", "up"))
     for name in ("style", "script"):

@@ -46,7 +46,7 @@ def test_a_snapshot_replaces_what_was_known() -> None:
     assert kinds(events) == [("left", "a"), ("joined", "c")]
 
 
-def test_a_record_that_cannot_be_read_is_left_out_and_harms_nobody() -> None:
+def test_an_unreadable_member_record_is_skipped() -> None:
     view = MemberView("app/member/")
     bad = Change("app/member/x", b"\xc1 nonsense", 1)
     no_text = Change(
@@ -64,7 +64,7 @@ def test_a_record_that_cannot_be_read_is_left_out_and_harms_nobody() -> None:
         max_size=40,
     )
 )
-def test_the_view_is_what_a_plain_dict_would_be(steps: list[tuple[str, str]]) -> None:
+def test_the_membership_view_matches_a_plain_dict_model(steps: list[tuple[str, str]]) -> None:
     view, model = MemberView("app/member/"), dict[str, Member]()
     for number, (id_, step) in enumerate(steps, 1):
         state = MemberState.DRAINING if step == "drain" else MemberState.SERVING

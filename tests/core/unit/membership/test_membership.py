@@ -65,7 +65,7 @@ def ids(membership: Membership) -> set[str]:
     return set(membership.view.members)
 
 
-async def test_everybody_sees_who_joins_and_who_leaves(party: Party) -> None:
+async def test_all_members_see_joins_and_leaves(party: Party) -> None:
     a, b = await party.join("a"), await party.join("b")
     await until(a, lambda: ids(a) == {"a", "b"})
     await until(b, lambda: ids(b) == {"a", "b"})
@@ -107,7 +107,7 @@ async def test_a_live_member_that_was_evicted_comes_back(party: Party) -> None:
     assert b.joined
 
 
-async def test_news_of_a_member_that_the_store_did_not_take_is_told_again(party: Party) -> None:
+async def test_a_member_state_that_the_store_did_not_accept_is_announced_again(party: Party) -> None:
     flaky = Flaky(party.store)
     a, b = await party.join("a"), await party.join("b", flaky)
     await until(a, lambda: "b" in ids(a))
@@ -118,7 +118,7 @@ async def test_news_of_a_member_that_the_store_did_not_take_is_told_again(party:
     await until(a, lambda: "b" in ids(a) and a.view.members["b"].state is MemberState.DRAINING)
 
 
-async def test_a_view_is_followed_again_after_any_failure(party: Party) -> None:
+async def test_the_membership_watch_restarts_after_any_failure(party: Party) -> None:
     failing: list[str] = []
 
     def on_event(event: MemberEvent) -> None:
@@ -151,7 +151,7 @@ async def test_a_lease_is_renewed_again_after_any_failure(party: Party) -> None:
     assert member.joined
 
 
-async def test_a_failure_at_the_start_is_raised_whatever_it_is(party: Party) -> None:
+async def test_any_failure_while_joining_is_raised(party: Party) -> None:
     class Broken(Flaky):
         def watch(self, prefix: str) -> Any:
             raise RuntimeError("no watch")
@@ -174,7 +174,7 @@ class Flaky:
         return getattr(self.store, name)
 
 
-async def test_a_member_that_is_cut_off_stops_believing_and_joins_again(party: Party) -> None:
+async def test_a_member_that_is_cut_off_considers_itself_gone_and_rejoins(party: Party) -> None:
     flaky = Flaky(party.store)
     a, b = await party.join("a"), await party.join("b", flaky)
     await until(a, lambda: ids(a) == {"a", "b"})

@@ -34,7 +34,7 @@ def test_the_command_line_beats_the_environment_beats_the_file(tmp_path: Path) -
     assert found["listen"] == "default"
 
 
-def test_without_anything_the_defaults_hold(tmp_path: Path) -> None:
+def test_defaults_apply_without_any_configuration(tmp_path: Path) -> None:
     config, _ = resolve({}, {}, tmp_path)
     assert config == NodeConfig()
     assert config.engine_url("shop") == f"sqlite:///{Path.cwd()}/.coterie/shop.db"
@@ -48,7 +48,7 @@ def test_a_file_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
     assert (config.name, config.gateway) == ("a", {"timeout_s": 2})
 
 
-def test_the_token_does_not_stay_among_the_limits_of_the_gateway(tmp_path: Path) -> None:
+def test_the_http_token_is_moved_out_of_the_gateway_settings(tmp_path: Path) -> None:
     (tmp_path / "coterie.toml").write_text('[gateway]\nhttp_token = "hunter2"\ntimeout_s = 2')
     config, _ = resolve({}, {}, tmp_path)
     assert (config.http_token, config.gateway) == ("hunter2", {"timeout_s": 2})
@@ -111,12 +111,12 @@ def test_a_wrong_file_is_explained(tmp_path: Path, content: str, message: str) -
         ({"cluster_key": "short"}, "at least 16"),
     ],
 )
-def test_values_that_cannot_be_right_are_refused(bad: dict[str, Any], message: str) -> None:
+def test_invalid_setting_values_are_refused(bad: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfiguration, match=message):
         NodeConfig(**bad)
 
 
-async def test_a_made_up_name_fits_into_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_generated_node_name_fits_into_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Host names have up to 64 characters. Other nodes drop messages with longer names of nodes."""
     monkeypatch.setattr("socket.gethostname", lambda: "h" * 64)
     node = Node(App("shop"), NodeConfig(engine="memory:", http="off"))

@@ -39,7 +39,7 @@ async def open_moved(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
 
 
 @pytest.mark.parametrize("check", StoreSuite().checks(), ids=lambda check: check.name)
-async def test_a_moved_store_keeps_the_contract(check: SuiteCheck[StoreFixture], tmp_path: Path) -> None:
+async def test_a_migrated_store_keeps_the_contract(check: SuiteCheck[StoreFixture], tmp_path: Path) -> None:
     await run_check(check, lambda: store_fixture(open_moved, "memory:"))
 
 
@@ -64,7 +64,7 @@ async def check_versions(kind: type[MovedStore]) -> None:
     assert token > entry.version
 
 
-async def test_versions_and_tokens_go_on() -> None:
+async def test_versions_and_tokens_keep_rising_after_a_migration() -> None:
     await check_versions(MovedStore)
 
 

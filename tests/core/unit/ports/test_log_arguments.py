@@ -16,7 +16,7 @@ GIVEN = LogGuarantees(
 )
 
 
-def test_good_records() -> None:
+def test_valid_records_are_accepted() -> None:
     validate_records([Record(b"x" * 10), Record(b"x" * 4, "ké", (("a", "é"),)), Record(b"")], GIVEN)
 
 
@@ -32,12 +32,14 @@ def test_good_records() -> None:
         ([Record(b"", "\0")], InvalidArgument, "NUL"),
     ],
 )
-def test_bad_records(records: list[Record], error: type[InvalidArgument], message: str) -> None:
+def test_invalid_records_are_refused(
+    records: list[Record], error: type[InvalidArgument], message: str
+) -> None:
     with pytest.raises(error, match=message):
         validate_records(records, GIVEN)
 
 
-def test_topics() -> None:
+def test_topic_arguments_are_validated() -> None:
     validate_topic("t", 1, GIVEN)
     validate_topic("é" * 127, 4, GIVEN)
     for name in ("", "\0", "\ud800"):

@@ -8,7 +8,16 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pytest
 
-from coterie._core.ports.ranges import DAY_S, Count, Form, Range, Share, Timeout, check_fields, field_rules
+from coterie._core.ports.ranges import (
+    DAY_S,
+    Count,
+    Range,
+    Share,
+    StringPattern,
+    Timeout,
+    check_fields,
+    field_rules,
+)
 from coterie.errors import InvalidConfiguration
 
 
@@ -20,7 +29,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     tries: Count = 1
     share: Share | None = None
     mode: Literal["fast", "safe"] = "safe"
-    prefix: Annotated[str, Form("[a-z]+", "lower-case letters")] = "shop"
+    prefix: Annotated[str, StringPattern("[a-z]+", "lower-case letters")] = "shop"
     sync: bool = True
 
     def __post_init__(self) -> None:
@@ -46,7 +55,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
         ({"prefix": "a\n"}, "prefix must be lower-case letters, not 'a\\n'"),
     ],
 )
-def test_a_wrong_value_is_explained(given: dict[str, Any], message: str) -> None:
+def test_an_out_of_range_setting_is_explained(given: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfiguration) as refused:
         Sample(**given)
     assert str(refused.value) == message
@@ -57,7 +66,7 @@ def test_the_bounds_themselves_are_allowed() -> None:
     Sample(first_s=2, keep_s=30 * DAY_S, share=0)
 
 
-def test_text_becomes_a_value_of_the_field() -> None:
+def test_a_string_is_parsed_into_the_type_of_its_field() -> None:
     given = {"last_s": "1.5", "tries": "3", "sync": "off", "prefix": "12", "share": "half"}
     parsed = [field_rules(Sample)[name].parse(name, text) for name, text in given.items()]
     assert parsed == [1.5, 3, False, "12", "half"]

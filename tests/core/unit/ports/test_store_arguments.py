@@ -32,12 +32,12 @@ GIVEN = StoreGuarantees(
 
 
 @pytest.mark.parametrize("key", ["k", "k" * 8, "éééé", "\U0010ffff", " ", "\n", "\x01"])
-def test_good_keys(key: str) -> None:
+def test_valid_keys_are_accepted(key: str) -> None:
     validate_key(key, 8)
 
 
 @pytest.mark.parametrize("key", ["", "a\0", "\ud800", b"bytes", 1, None])
-def test_bad_keys(key: object) -> None:
+def test_invalid_keys_are_refused(key: object) -> None:
     with pytest.raises(InvalidArgument) as caught:
         validate_key(key, 8)  # type: ignore[arg-type]
     assert not isinstance(caught.value, TooLarge)
@@ -45,7 +45,7 @@ def test_bad_keys(key: object) -> None:
 
 
 @pytest.mark.parametrize("key", ["k" * 9, "ééééé", "字字字"])
-def test_long_keys(key: str) -> None:
+def test_keys_over_the_length_limit_are_refused(key: str) -> None:
     with pytest.raises(TooLarge, match="the limit is 8"):
         validate_key(key, 8)
 
@@ -59,7 +59,7 @@ def test_long_keys(key: str) -> None:
         Commit((Put("a", b""),), (), (Check("a", 0), Check("a", 0)), (Fence("a", 1),)),
     ],
 )
-def test_good_commits(commit: Commit) -> None:
+def test_valid_commits_are_accepted(commit: Commit) -> None:
     validate_commit(commit, GIVEN)
 
 
@@ -82,12 +82,12 @@ def test_good_commits(commit: Commit) -> None:
         ),
     ],
 )
-def test_bad_commits(commit: Commit, error: type[InvalidArgument], message: str) -> None:
+def test_invalid_commits_are_refused(commit: Commit, error: type[InvalidArgument], message: str) -> None:
     with pytest.raises(error, match=message):
         validate_commit(commit, GIVEN)
 
 
-def test_one_key_a_commit() -> None:
+def test_a_single_key_store_refuses_commits_of_several_keys() -> None:
     single = replace(GIVEN, multi_key_commit=False)
     validate_commit(Commit((Put("a", b""),), (), (Check("b", 0),)), single)
     with pytest.raises(InvalidArgument, match="one key a commit"):
@@ -95,12 +95,12 @@ def test_one_key_a_commit() -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "\0", "x" * 100, "é"])
-def test_good_prefixes(prefix: str) -> None:
+def test_valid_prefixes_are_accepted(prefix: str) -> None:
     validate_prefix(prefix)
 
 
 @pytest.mark.parametrize("prefix", ["\udfff", b"", None])
-def test_bad_prefixes(prefix: object) -> None:
+def test_invalid_prefixes_are_refused(prefix: object) -> None:
     with pytest.raises(InvalidArgument):
         validate_prefix(prefix)  # type: ignore[arg-type]
 
@@ -111,7 +111,7 @@ def test_bad_limits(limit: object) -> None:
         validate_scan("", "", limit)  # type: ignore[arg-type]
 
 
-def test_lease_times() -> None:
+def test_lease_ttls_are_validated() -> None:
     for ttl_s in (1, 1.0, 3600.0, 1e9):
         validate_ttl(ttl_s, GIVEN)
     for ttl_s in (0.999, 0, -1, math.nan, math.inf, -math.inf):

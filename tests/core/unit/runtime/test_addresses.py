@@ -26,7 +26,9 @@ from coterie.errors import InvalidConfiguration
         ("[::]:7", "[fd00::5]:9", "[fd00::5]:9"),
     ],
 )
-def test_the_advertised_address(bound: str, advertise: str, expected: str) -> None:
+def test_the_advertised_address_follows_from_the_bound_address_and_the_setting(
+    bound: str, advertise: str, expected: str
+) -> None:
     assert advertised(bound, advertise) == expected
 
 
@@ -34,7 +36,7 @@ def test_the_advertised_address(bound: str, advertise: str, expected: str) -> No
     "text",
     ["0.0.0.0", "0:7", "::", "[::0]:7", ":7", "7400", "a:70000", "http://a", "a..b", "[1:2]", "$(POD_IP)"],
 )
-def test_an_address_that_nobody_can_connect_to_is_refused(text: str) -> None:
+def test_an_unreachable_advertised_address_is_refused(text: str) -> None:
     with pytest.raises(InvalidConfiguration, match="advertise must be"):
         NodeConfig(advertise=text)
 

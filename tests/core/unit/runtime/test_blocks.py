@@ -76,7 +76,7 @@ async def say(text: str) -> None:
         words.add(word)
 
 
-async def test_a_block_of_one_s_own_is_declared_bound_run_drained_measured_and_shown() -> None:
+async def test_a_custom_block_is_declared_bound_run_drained_measured_and_shown() -> None:
     clock, entropy, network = SystemClock(), SystemEntropy(), MemoryNetwork()
     engine = await open_memory("memory:", clock=clock, entropy=entropy)
 

@@ -31,7 +31,7 @@ class Answering:
 
 
 @virtual
-async def test_answers_come_back_with_their_types_from_the_nodes_that_know_the_question() -> None:
+async def test_typed_responses_come_from_the_nodes_that_handle_the_request() -> None:
     twice = NodeRequest[tuple[int, str], set[str]]("twice")
     async with Cluster(App("asking")) as cluster:
         first, second, third = (node.runtime for node in cluster.nodes)
@@ -53,6 +53,6 @@ async def test_answers_come_back_with_their_types_from_the_nodes_that_know_the_q
         Failure("not_found", "no such question"),
     ],
 )
-async def test_what_cannot_be_read_counts_as_no_answer(answer: bytes | Exception) -> None:
+async def test_an_unreadable_response_counts_as_no_response(answer: bytes | Exception) -> None:
     with pytest.raises(Unavailable, match=r"elsewhere:1 gave no answer to 'suspects'"):
         await NodeRequest[None, list[str]]("suspects").ask(Answering(answer), None, timeout_s=1)  # type: ignore[arg-type]

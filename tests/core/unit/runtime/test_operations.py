@@ -135,7 +135,7 @@ async def test_an_observer_that_fails_harms_nothing(caplog: pytest.LogCaptureFix
     assert "an observer failed" in caplog.text
 
 
-def test_what_nobody_observes_costs_no_object() -> None:
+def test_an_unobserved_operation_allocates_no_object() -> None:
     operations = Operations()
     first, second = operations.begin("acquire", "a"), operations.begin("run", "b")
     assert first is second
@@ -144,7 +144,7 @@ def test_what_nobody_observes_costs_no_object() -> None:
     assert not hasattr(operation, "result"), "or it would keep what it was given last"
 
 
-async def test_the_outcome_is_that_of_the_error() -> None:
+async def test_a_failed_operation_has_the_outcome_of_its_error() -> None:
     seen = Seen()
     operations = Operations([seen])
     for error, expected in (

@@ -65,7 +65,7 @@ async def test_a_node_stops_relying_on_a_lease_before_the_engine_can_expire_it(s
     assert lease.valid_for_s == pytest.approx(1.75), "a renewal that failed gives no time"
 
 
-async def test_attempts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_attempts_after_conflicts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Attempts, "MAX", 4)
     assert [failed async for failed in Attempts(SystemEntropy())] == [0, 1, 2, 3]
 
@@ -89,7 +89,7 @@ async def test_all_entries_are_read_over_any_number_of_pages(store: MemoryStore)
     assert [entry.key for entry in await read_all(store, "a/")] == keys
 
 
-async def test_a_prefix_is_followed(store: MemoryStore) -> None:
+async def test_follow_delivers_the_changes_under_a_prefix(store: MemoryStore) -> None:
     seen: list[ChangeBatch] = []
     changed = asyncio.Event()
 

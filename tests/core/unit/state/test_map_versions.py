@@ -162,7 +162,7 @@ async def first(txn: Transaction, maps: Maps) -> list[str]:
     return [item.key for item in await txn.scan(maps.old, limit=1)]
 
 
-async def test_a_watch_goes_on_after_an_unreadable_entry(maps: Maps) -> None:
+async def test_a_watch_continues_after_an_unreadable_entry(maps: Maps) -> None:
     await maps.new.put("abba", NewArticle(1, NewKind.RECORD))
     await maps.new.put("dune", NewArticle(1))
     async with asyncio.timeout(60), aclosing(maps.old.watch()) as changes:

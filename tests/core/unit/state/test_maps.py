@@ -28,7 +28,7 @@ async def test_a_value_comes_back_as_it_was_put(home: Any) -> None:
     assert await points.get("a") == Point(1, 2)
 
 
-async def test_what_could_not_be_read_again_is_not_written(home: Any) -> None:
+async def test_a_value_that_could_not_be_read_back_is_not_written(home: Any) -> None:
     points: StrongMap[Point] = home.add(StrongMap("points", Point))
     crooked: Any = Point("one")  # type: ignore[arg-type]
 
@@ -61,7 +61,7 @@ async def test_a_version_guards_a_write(numbers: StrongMap[int]) -> None:
     assert await numbers.get("a") == 2
 
 
-async def test_zero_expects_an_absent_key(numbers: StrongMap[int]) -> None:
+async def test_expecting_version_zero_requires_an_absent_key(numbers: StrongMap[int]) -> None:
     await numbers.put("a", 1)
     with pytest.raises(Conflict, match="exists"):
         await numbers.put("a", 2, expect=0)
@@ -81,7 +81,7 @@ async def test_updates_of_one_key_are_not_lost(numbers: StrongMap[int]) -> None:
     assert await numbers.get("a") == 50
 
 
-async def test_update_raises_what_its_function_raises(numbers: StrongMap[int]) -> None:
+async def test_update_propagates_the_error_of_its_function(numbers: StrongMap[int]) -> None:
     with pytest.raises(ZeroDivisionError):
         await numbers.update("a", lambda n: 1 // n, default=0)
     assert await numbers.get("a") is None
@@ -120,14 +120,14 @@ async def test_a_wrong_key_is_refused(numbers: StrongMap[int], key: Any) -> None
         await numbers.put(key, 1)
 
 
-async def test_stored_data_of_another_type_is_named(numbers: StrongMap[int], store: MemoryStore) -> None:
+async def test_stored_data_of_another_type_is_reported(numbers: StrongMap[int], store: MemoryStore) -> None:
     await store.commit(Commit((Put("app/map/numbers/a", b"\xa1x"),)))
     with pytest.raises(CorruptData, match=r"numbers.*was the map's type changed") as caught:
         await numbers.get("a")
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_a_scan_goes_in_the_order_of_keys_and_over_pages(numbers: StrongMap[int]) -> None:
+async def test_a_scan_returns_keys_in_order_across_pages(numbers: StrongMap[int]) -> None:
     keys = sorted(f"{n % 7}-{n:04}" for n in range(1203))
     for key in keys:
         await numbers.put(key, 1)
@@ -147,7 +147,7 @@ async def take(changes: Any, count: int) -> list[MapChange[int]]:
     return [await anext(changes) for _ in range(count)]
 
 
-async def test_a_watch_begins_with_what_is_there(numbers: StrongMap[int]) -> None:
+async def test_a_watch_begins_with_the_existing_entries(numbers: StrongMap[int]) -> None:
     version = await numbers.put("a", 1)
     changes = numbers.watch()
     assert await take(changes, 1) == [MapChange("a", 1, version)]
@@ -159,7 +159,7 @@ async def test_a_watch_begins_with_what_is_there(numbers: StrongMap[int]) -> Non
     await changes.aclose()
 
 
-async def test_a_watch_may_begin_with_what_comes(numbers: StrongMap[int]) -> None:
+async def test_a_watch_can_skip_the_existing_entries(numbers: StrongMap[int]) -> None:
     await numbers.put("a", 1)
     changes = numbers.watch(initial=False)
     coming = asyncio.create_task(take(changes, 1))
@@ -192,7 +192,7 @@ class Colour(enum.StrEnum):
     RED = "red"
 
 
-async def test_a_key_is_text_for_every_method(numbers: StrongMap[int]) -> None:
+async def test_every_map_method_requires_a_string_key(numbers: StrongMap[int]) -> None:
     for bad in ("", 3, None):
         for use in (numbers.get, numbers.get_item, numbers.delete):
             with pytest.raises(InvalidArgument, match="a key of the map 'numbers' must be a non-empty str"):

@@ -50,11 +50,11 @@ async def run_bank(accounts: StrongMap[int]) -> int:
     return sum([item.value async for item in accounts.scan()])
 
 
-async def test_money_is_neither_made_nor_lost(accounts: StrongMap[int]) -> None:
+async def test_concurrent_transfers_conserve_money(accounts: StrongMap[int]) -> None:
     assert await run_bank(accounts) == 400
 
 
-async def test_the_bank_notices_a_commit_that_checks_nothing(accounts: StrongMap[int]) -> None:
+async def test_the_bank_test_detects_a_commit_without_version_checks(accounts: StrongMap[int]) -> None:
     with without("checks of entries"):
         assert await run_bank(accounts) != 400
 
@@ -142,7 +142,7 @@ async def test_a_task_left_behind_cannot_add_to_a_transaction_that_is_over(accou
     assert await accounts.get("a") == 1
 
 
-async def test_an_error_writes_nothing(accounts: StrongMap[int]) -> None:
+async def test_a_transaction_that_raises_writes_nothing(accounts: StrongMap[int]) -> None:
     @Transactional
     async def fail(txn: Transaction) -> None:
         txn.put(accounts, "a", 1)
@@ -170,7 +170,7 @@ def torn_reader(accounts: StrongMap[int]) -> Transactional[[], int]:
     return Transactional(read)
 
 
-async def test_an_error_decided_on_two_states_is_not_raised(accounts: StrongMap[int]) -> None:
+async def test_an_error_caused_by_a_torn_read_is_not_raised(accounts: StrongMap[int]) -> None:
     assert await torn_reader(accounts)() == 1
 
 
@@ -199,7 +199,7 @@ async def test_an_unknown_outcome_is_raised_and_not_retried(accounts: StrongMap[
     assert await accounts.get("a") == 1
 
 
-async def test_what_was_certainly_refused_is_not_unknown_because_nobody_can_tell_why(
+async def test_a_refused_commit_is_not_applied_even_if_the_cause_cannot_be_read(
     accounts: StrongMap[int], home: Any
 ) -> None:
     class Mute:
@@ -254,7 +254,7 @@ async def test_a_fenced_transaction_is_not_retried(accounts: StrongMap[int]) -> 
     assert await accounts.get("a") == 5
 
 
-async def test_a_race_that_is_never_won_ends(
+async def test_a_transaction_that_always_conflicts_gives_up(
     accounts: StrongMap[int], home: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = home.store
@@ -277,7 +277,7 @@ async def test_a_race_that_is_never_won_ends(
         await add()
 
 
-async def test_the_wrapper_keeps_the_name_and_the_arguments(accounts: StrongMap[int]) -> None:
+async def test_the_transactional_wrapper_keeps_the_name_and_the_arguments(accounts: StrongMap[int]) -> None:
     transfer = transfer_in(accounts)
     assert "transfer" in repr(transfer)
     await accounts.put("a", 3)
@@ -304,7 +304,7 @@ async def test_a_transaction_takes_the_first_of_a_range_even_if_an_earlier_one_c
     assert [item.key async for item in waiting.scan()] == ["m"]
 
 
-async def test_takers_of_one_waiting_list_never_take_the_same(home: Any) -> None:
+async def test_transactions_never_take_the_same_entry_of_a_waiting_list(home: Any) -> None:
     waiting = home.add(StrongMap("waiting", int))
     for place in range(12):
         await waiting.put(f"{place:02}", place)
@@ -322,7 +322,7 @@ async def test_takers_of_one_waiting_list_never_take_the_same(home: Any) -> None
     assert sorted(key for key in taken if key) == [f"{place:02}" for place in range(12)]
 
 
-async def test_a_scan_sees_what_the_transaction_has_written(home: Any) -> None:
+async def test_a_scan_sees_the_writes_of_its_transaction(home: Any) -> None:
     numbers = home.add(StrongMap("numbers", int))
     for key in "bcd":
         await numbers.put(key, 1)

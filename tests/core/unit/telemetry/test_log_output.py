@@ -18,7 +18,7 @@ from coterie._core.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
 from coterie._core.node.settings import resolve
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call, Metadata, Principal, context_of
-from coterie._core.ports.repeats import Repeats
+from coterie._core.ports.repeats import LogRateLimiter
 from coterie.errors import InvalidConfiguration
 
 
@@ -90,7 +90,7 @@ def test_secrets_are_masked_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "characters omitted" in lines[2]["message"]
 
 
-def test_repeats_are_counted_and_different_lines_are_not() -> None:
+def test_repeated_log_lines_are_counted_and_different_lines_are_not() -> None:
     sink = Sink(name="coterie.test")
     for number in range(100):
         sink.log.warning("%s failed; retrying in %.2f s", "ab"[number % 2], number / 7)
@@ -99,7 +99,7 @@ def test_repeats_are_counted_and_different_lines_are_not() -> None:
     assert found == [("a", None), ("b", None), ("a", None), ("a", 49), ("b", 49)]
 
 
-def test_the_count_comes_without_a_further_line() -> None:
+def test_the_repeat_count_is_logged_without_waiting_for_another_line() -> None:
     sink = Sink(window_s=0.01)
     with sink.handler._changed:  # Or the window could end between the two.
         sink.log.warning("again")
@@ -108,7 +108,7 @@ def test_the_count_comes_without_a_further_line() -> None:
         sink.written.acquire()
 
 
-def test_a_blocked_sink_holds_nobody_up_and_every_line_is_written_or_counted(
+def test_a_blocked_sink_blocks_no_caller_and_every_line_is_written_or_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(LogHandler, "dropped", 0)
@@ -129,7 +129,7 @@ def test_a_blocked_sink_holds_nobody_up_and_every_line_is_written_or_counted(
     assert sink.lines()[-1]["dropped"] == 1
 
 
-def test_error_groups_are_bounded_and_keep_what_recurs() -> None:
+def test_error_groups_are_bounded_and_retain_recurring_errors() -> None:
     groups = ErrorGroups("n", lambda: 1.0)
     for number in range(1, 1001):
         for line in (number, 0):
@@ -140,8 +140,8 @@ def test_error_groups_are_bounded_and_keep_what_recurs() -> None:
     assert len(kept[-1].message) < 600
 
 
-def test_strangers_get_one_line_a_minute_for_a_bounded_number_of_reasons() -> None:
-    repeats = Repeats(2)
+def test_throttled_logging_allows_one_line_a_minute_for_a_bounded_set_of_reasons() -> None:
+    repeats = LogRateLimiter(2)
     assert [repeats.admit(key, 0) for key in "aabc"] == [True, False, True, False]
     assert [repeats.admit("a", now) for now in (59, 60)] == [False, True]
 

@@ -46,7 +46,7 @@ def test_the_fullest_queues_come_first() -> None:
 
 
 @given(st.lists(st.floats(1e-6, 60), min_size=1).map(sorted))
-def test_the_median_lies_in_the_bucket_of_the_true_one(durations: list[float]) -> None:
+def test_the_estimated_median_lies_in_the_bucket_of_the_true_median(durations: list[float]) -> None:
     meter = Meter(KIND)
     for each in durations:
         meter.ended(each)
@@ -80,7 +80,7 @@ def test_memory_stops_growing_and_the_oldest_details_go_first(max_bytes: int) ->
     assert history.detail(now, Period(3600, 60)) is None
 
 
-def test_labels_without_end_share_one_series_and_are_counted() -> None:
+def test_unbounded_labels_share_one_series_and_are_counted() -> None:
     counter, histogram = Counter("a_total", "A.", ("user",)), Histogram("b_seconds", "B.", ("user",))
     for user in ("x" * 10_000, *map(str, range(3 * MAX_SERIES)), "0"):
         counter.add((user,))

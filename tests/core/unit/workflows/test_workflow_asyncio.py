@@ -333,7 +333,7 @@ async def jittered() -> list[str]:
 
 
 @on_cluster(app)
-async def test_jitter_is_harmless() -> None:
+async def test_random_jitter_in_a_workflow_is_harmless() -> None:
     assert await jittered() == [*"abcdef"]
     assert len(told) == 12
 

@@ -77,7 +77,7 @@ async def many(branches: int, limit: int) -> int:
 
 
 @on_cluster(app)
-async def test_a_gather_asks_for_a_branch_only_when_it_has_room() -> None:
+async def test_gather_starts_a_branch_only_when_it_has_a_free_slot() -> None:
     assert await many(1100, 50) == 1100
     assert len(set(told)) == len(told) == 1100
 
@@ -123,7 +123,7 @@ async def decision() -> list[Any]:
 
 
 @on_cluster(app)
-async def test_a_wait_that_loses_leaves_its_signal() -> None:
+async def test_a_wait_that_loses_a_race_does_not_consume_its_signal() -> None:
     run = await decision.options(after_s=1).start()
     await run.signal(no, "never")
     await run.signal(yes, 1)
@@ -179,7 +179,7 @@ async def race(winner: str) -> None:
 
 @pytest.mark.parametrize("winner", ["quick", "declined"])
 @on_cluster(app)
-async def test_losers_are_cancelled_and_undone_once_before_first_ends(winner: str) -> None:
+async def test_losing_branches_are_cancelled_and_undone_once_before_first_returns(winner: str) -> None:
     with pytest.raises(Declined):
         await race(winner)
     own = ["one", "two", "undo two", "clean", "undo one", "after"]
@@ -209,7 +209,7 @@ async def two_sleeps() -> int:
 
 
 @on_cluster(app)
-async def test_the_shorter_sleep_wins_although_both_are_over_when_a_node_looks(cluster: Cluster) -> None:
+async def test_the_shorter_sleep_wins_although_both_have_elapsed_when_a_node_checks(cluster: Cluster) -> None:
     run = await two_sleeps.start()
     await asyncio.sleep(5)
     await cluster.stop(0)
@@ -287,7 +287,7 @@ async def erratic(undoable: bool) -> None:
 
 
 @on_cluster(app)
-async def test_a_diverged_run_undoes_what_matches_and_names_the_rest(cluster: Cluster) -> None:
+async def test_a_diverged_run_undoes_the_matching_steps_and_names_the_rest(cluster: Cluster) -> None:
     run = await erratic.start(False)
     await asyncio.sleep(1)
     assert "step 2 is 'do' now, but had other arguments" in await cancelled(run)

@@ -93,7 +93,7 @@ async def hasty() -> None:
 
 
 @virtual
-async def test_a_child_that_has_lost_cannot_start_late() -> None:
+async def test_a_child_that_has_lost_a_race_cannot_start_late() -> None:
     async with FaultyCluster(app) as cluster:
         cluster.once("/run/bid/", ("late", 5))
         await hasty()
@@ -183,7 +183,7 @@ def test_a_later_run_with_the_same_id_has_other_keys() -> None:
 
 
 @virtual
-async def test_all_trials_of_a_run_have_the_same_keys() -> None:
+async def test_all_trials_of_run_workflow_use_the_same_idempotency_keys() -> None:
     await run_workflow(app, keys)
 
 
@@ -231,7 +231,7 @@ async def changing() -> None:
 
 
 @on_cluster(app)
-async def test_keyword_arguments_are_no_options_and_must_stay_the_same() -> None:
+async def test_keyword_arguments_of_a_step_are_not_options_and_must_not_change() -> None:
     with pytest.raises(Parked, match="'name' is both an option of step and a parameter of greet"):
         await confused()
     with pytest.raises(Parked, match="had other arguments"):
@@ -306,7 +306,7 @@ async def draw(kind: str) -> int:
 
 @pytest.mark.parametrize("kind", CALLABLES)
 @on_cluster(app)
-async def test_whatever_can_be_called_is_a_step_and_keeps_the_type_of_its_result(kind: str) -> None:
+async def test_any_callable_can_be_a_step_and_keeps_its_result_type(kind: str) -> None:
     assert (await queue_up(kind), len(told)) == (3, 2)
     assert await draw(kind) == 1
 

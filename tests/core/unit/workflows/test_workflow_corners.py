@@ -240,7 +240,7 @@ def test_ended_runs_are_kept_for_as_long_as_configured() -> None:
 
 
 @virtual
-async def test_a_record_is_written_once_although_the_answer_is_lost() -> None:
+async def test_a_step_record_is_written_once_although_the_response_is_lost() -> None:
     receipts = []
 
     class LosesAnAnswer(WrappedStore):

@@ -127,7 +127,7 @@ async def test_a_run_stays_within_its_budget_of_python_calls(work: Workflow[[], 
 
 @pytest.mark.parametrize("queue", [None, line])
 @virtual
-async def test_nothing_is_recovered_of_a_run_that_a_caller_has_started(queue: Queue | None) -> None:
+async def test_a_run_started_by_a_caller_needs_no_recovery_scan(queue: Queue | None) -> None:
     async with FaultyCluster(app) as cluster, cluster.caller():
         before = cluster.calls["scan"]
         runs = await count.start_many([(each,) for each in range(1, 41)], id=str, queue=queue)

@@ -71,7 +71,7 @@ async def check(seed: int) -> None:
 
 @pytest.mark.slow
 @few_or_all("seeds", range(30), range(30, 600))
-def test_each_replay_shows_the_body_what_it_has_seen_before(seeds: range) -> None:
+def test_each_replay_gives_the_body_the_same_results_as_before(seeds: range) -> None:
     for seed in seeds:
         print("seed", seed)
         simulate(lambda seed=seed: asyncio.wait_for(check(seed), 3600), seed)  # type: ignore[misc]

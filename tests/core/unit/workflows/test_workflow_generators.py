@@ -67,7 +67,7 @@ async def report(how: str, in_a_branch: bool) -> None:
     [("lose", True), *((how, each) for how in ("break", "error", "cancel") for each in (False, True))],
 )
 @virtual
-async def test_a_generator_that_was_left_cleans_up_when_the_body_ends(how: str, in_a_branch: bool) -> None:
+async def test_an_abandoned_generator_cleans_up_when_the_body_ends(how: str, in_a_branch: bool) -> None:
     error = {"error": Enough, "cancel": Cancelled}.get(how)
     async with FaultyCluster(app):
         run = await report.start(how, in_a_branch)
@@ -95,7 +95,7 @@ async def peek(again: bool) -> None:
 
 @pytest.mark.parametrize("again", [False, True])
 @virtual
-async def test_one_that_is_never_dropped_is_closed_too(again: bool) -> None:
+async def test_a_generator_that_is_never_dropped_is_closed_too(again: bool) -> None:
     async with FaultyCluster(app):
         await peek(again)
     assert effects == ["close"] * (1 + again)
@@ -115,7 +115,7 @@ async def only_one() -> None:
 
 
 @virtual
-async def test_one_that_catches_everything_does_not_go_on() -> None:
+async def test_a_generator_that_swallows_its_close_is_never_resumed() -> None:
     async with FaultyCluster(app):
         await only_one()
     gc.collect()

@@ -100,14 +100,14 @@ async def test_attempts_are_shown_while_they_last_and_the_error_keeps_its_type(c
 
 
 @on_cluster(app)
-async def test_children_and_waits_are_no_attempts(cluster: Cluster) -> None:
+async def test_children_and_waits_do_not_count_as_attempts(cluster: Cluster) -> None:
     await parent.options(id="1").start()
     await asyncio.sleep(100)
     assert (await listed(cluster))["parent/1"].attempts == 1
 
 
 @on_cluster(app)
-async def test_arguments_are_short_masked_and_only_there_on_request(cluster: Cluster) -> None:
+async def test_listed_arguments_are_truncated_masked_and_only_shown_on_request(cluster: Cluster) -> None:
     texts = {
         "plain": "hi",
         "url": "postgresql://ada:hunter2@db/shop",
@@ -125,5 +125,5 @@ async def test_arguments_are_short_masked_and_only_there_on_request(cluster: Clu
 
 
 @on_cluster(app)
-async def test_the_console_learns_what_the_program_has(cluster: Cluster) -> None:
+async def test_the_console_learns_which_features_the_app_declares(cluster: Cluster) -> None:
     assert (await about(cluster.nodes[0].runtime)).declares == ["queue", "workflow"]

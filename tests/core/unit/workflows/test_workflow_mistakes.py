@@ -158,7 +158,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("workflow", MISTAKES, ids=lambda workflow: workflow.base)
 @on_cluster(app)
-async def test_a_mistake_parks_the_run_at_once(
+async def test_a_programming_error_parks_the_run_immediately(
     workflow: Workflow[[], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie._core.work.workflows.loop._MAX_CALLBACKS", 1000)
@@ -184,7 +184,7 @@ async def one_branch() -> int:
 
 
 @on_cluster(app)
-async def test_errors_of_steps_are_answers_however_large_or_rude() -> None:
+async def test_a_step_error_reaches_the_body_even_if_it_is_huge_or_a_system_exit() -> None:
     with pytest.raises(Refused, match=r"^small$"):
         await refused("small")
     with pytest.raises(RemoteError, match="Refused: xxx"):
@@ -201,5 +201,5 @@ async def complains() -> int:
 
 
 @on_cluster(app)
-async def test_it_is_no_mistake_to_log_an_error_in_a_body() -> None:
+async def test_logging_an_error_in_a_body_is_allowed() -> None:
     assert await complains() == 4

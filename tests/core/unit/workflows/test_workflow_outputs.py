@@ -69,7 +69,7 @@ async def test_a_reader_follows_a_run_and_resumes_after_any_item() -> None:
 
 
 @virtual
-async def test_a_failed_attempt_is_retracted_and_other_steps_are_not() -> None:
+async def test_the_output_of_a_failed_attempt_is_retracted_and_that_of_other_steps_is_not() -> None:
     app, tokens, say = program()
 
     @app.workflow
@@ -90,7 +90,7 @@ async def test_a_failed_attempt_is_retracted_and_other_steps_are_not() -> None:
 
 
 @virtual
-async def test_a_crash_at_any_write_leaves_the_right_text() -> None:
+async def test_a_crash_at_any_write_leaves_the_right_streamed_output() -> None:
     app, tokens, say = program()
 
     @app.workflow
@@ -110,7 +110,7 @@ async def test_a_crash_at_any_write_leaves_the_right_text() -> None:
 
 @pytest.mark.parametrize("ending", ["cancel", "terminate", "kill"])
 @virtual
-async def test_a_task_that_is_interrupted_is_retracted(ending: str) -> None:
+async def test_the_output_of_an_interrupted_task_is_retracted(ending: str) -> None:
     app, tokens, say = program()
     talk = app.task(say)
 
@@ -131,7 +131,7 @@ async def test_a_task_that_is_interrupted_is_retracted(ending: str) -> None:
 
 
 @virtual
-async def test_items_are_batched_and_a_slow_reader_misses_none_and_nothing_is_left_in_the_end() -> None:
+async def test_output_is_batched_reaches_a_slow_reader_in_full_and_is_cleaned_up() -> None:
     app, tokens, say = program()
     go_on = app.signal("go_on", bool)
     words = [f"{number:04}" * 20 for number in range(2000)]

@@ -113,7 +113,7 @@ async def shows_once(number: int = 0) -> int:
 
 
 @on_cluster(app)
-async def test_a_query_lasts_when_the_run_begins_anew_and_ends_with_it(cluster: Cluster) -> None:
+async def test_a_query_value_survives_continue_as_new_and_expires_with_the_run(cluster: Cluster) -> None:
     run = await shows_once.start()
     assert await run.result() == 1
     assert await run.query(shown) == "begun"
@@ -160,7 +160,7 @@ async def test_encrypted_values_can_be_read_only_with_the_key() -> None:
 
 
 @virtual
-async def test_keys_can_be_replaced_while_runs_wait() -> None:
+async def test_encryption_keys_can_be_rotated_while_runs_wait() -> None:
     app, whisper = secret_app(Encrypting("o"))
     async with Cluster(app, nodes=1) as cluster:
         await whisper.options(id="1").start("secret")

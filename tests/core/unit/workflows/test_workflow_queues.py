@@ -82,7 +82,7 @@ async def stamp(page: int) -> None:
 
 
 @on_cluster(app, nodes=3)
-async def test_no_more_runs_go_on_than_there_are_places_and_a_dead_node_keeps_none(cluster: Cluster) -> None:
+async def test_a_queue_runs_no_more_than_its_slots_and_a_dead_node_keeps_none(cluster: Cluster) -> None:
     runs = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
     again = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
     assert [run.path for run in again] == [run.path for run in runs]
@@ -96,7 +96,7 @@ async def test_no_more_runs_go_on_than_there_are_places_and_a_dead_node_keeps_no
 
 
 @on_cluster(app)
-async def test_forks_wait_for_a_place_like_other_runs() -> None:
+async def test_forks_wait_for_a_slot_like_other_runs() -> None:
     runs = await print_page.start_many([(page,) for page in range(10)], id=str, queue=printers)
     assert [await run.result() for run in runs] == list(range(10))
     most.clear()
@@ -107,7 +107,7 @@ async def test_forks_wait_for_a_place_like_other_runs() -> None:
 
 
 @on_cluster(app)
-async def test_a_run_that_is_parked_or_cancelled_leaves_its_place_to_others() -> None:
+async def test_a_parked_or_cancelled_run_frees_its_slot() -> None:
     parked = await stuck.start_many([(page,) for page in range(5)], id=str, queue=printers)
     for run in parked:
         with pytest.raises(Parked, match="KeyError"):
@@ -189,7 +189,7 @@ async def test_all_nodes_take_part_in_a_queue(cluster: Cluster) -> None:
 
 
 @on_cluster(app)
-async def test_keys_take_turns() -> None:
+async def test_the_keys_of_a_queue_take_turns() -> None:
     for customer, count in (("ada", 4), ("bob", 2), ("eve", 1)):
         for number in range(count):
             name = f"{customer} {number}"
@@ -226,7 +226,7 @@ async def test_a_debounced_run_has_the_last_arguments_and_begins_once_it_is_left
 
 
 @on_cluster(app)
-async def test_debouncing_ends_after_the_longest_time() -> None:
+async def test_debouncing_ends_after_the_maximum_delay() -> None:
     first = await print_page.options(id="book", debounce_s=0.2, longest_s=0.5).start(0)
     async with asyncio.timeout(30):
         while True:
@@ -238,7 +238,7 @@ async def test_debouncing_ends_after_the_longest_time() -> None:
 
 
 @on_cluster(app)
-async def test_a_run_that_is_retried_waits_for_a_place_again() -> None:
+async def test_a_retried_run_waits_for_a_slot_again() -> None:
     await wait_long.options(id="gate", queue=single).start("gate")
     await _began("gate")
     run = await wait_long.options(id="next", queue=single).start("next")
@@ -262,7 +262,7 @@ async def test_a_run_that_is_retried_waits_for_a_place_again() -> None:
         ({"per_s": 0}, "per_s of the queue .* starts per second"),
     ],
 )
-def test_a_queue_that_makes_no_sense_is_refused(options: Any, told: str) -> None:
+def test_an_invalid_queue_is_refused(options: Any, told: str) -> None:
     with pytest.raises(InvalidConfiguration, match=told):
         App("other").queue("none", **options)
 
@@ -289,7 +289,7 @@ def test_a_queue_that_makes_no_sense_is_refused(options: Any, told: str) -> None
     ],
 )
 @on_cluster(app)
-async def test_a_start_that_makes_no_sense_is_refused(options: Any, told: str) -> None:
+async def test_invalid_start_options_are_refused(options: Any, told: str) -> None:
     with pytest.raises(InvalidArgument, match=told):
         await print_page.options(**options).start(1)
 

@@ -107,7 +107,7 @@ RUNS = ("tea", 5), ("cup", 500), ("pot", 7)
 """One that is done, one that has failed, and one that waits for a signal."""
 
 
-def test_runs_fit_to_the_code_that_made_them_and_nothing_is_done_again(tmp_path: Path) -> None:
+def test_exported_runs_replay_on_unchanged_code_without_repeating_effects(tmp_path: Path) -> None:
     file = recorded(tmp_path, program(checkout), *RUNS)
     runs = msgspec.json.decode(file.read_bytes())["runs"]
     assert [(run["run"], run["status"], len(run["steps"])) for run in runs] == [
@@ -197,7 +197,7 @@ async def another_type(sku: str, cents: int) -> None:
         (another_type, "checkout/0: the result of the step 'charge' no longer fits its type"),
     ],
 )
-def test_what_the_code_may_not_change(body: Body, says: str, tmp_path: Path) -> None:
+def test_replay_detects_incompatible_code_changes(body: Body, says: str, tmp_path: Path) -> None:
     file = recorded(tmp_path, program(checkout), *RUNS)
     if not says:
         replay(program(body), file)
@@ -213,7 +213,7 @@ async def polite(sku: str, cents: int) -> None:
     await step(reserve, sku)
 
 
-def test_versions_and_patches_that_are_gone(tmp_path: Path) -> None:
+def test_replay_reports_removed_versions_and_patches(tmp_path: Path) -> None:
     file = recorded(tmp_path, program(polite, patches=("polite",)), ("tea", 5))
     replay(program(polite, patches=("polite", "later")), file)
     with pytest.raises(AssertionError, match="it began with the patches polite, and not all are known here"):
@@ -222,7 +222,7 @@ def test_versions_and_patches_that_are_gone(tmp_path: Path) -> None:
         replay(program(polite, version=2), file)
 
 
-def test_the_file_has_decoded_values_and_needs_no_payload_codec(tmp_path: Path) -> None:
+def test_an_export_has_decoded_values_and_needs_no_payload_codec(tmp_path: Path) -> None:
     file = recorded(tmp_path, program(checkout, Encrypting()), ("secret tea", 5))
     assert "secret tea" in file.read_text()
     replay(program(checkout), file)
@@ -237,7 +237,7 @@ def test_the_file_has_decoded_values_and_needs_no_payload_codec(tmp_path: Path) 
         ('{"coterie_runs": 2, "app": "shop", "runs": []}', "has no runs, so it proves nothing"),
     ],
 )
-def test_a_file_that_proves_nothing_is_refused(text: str, says: str, tmp_path: Path) -> None:
+def test_an_export_that_proves_nothing_is_refused(text: str, says: str, tmp_path: Path) -> None:
     (tmp_path / "runs.json").write_text(text)
     with pytest.raises(InvalidArgument, match=says):
         replay(program(checkout), tmp_path / "runs.json")

@@ -50,7 +50,7 @@ async def instant() -> None:
 
 
 @on_cluster(app)
-async def test_options_leave_their_names_to_the_parameters() -> None:
+async def test_start_options_do_not_clash_with_workflow_parameter_names() -> None:
     starter = ship.options(id="7", queue=one_by_one, key="ada")
     assert await starter.run(key="tea", copies=2) == "teatea"
     assert (await starter.start("tea", copies=2)).id == "7"

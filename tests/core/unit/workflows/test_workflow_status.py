@@ -100,7 +100,7 @@ async def test_the_end_or_the_pivot_of_a_run_removes_its_timeout(cluster: Cluste
 
 
 @on_cluster(app)
-async def test_a_program_sees_where_its_runs_are(cluster: Cluster) -> None:
+async def test_an_application_can_read_the_status_of_its_runs(cluster: Cluster) -> None:
     waiting = await errand.options(id="w", timeout_s=500, attributes={"who": "ada"}).start("signal")
     await errand.options(id="d").run("")
     with pytest.raises(Parked):

@@ -102,7 +102,7 @@ def _forget() -> None:
 
 @pytest.mark.slow
 @virtual
-async def test_a_run_that_begins_anew_does_each_turn_once_whichever_write_its_node_dies_at() -> None:
+async def test_continue_as_new_runs_each_turn_once_whichever_write_its_node_dies_at() -> None:
     async def check() -> None:
         assert await sums.get("a") == 6
 
@@ -110,7 +110,7 @@ async def test_a_run_that_begins_anew_does_each_turn_once_whichever_write_its_no
 
 
 @on_cluster(app, nodes=2)
-async def test_each_turn_has_keys_of_its_own_and_leaves_nothing(cluster: Cluster) -> None:
+async def test_each_turn_has_its_own_idempotency_keys_and_leaves_no_entries(cluster: Cluster) -> None:
     run = await count.options(id="1").start("a", 4)
     assert await run.result() == 10
     assert len(set(keys)) == len(keys) == 4
@@ -122,7 +122,7 @@ async def test_each_turn_has_keys_of_its_own_and_leaves_nothing(cluster: Cluster
 
 
 @virtual
-async def test_what_earlier_turns_did_is_not_undone() -> None:
+async def test_steps_before_continue_as_new_are_not_undone() -> None:
     @app.workflow
     async def half(name: str, again: bool) -> None:
         await step(add, name, 1, undo=subtract)
@@ -168,7 +168,7 @@ async def test_a_pivot_is_safe_whichever_write_its_node_dies_at() -> None:
 
 
 @virtual
-async def test_a_pivot_that_makes_no_sense_parks_the_run() -> None:
+async def test_an_invalid_pivot_parks_the_run() -> None:
     other = App("other")
 
     @other.workflow
@@ -185,12 +185,12 @@ async def test_a_pivot_that_makes_no_sense_parks_the_run() -> None:
 
 @pytest.mark.slow
 @virtual
-async def test_the_time_is_the_same_whenever_the_body_runs() -> None:
+async def test_workflow_time_is_the_same_in_every_replay() -> None:
     assert await run_workflow(app, dated) == [True, True]
 
 
 @on_cluster(app, nodes=2)
-async def test_everybody_can_see_what_a_run_shows() -> None:
+async def test_query_values_of_a_run_can_be_read_and_followed() -> None:
     run = await shows.start(3)
     seen: list[int] = []
 
@@ -212,7 +212,7 @@ async def test_everybody_can_see_what_a_run_shows() -> None:
 
 
 @on_cluster(app, nodes=2)
-async def test_a_run_can_begin_with_the_steps_of_another() -> None:
+async def test_a_fork_begins_with_the_steps_of_another_run() -> None:
     broken.append("mail")
     run = await order.options(id="1").start("cup", "card", "mail")
     with pytest.raises(Parked):
@@ -238,7 +238,7 @@ async def test_a_run_can_begin_with_the_steps_of_another() -> None:
 
 
 @virtual
-async def test_a_fork_does_not_undo_what_it_has_not_done() -> None:
+async def test_a_fork_does_not_undo_inherited_steps() -> None:
     @app.workflow(name="late")
     async def late() -> None:
         await step(add, "pot", 1, undo=subtract)
@@ -255,7 +255,7 @@ async def test_a_fork_does_not_undo_what_it_has_not_done() -> None:
 
 
 @virtual
-async def test_a_fork_has_the_time_at_which_the_other_run_began() -> None:
+async def test_a_fork_keeps_the_start_time_of_the_original_run() -> None:
     @app.workflow(name="timed")
     async def timed() -> None:
         await step(add, f"{now():%f}", 1)

@@ -129,7 +129,7 @@ async def rent(helper: str) -> None:
 @pytest.mark.parametrize("killed", [False, True], ids=["suspended", "killed"])
 @pytest.mark.parametrize("helper", HELPERS)
 @virtual
-async def test_a_body_sees_no_error_and_cleans_up_once(helper: str, killed: bool) -> None:
+async def test_an_unloaded_body_sees_no_error_and_cleans_up_once(helper: str, killed: bool) -> None:
     async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
         if killed:
             cluster.fault = lambda write: (
@@ -144,7 +144,7 @@ async def test_a_body_sees_no_error_and_cleans_up_once(helper: str, killed: bool
 
 @pytest.mark.parametrize("helper", HELPERS)
 @virtual
-async def test_the_same_cleanup_runs_at_a_cancel(helper: str) -> None:
+async def test_an_unloaded_body_cleans_up_once_when_its_run_is_cancelled(helper: str) -> None:
     async with FaultyCluster(app):
         run = await rent.start(helper)
         await asyncio.sleep(RENTAL_S / 2)
@@ -175,7 +175,7 @@ async def outrun() -> None:
 
 
 @virtual
-async def test_a_body_is_unwound_although_a_loser_passes_on_its_cancel() -> None:
+async def test_a_body_is_unwound_although_a_losing_branch_propagates_its_cancel() -> None:
     async with FaultyCluster(app):
         run = await outrun.start()
         await asyncio.sleep(RENTAL_S / 2)

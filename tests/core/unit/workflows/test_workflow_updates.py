@@ -65,7 +65,7 @@ async def copy() -> None:
 
 
 @on_cluster(app, nodes=2)
-async def test_each_sender_gets_its_own_answer(cluster: Cluster) -> None:
+async def test_each_sender_of_an_update_gets_its_own_response(cluster: Cluster) -> None:
     run = await account.start(5)
     with pytest.raises(InvalidArgument, match="validator"):
         await run.update(withdraw, 0)
@@ -93,7 +93,7 @@ async def test_an_update_with_an_id_has_one_answer_even_if_the_node_dies() -> No
 
 
 @on_cluster(app)
-async def test_a_sender_learns_that_no_answer_will_come() -> None:
+async def test_the_sender_of_an_update_learns_that_no_response_will_come() -> None:
     with pytest.raises(Conflict, match="ended without answering"):
         await (await account.start(5)).update(withdraw, 6)
     with pytest.raises(Parked):

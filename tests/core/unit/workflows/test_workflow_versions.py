@@ -117,7 +117,7 @@ async def test_a_run_stays_with_its_version_and_its_patches() -> None:
 
 
 @virtual
-async def test_versions_and_patches_that_make_no_sense_are_refused() -> None:
+async def test_invalid_versions_and_patches_are_refused() -> None:
     app = App("sense")
     with pytest.raises(InvalidConfiguration, match="between 1 and 1,000,000, not 0"):
         app.workflow(version=0)(say)

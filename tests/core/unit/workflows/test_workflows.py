@@ -115,7 +115,7 @@ async def test_a_run_has_one_result_for_each_id() -> None:
 
 
 @on_cluster(app, nodes=2)
-async def test_a_declared_error_ends_the_run_and_undoes_only_what_happened() -> None:
+async def test_a_declared_error_ends_the_run_and_undoes_only_steps_that_happened() -> None:
     with pytest.raises(Declined, match="too much"):
         await checkout.run("tea", 6)
     assert await stock.get("tea") == 10
@@ -128,7 +128,7 @@ async def test_a_declared_error_ends_the_run_and_undoes_only_what_happened() -> 
 
 
 @virtual
-async def test_undoing_goes_backwards() -> None:
+async def test_steps_are_undone_in_reverse_order() -> None:
     async def undo(word: str) -> None:
         told.append(f"undo {word}")
 
@@ -249,7 +249,7 @@ class declared:  # noqa: N801
 
 
 @virtual
-async def test_a_step_is_tried_again_and_its_timeout_counts_as_unknown() -> None:
+async def test_a_step_is_retried_and_its_timeout_counts_as_unknown() -> None:
     async def shaky() -> int:
         told.append("shaky")
         if len(told) < 3:
@@ -272,7 +272,7 @@ async def test_a_step_is_tried_again_and_its_timeout_counts_as_unknown() -> None
 
 
 @virtual
-async def test_a_step_without_an_answer_is_worth_a_warning_only_if_that_lasts(
+async def test_transient_step_errors_log_a_warning_only_if_they_persist(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def fail_times(kind: str, times: int) -> None:
@@ -306,7 +306,9 @@ async def test_a_step_without_an_answer_is_worth_a_warning_only_if_that_lasts(
     ],
 )
 @virtual
-async def test_a_mistake_in_a_body_parks_the_run(mistake: Callable[[], Awaitable[Any]], said: str) -> None:
+async def test_a_programming_error_in_a_body_parks_the_run(
+    mistake: Callable[[], Awaitable[Any]], said: str
+) -> None:
     async def body() -> None:
         await step(tell, "before", undo=tell)
         await mistake()
@@ -339,7 +341,7 @@ async def wrong_type() -> int:
 
 @pytest.mark.slow
 @virtual
-async def test_a_step_that_is_not_awaited_is_named() -> None:
+async def test_a_step_that_is_not_awaited_is_reported() -> None:
     async def body() -> None:
         step(tell, "never")  # type: ignore[unused-coroutine]
 
@@ -349,7 +351,7 @@ async def test_a_step_that_is_not_awaited_is_named() -> None:
 
 
 @virtual
-async def test_a_parked_run_goes_on_with_the_step_at_which_it_stopped() -> None:
+async def test_a_parked_run_resumes_at_the_step_where_it_stopped() -> None:
     mended: list[bool] = []
 
     async def body() -> str:
@@ -405,7 +407,7 @@ async def test_an_owner_whose_run_was_cancelled_writes_nothing_more() -> None:
 
 
 @virtual
-async def test_a_waiter_that_leaves_changes_nothing() -> None:
+async def test_a_caller_that_stops_waiting_does_not_affect_the_run() -> None:
     async def body() -> str:
         return await step(wait, "a")
 
@@ -451,7 +453,7 @@ async def test_a_run_takes_each_signal_once_and_in_order() -> None:
 
 
 @virtual
-async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
+async def test_steps_after_a_failed_gather_are_undone_too() -> None:
     async def decline() -> None:
         raise Declined("no")
 
@@ -477,7 +479,7 @@ async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
 
 @pytest.mark.parametrize("waits", [receive, lambda _: sleep(60)])
 @virtual
-async def test_a_step_goes_on_while_the_run_waits_beside_it(waits: Callable[[Any], Any]) -> None:
+async def test_a_step_continues_while_another_branch_waits(waits: Callable[[Any], Any]) -> None:
     async def body() -> None:
         await gather(waits(number), step(wait, "beside"))
 
@@ -519,7 +521,7 @@ async def test_the_first_error_of_a_gather_counts_when_all_branches_have_ended()
 
 
 @virtual
-async def test_a_run_goes_on_when_its_node_dies_or_drains() -> None:
+async def test_a_run_continues_when_its_node_dies_or_drains() -> None:
     async def body() -> str:
         await step(tell, "once")
         return await step(wait, "a")
@@ -539,7 +541,7 @@ async def test_a_run_goes_on_when_its_node_dies_or_drains() -> None:
 
 
 @on_cluster(app, nodes=2)
-async def test_what_cannot_be_declared_or_used_is_refused() -> None:
+async def test_invalid_workflow_declarations_and_calls_are_refused() -> None:
     other = App("other")
 
     async def untyped(a) -> None: ...  # type: ignore[no-untyped-def]

@@ -125,7 +125,7 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
 
 
-def test_a_list_tells_of_the_failures_that_it_leaves_out(run: Run) -> None:
+def test_the_run_list_mentions_failures_that_it_omits(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 500, 501)
     assert "2 failed, 1 done" in (told := run(target))
@@ -163,7 +163,7 @@ def test_a_run_is_terminated_without_a_node(run: Run) -> None:
     assert run("terminate", target, "buy/5") == "buy/5 was left as it is\n"
 
 
-def test_a_person_answers_a_run_that_waits(run: Run) -> None:
+def test_the_signal_command_wakes_a_waiting_run(run: Run) -> None:
     target = "flows_for_commands.py"
     app = load_app(target)
 
@@ -212,9 +212,7 @@ def park(count: int, **facts: Any) -> None:
 
 
 @pytest.mark.slow
-def test_many_runs_are_changed_by_a_filter_once_somebody_has_agreed(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_bulk_change_by_filter_needs_confirmation(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     target = "flows_for_commands.py"
     park(1101, attributes={"customer": "ada"})
     assert "There are more than 100" in run(target)
@@ -234,7 +232,7 @@ def test_many_runs_are_changed_by_a_filter_once_somebody_has_agreed(
     assert cancelled["changed"] == [f"buy/{number:04}" for number in range(1101)]
 
 
-def test_what_cannot_be_done_to_one_run_does_not_keep_the_others(run: Run) -> None:
+def test_a_failure_on_one_run_does_not_stop_a_bulk_action(run: Run) -> None:
     target = "flows_for_commands.py"
     park(3, pivot="charge")
     settle_one(target)
@@ -283,7 +281,7 @@ def test_exported_runs_are_replayed(run: Run) -> None:
     assert "KeyError" in problem[1]
 
 
-async def test_a_note_says_what_keeps_a_run() -> None:
+async def test_the_note_of_a_run_says_why_it_is_waiting() -> None:
     app = App("noted")
 
     @app.workflow

@@ -137,7 +137,7 @@ def test_a_task_of_django_runs_again_after_a_crash(project: Project) -> None:
 
 
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
-def test_the_commands_know_their_target(project: Project) -> None:
+def test_the_commands_find_the_app_of_a_django_project(project: Project) -> None:
     assert "manage.py migrate" in project.run(MANAGE, "coterie", "run", "--http", "off", status=2)
     project.run(MANAGE, "migrate")
     project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.options(id='first').start('a')")
@@ -241,7 +241,7 @@ async def test_the_books_balance_after_a_fault_at_each_commit(
 
 
 @pytest.mark.parametrize("django", [5, pytest.param(6, marks=pytest.mark.slow)])
-def test_the_guide_runs(django: int, tmp_path: Path) -> None:
+def test_the_django_guide_runs(django: int, tmp_path: Path) -> None:
     """Each block is added to the file that its first line names. Django 6 runs those that need it too."""
     interpreter = python(WITH_DJANGO_6) if django == 6 else sys.executable
     run = partial(

@@ -77,7 +77,7 @@ async def test_three_members_count_each_update_once_and_refuse_without_a_quorum(
         assert await read_soon("a\0'; --é", fresh=False) == {"x", ""}
 
 
-async def test_logins_tls_large_values_and_a_set_that_is_used_as_a_queue(
+async def test_logins_tls_large_values_and_a_set_used_as_a_queue_work(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = {"tombstone_warn_threshold": "8000", "tombstone_failure_threshold": "20000"}

@@ -43,7 +43,7 @@ class Writers:
             await asyncio.sleep(0.01)
 
 
-async def test_a_killed_leader_loses_nothing_that_was_acknowledged_and_watches_go_on() -> None:
+async def test_a_killed_leader_loses_no_acknowledged_write_and_watches_continue() -> None:
     async with lab.start("etcd", members=3) as cluster:
         leader = await cluster.leader()
         # The engine that talks to the leader itself has calls under way when that dies.
@@ -83,7 +83,7 @@ async def test_a_killed_leader_loses_nothing_that_was_acknowledged_and_watches_g
             assert seen == found
 
 
-async def test_a_commit_whose_answer_is_lost_is_not_sent_again() -> None:
+async def test_a_commit_whose_response_is_lost_is_not_sent_again() -> None:
     async with lab.start("etcd", network="proxy") as cluster, engine_at(cluster.url) as engine:
         direct = cluster.driver.site.network.listening(cluster.members[0].name, "client")
         async with engine_at(f"etcd://{direct}") as other:
@@ -101,7 +101,7 @@ async def test_a_commit_whose_answer_is_lost_is_not_sent_again() -> None:
             assert await engine.store.get("key") == await other.store.get("key")
 
 
-async def test_what_was_sent_and_not_answered_is_unknown() -> None:
+async def test_an_unanswered_commit_has_an_unknown_outcome() -> None:
     async with lab.start("etcd") as cluster, engine_at(cluster.url, timeout_s=1) as engine:
         store = engine.store
         lease = await store.grant(60)
@@ -123,7 +123,7 @@ async def test_what_was_sent_and_not_answered_is_unknown() -> None:
         assert (entry.value, entry.version) == (b"2", revision)
 
 
-async def test_nothing_is_applied_where_nobody_listens_and_all_goes_on_after_a_restart() -> None:
+async def test_commits_are_not_applied_while_etcd_is_down_and_work_after_a_restart() -> None:
     async with lab.start("etcd") as cluster, engine_at(cluster.url, timeout_s=20) as engine:
         store = engine.store
         short, long = await store.grant(2), await store.grant(60)
@@ -156,7 +156,7 @@ async def test_nothing_is_applied_where_nobody_listens_and_all_goes_on_after_a_r
         await store.renew(long)
 
 
-async def test_callers_that_are_cancelled_leave_nothing_behind_and_the_others_get_their_answers() -> None:
+async def test_cancelled_callers_leak_nothing_and_other_callers_get_their_responses() -> None:
     async with lab.start("etcd") as cluster, engine_at(cluster.url) as engine:
         store = engine.store
         lease = await store.grant(60)
@@ -189,7 +189,7 @@ async def test_callers_that_are_cancelled_leave_nothing_behind_and_the_others_ge
         assert entry.value == b"1"
 
 
-async def test_what_a_dead_leader_swallowed_is_given_up_when_there_is_another() -> None:
+async def test_a_commit_sent_to_a_dead_leader_fails_as_unknown_after_the_election() -> None:
     async with lab.start("etcd", members=3) as cluster:
         leader = await cluster.leader()
         follower = (leader + 1) % 3

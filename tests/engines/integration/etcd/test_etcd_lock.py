@@ -25,7 +25,7 @@ HOLDER = Path(__file__).with_name("etcd_holder.py")
 
 
 @pytest.mark.parametrize("fenced", [False, True])
-async def test_a_holder_that_is_paused_past_its_lease(fenced: bool) -> None:
+async def test_only_fencing_stops_a_holder_that_is_paused_past_its_lease(fenced: bool) -> None:
     ticks = itertools.count()
     recorder = Recorder(lambda: next(ticks))
     async with lab.start("etcd") as cluster, engine_at(cluster.url) as engine:

@@ -29,7 +29,7 @@ async def write(engine: EtcdEngine, times: int) -> int:
     return revision
 
 
-async def test_history_is_deleted_before_it_fills_the_space(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_history_is_compacted_before_it_exceeds_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Compactor, "every_s", 0.01)
     monkeypatch.setattr(Compactor, "keep", 0)
     async with lab.start("etcd", settings=QUOTA) as cluster, engine_at(cluster.url) as engine:
@@ -45,7 +45,7 @@ def alarm_of(alarm: bytes) -> bytes:
     return number(2, first_number(alarm, 1)) + number(3, first_number(alarm, 2))
 
 
-async def test_the_way_out_is_in_the_error() -> None:
+async def test_the_quota_error_explains_how_to_recover() -> None:
     async with lab.start("etcd", settings=QUOTA) as cluster, engine_at(cluster.url) as engine:
         with pytest.raises(Unavailable, match="space exceeded") as full:
             await write(engine, 60)

@@ -24,7 +24,7 @@ async def refused(url: str, error: type[Exception], match: str | None = None) ->
     assert "secret" not in str(raised.value)
 
 
-async def test_login_and_tls_are_asked_for_by_the_url() -> None:
+async def test_the_url_configures_login_and_tls() -> None:
     async with lab.start("etcd", user="ann", password="secret", tls=True) as cluster:
         made = cluster.certificates
         assert made is not None
@@ -48,7 +48,7 @@ async def test_login_and_tls_are_asked_for_by_the_url() -> None:
         await refused(f"{cluster.url}?ca_file={made.ca}.missing", InvalidConfiguration, "cannot be read")
 
 
-async def test_a_wrong_address_is_told_at_once() -> None:
+async def test_a_wrong_address_is_reported_immediately() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         await refused(
@@ -58,7 +58,7 @@ async def test_a_wrong_address_is_told_at_once() -> None:
         await refused(url, InvalidConfiguration)
 
 
-async def test_limits_fences_and_compaction() -> None:
+async def test_etcd_handles_limits_fences_and_compaction() -> None:
     async with (
         lab.start("etcd") as cluster,
         engine_at(cluster.url) as engine,
@@ -89,7 +89,7 @@ async def test_limits_fences_and_compaction() -> None:
             assert [change.key for change in batch.changes] == ["key", "missed", "newest"]
 
 
-async def test_a_member_that_is_cut_off_is_left_for_one_that_has_a_leader() -> None:
+async def test_the_client_switches_from_a_partitioned_member_to_one_with_a_leader() -> None:
     async with lab.start("etcd", members=3, network="proxy") as cluster:
         old = await cluster.leader()
         rest = {0, 1, 2} - {old}

@@ -71,7 +71,7 @@ async def test_kafka_stores_each_append_as_one_batch(cluster: lab.Cluster) -> No
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_a_producer_that_does_not_hold_records_back_tears_appends(
+async def test_a_producer_without_batching_tears_appends(
     cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(KafkaAppender.SETTINGS, "linger.ms", 0)
@@ -98,7 +98,7 @@ async def test_other_programs_read_the_records(cluster: lab.Cluster) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_a_topic_that_promises_less_is_refused(cluster: lab.Cluster) -> None:
+async def test_a_topic_with_weaker_durability_settings_is_refused(cluster: lab.Cluster) -> None:
     admin = AdminClient({"bootstrap.servers": str(cluster.addresses[0])})
     for future in admin.create_topics([NewTopic("coterie.weak", 1, 1)]).values():
         await asyncio.wrap_future(future)
@@ -196,7 +196,7 @@ async def add_reader(url: str, topic: str) -> None:
 
 
 @pytest.mark.exhaustive
-async def test_tls_logins_and_rights() -> None:
+async def test_kafka_works_with_tls_logins_and_acls() -> None:
     async with lab.start("kafka", settings=SECURED, user="ann", password="se cret/1", tls=True) as cluster:
         made = cluster.certificates
         assert made is not None

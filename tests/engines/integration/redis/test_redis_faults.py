@@ -60,7 +60,7 @@ async def test_records_and_leases_outlive_a_kill() -> None:
         await asyncio.wait_for(waiting, 300)
 
 
-async def test_the_time_that_the_server_is_down_ends_no_lease() -> None:
+async def test_server_downtime_expires_no_lease() -> None:
     async with lab.start("valkey") as cluster:
         async with open_redis(cluster.url) as client:
             lease = await client.store.grant(4)
@@ -94,7 +94,7 @@ async def test_a_server_that_stops_leaves_outcomes_unknown() -> None:
         assert await client.store.get("kept") is None
 
 
-async def test_a_watch_goes_on_after_a_cut_without_a_gap() -> None:
+async def test_a_watch_continues_without_a_gap_after_a_partition() -> None:
     async with (
         lab.start("valkey") as cluster,
         open_redis(cluster.url) as client,
@@ -112,7 +112,7 @@ async def test_a_watch_goes_on_after_a_cut_without_a_gap() -> None:
             assert len(state) == 100
 
 
-async def test_a_watch_that_missed_too_much_begins_anew() -> None:
+async def test_a_watch_that_missed_too_much_restarts() -> None:
     async with lab.start("valkey") as cluster, open_redis(cluster.url) as client:
         state: dict[str, bytes] = {}
         async with aclosing(client.store.watch("")) as watch:
@@ -147,7 +147,7 @@ async def test_a_commit_too_large_to_keep_reaches_watches_as_a_snapshot() -> Non
             assert not batch.snapshot
 
 
-async def test_a_server_that_forgets_the_scripts_is_told_again() -> None:
+async def test_scripts_are_loaded_again_when_the_server_has_lost_them() -> None:
     async with lab.start("valkey") as cluster, open_redis(cluster.url) as client:
         await client.store.commit(Commit((Put("key", b"1"),)))
         await raw(cluster, "SCRIPT", "FLUSH")
@@ -194,7 +194,7 @@ async def test_a_primary_that_is_demoted_answers_nothing() -> None:
         await client.store.get("key")
 
 
-async def test_settings_that_become_weaker_end_the_promise() -> None:
+async def test_weakened_server_settings_revoke_the_durability_guarantee() -> None:
     async with lab.start("valkey") as cluster, open_redis(cluster.url, operation_timeout_s=0.5) as client:
         assert client.store.guarantees.durability is Durability.POWER_LOSS
         await raw(cluster, "CONFIG", "SET", "appendfsync", "no")
@@ -207,7 +207,7 @@ async def test_settings_that_become_weaker_end_the_promise() -> None:
         await client.store.get("key")
 
 
-async def test_a_topic_made_anew_ends_those_who_waited_for_the_old() -> None:
+async def test_recreating_a_topic_ends_the_waits_on_the_old_topic() -> None:
     async with (
         lab.start("valkey") as cluster,
         open_redis(cluster.url) as client,

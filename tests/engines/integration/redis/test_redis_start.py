@@ -53,11 +53,11 @@ async def refusal_of(url: str, error: type[Exception]) -> str:
         ("rediss://host/0?ca_file=/nowhere/ca.pem", "cannot be read"),
     ],
 )
-async def test_a_wrong_url_is_told_what_is_wrong(url: str, message: str) -> None:
+async def test_a_wrong_redis_url_is_explained(url: str, message: str) -> None:
     assert message in await refusal_of(url, InvalidConfiguration)
 
 
-def test_a_url_names_everything() -> None:
+def test_all_parts_of_a_redis_url_are_parsed() -> None:
     config = RedisConfig.from_url("valkeys://ann:p%40ss@example.org:7000/3?prefix=shop&ca_file=ca.pem")
     assert (config.host, config.port, config.database, config.tls) == ("example.org", 7000, 3, True)
     assert (config.user, config.password, config.prefix) == ("ann", "p@ss", "shop")
@@ -69,11 +69,11 @@ async def test_a_password_is_in_no_message() -> None:
     assert "secret" not in repr(RedisConfig.from_url("redis://ann:secret@host/0"))
 
 
-async def test_no_server_is_unavailable() -> None:
+async def test_an_unreachable_server_raises_unavailable() -> None:
     assert "127.0.0.1:1 cannot be reached" in await refusal_of("redis://127.0.0.1:1/0", Unavailable)
 
 
-async def test_logins_and_rights() -> None:
+async def test_redis_logins_and_acls_are_respected() -> None:
     async with lab.start("valkey", user="ann", password="sec ret") as cluster:
         async with open_redis(cluster.url) as client:
             await client.store.commit(Commit((Put("key", b""),)))
@@ -112,7 +112,7 @@ async def test_tls() -> None:
         ({"appendonly": "no"}, Durability.NONE, "appendonly is off"),
     ],
 )
-async def test_the_durability_is_what_the_settings_give(
+async def test_the_durability_guarantee_follows_the_server_settings(
     settings: dict[str, str], durability: Durability, note: str
 ) -> None:
     async with lab.start("valkey", settings=settings) as cluster, open_redis(cluster.url) as client:

@@ -126,7 +126,7 @@ async def test_a_wrong_url_is_refused(name: str, rest: str, complaint: str) -> N
     await refused(f"{name}://{rest}", InvalidConfiguration, complaint)
 
 
-async def test_half_a_login_is_refused() -> None:
+async def test_incomplete_credentials_are_refused() -> None:
     await refused(f"zookeeper://:{SECRET}@host", InvalidConfiguration, "has no user")
     await refused(f"consul://{SECRET}@host", InvalidConfiguration, "a colon belongs before")
 
@@ -144,7 +144,7 @@ async def test_a_server_that_only_echoes_is_not_taken_for_the_engine(name: str) 
 
 
 @pytest.mark.parametrize("name", SERVERS)
-async def test_an_address_where_nobody_listens_is_named(name: str) -> None:
+async def test_an_unreachable_address_is_named_in_the_error(name: str) -> None:
     with ExitStack() as stack:
         port = reserve_port(reserved := [])
         for each in reserved:
@@ -155,7 +155,7 @@ async def test_an_address_where_nobody_listens_is_named(name: str) -> None:
 
 @pytest.mark.servers
 @pytest.mark.parametrize("name", SERVERS)
-async def test_only_the_right_login_opens_the_place(name: str) -> None:
+async def test_only_the_right_login_opens_the_store(name: str) -> None:
     """Without TLS, since ZooKeeper takes a client's certificate for a second login."""
     async with (
         lab.start(name, **LOGINS[name]) as cluster,
@@ -178,7 +178,7 @@ async def test_clients_with_and_without_a_login_share_no_prefix() -> None:
 
 @pytest.mark.servers
 @on_both
-async def test_only_the_right_certificates_open_the_place(place: Place, tmp_path: Path) -> None:
+async def test_only_the_right_certificates_open_the_store(place: Place, tmp_path: Path) -> None:
     url, made, foreign = place.cluster.url, place.cluster.certificates, await make_certificates(tmp_path, [])
     assert made is not None
     await refused(url, InvalidConfiguration, "is not trusted")
@@ -209,7 +209,7 @@ async def test_a_token_needs_its_prefix_and_nothing_else(place: Place, left: str
 @pytest.mark.servers
 @on_zookeeper
 @pytest.mark.parametrize("left", [ADMIN, ADMIN | READ], ids=["nothing", "read"])
-async def test_znodes_whose_rights_were_taken_are_not_absent(place: Place, left: int) -> None:
+async def test_znodes_without_read_permission_are_not_reported_as_absent(place: Place, left: int) -> None:
     async with client(place.url) as store:
         await store.commit(Commit((Put("a", b"1"),)))
         rights = pack(">ii", 1, left) + sized("auth") + sized("") + pack(">i", ANY)
@@ -221,7 +221,7 @@ async def test_znodes_whose_rights_were_taken_are_not_absent(place: Place, left:
 @pytest.mark.servers
 @on_both
 @pytest.mark.parametrize("name", ["settings", "r", "routes/a"])
-async def test_the_place_of_another_program_is_refused(place: Place, name: str) -> None:
+async def test_a_prefix_used_by_another_program_is_refused(place: Place, name: str) -> None:
     if place.name == "consul":
         await tell_consul(place.cluster, f"kv/{place.prefix}/{name}", data=b"theirs")
     else:
@@ -251,7 +251,7 @@ async def test_foreign_data_among_the_keys_and_another_format_are_refused(place:
 
 @pytest.mark.servers
 @on_consul
-async def test_a_watch_rests_after_another_program_has_written(
+async def test_a_watch_does_not_busy_poll_after_another_program_has_written(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str] = []

@@ -58,7 +58,7 @@ async def test_the_client_tries_no_other_address_and_no_credentials(
 
 
 @pytest.mark.parametrize("wrong", ["databases/coterie", "instances/lab"])
-async def test_a_database_that_is_not_there_is_named(emulator: lab.Cluster, wrong: str) -> None:
+async def test_a_missing_database_is_named_in_the_error(emulator: lab.Cluster, wrong: str) -> None:
     url = emulator.url.replace(wrong, f"{wrong}-typo")
     with pytest.raises(InvalidConfiguration, match=r"not found.*-typo"):
         async with store_at(url):
@@ -87,7 +87,7 @@ async def test_nodes_may_create_the_tables_at_once_and_prefixes_keep_them_apart(
 
 
 @pytest.mark.parametrize("code", [StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.INTERNAL])
-async def test_a_commit_whose_answer_is_lost_is_unknown_and_sent_once(
+async def test_a_commit_whose_response_is_lost_is_unknown_and_sent_once(
     emulator: lab.Cluster, code: StatusCode
 ) -> None:
     async with relay_to(emulator) as relay, store_at(relay.url) as store:
@@ -179,7 +179,7 @@ async def test_a_watch_that_is_far_behind_takes_a_snapshot(
         assert (batch.snapshot, len(batch.changes)) == (True, 5)
 
 
-async def test_a_watch_notices_a_database_that_was_made_anew(emulator: lab.Cluster) -> None:
+async def test_a_watch_notices_a_recreated_database(emulator: lab.Cluster) -> None:
     async with store_at(emulator.url) as store, store.watch("") as watch:
         await store.commit(CREATE)
         assert len((await anext(watch)).changes) == 1

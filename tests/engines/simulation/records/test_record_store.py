@@ -26,7 +26,9 @@ def now() -> float:
 @pytest.mark.parametrize("ranges", [False, True], ids=["stamps", "ranges"])
 @pytest.mark.parametrize("check", StoreSuite().checks(), ids=lambda check: check.name)
 @virtual
-async def test_it_conforms(check: Check[StoreFixture], ranges: bool) -> None:
+async def test_the_record_store_passes_the_conformance_suite(
+    check: Check[StoreFixture], ranges: bool
+) -> None:
     kept = await run_check(check, lambda: running(Site(checks_ranges=ranges)))
     assert kept == (check.name != "several_keys_are_refused")
 
@@ -84,7 +86,7 @@ async def hold_a_lease(site: Site, store: Store, key: str, ttl_s: float) -> None
 
 @pytest.mark.parametrize("seed", range(10))
 @virtual
-async def test_leases_end_and_none_early_while_answers_are_lost(seed: int) -> None:
+async def test_leases_expire_but_never_early_while_responses_are_lost(seed: int) -> None:
     async with running(Site(chance=random.Random(seed))) as site:
         clients, site.losses = [await site.connect() for _ in range(3)], 0.2
         times_s = [1, 3, 10, 65] * 3
@@ -107,7 +109,7 @@ async def test_an_outage_ends_no_lease() -> None:
 
 @pytest.mark.parametrize(("ttl_s", "lives_s"), [(300, 41), (60, 41), (30, 13)])
 @virtual
-async def test_a_lease_ends_though_no_client_lives_that_long(ttl_s: int, lives_s: int) -> None:
+async def test_a_lease_expires_although_no_client_outlives_it(ttl_s: int, lives_s: int) -> None:
     async with running(Site()) as site:
         began = now()
         await site.store.commit(Commit((Put("key", b"", await site.store.grant(ttl_s)),)))
@@ -118,7 +120,7 @@ async def test_a_lease_ends_though_no_client_lives_that_long(ttl_s: int, lives_s
 
 
 @virtual
-async def test_a_lease_that_was_half_revoked_is_not_said_to_be_untouched() -> None:
+async def test_a_partly_revoked_lease_is_not_reported_as_not_applied() -> None:
     async with running(Site()) as site:
         lease = await site.store.grant(10)
         revoking = asyncio.create_task(site.store.revoke(lease))
@@ -131,7 +133,7 @@ async def test_a_lease_that_was_half_revoked_is_not_said_to_be_untouched() -> No
 
 
 @virtual
-async def test_idle_clients_ask_little_and_only_one_ends_a_lease() -> None:
+async def test_idle_clients_send_few_requests_and_only_one_expires_a_lease() -> None:
     async with running(Site()) as site:
         for _ in range(29):
             await site.connect()

@@ -66,7 +66,7 @@ async def test_another_package_adds_an_engine_by_its_descriptor(site: Path) -> N
 
 
 @pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
-def test_what_a_descriptor_refers_to_is_there(engine: Any) -> None:
+def test_every_reference_of_an_engine_descriptor_can_be_loaded(engine: Any) -> None:
     references = engine.open, engine.describe, engine.open_topic, engine.open_rows, engine.guarantees
     for reference in references:
         assert not reference or load_reference(engine, reference) is not None

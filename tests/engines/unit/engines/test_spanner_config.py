@@ -44,7 +44,9 @@ def test_a_wrong_url_is_explained(url: str, complaint: str) -> None:
     assert "hush" not in str(raised.value)
 
 
-def test_whoever_expects_an_emulator_does_not_reach_spanner(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_expects_an_emulator_never_reaches_real_spanner(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("SPANNER_EMULATOR_HOST", "localhost:9010")
     with pytest.raises(InvalidConfiguration, match="SPANNER_EMULATOR_HOST is set"):
         SpannerConfig.from_url(f"spanner://{DATABASE}")

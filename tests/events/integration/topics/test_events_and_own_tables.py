@@ -97,12 +97,14 @@ async def moves_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-async def test_rows_move_once_and_in_order(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_outbox_rows_are_relayed_once_and_in_order(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     await moves_once(urls, monkeypatch)
 
 
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
-async def test_without_the_receipt_they_move_twice(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_the_relay_receipt_outbox_rows_are_relayed_twice(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with fails_without("receipts of relays"):
         await moves_once(urls, monkeypatch)
 

@@ -178,7 +178,7 @@ async def test_avro_follows_references(registry: Registry, client: Any) -> None:
     assert (await when_ready(topic.outgoing, {"line": Numbered(7)})).value == theirs.value
 
 
-async def test_only_a_bad_event_is_blamed(registry: Registry) -> None:
+async def test_registry_and_configuration_errors_are_not_blamed_on_the_event(registry: Registry) -> None:
     with pytest.raises(InvalidConfiguration, match="Subject not found"):
         await when_ready(topic_of(Order, Avro(registry.url)).outgoing, ORDER)
     topic = topic_of(Order, Avro(registry.url, schema=avro_record(FIELDS)))

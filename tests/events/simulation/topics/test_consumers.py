@@ -100,7 +100,7 @@ async def test_a_handler_that_ignores_its_cancellation_cannot_keep_its_partition
 
 @pytest.mark.parametrize("error", [Fenced("my own lock"), asyncio.CancelledError(), ValueError("\udc80")])
 @virtual
-async def test_any_error_of_a_handler_is_an_attempt(error: BaseException) -> None:
+async def test_any_error_of_a_handler_counts_as_an_attempt(error: BaseException) -> None:
     app, numbers, seen = declare()
     failed = Topic(app, "failed", int, partitions=2)
     letters = collect(failed)
@@ -305,7 +305,7 @@ async def test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_
 
 
 @virtual
-async def test_memory_is_bounded_in_bytes() -> None:
+async def test_consumer_memory_is_bounded_in_bytes() -> None:
     app = App("post")
     blobs, blob = Topic(app, "blobs", bytes, partitions=1), bytes(500_000)
 
@@ -373,7 +373,7 @@ async def test_parked_events_that_were_handled_stay_so_when_two_owners_die() -> 
 
 @pytest.mark.parametrize("fault", ["killed", "lost"])
 @virtual
-async def test_an_assistant_whose_answer_is_lost_has_handled_its_event(fault: str) -> None:
+async def test_an_assistant_whose_response_is_lost_has_handled_its_event(fault: str) -> None:
     app, numbers, seen = declare()
     copies = Topic(app, "copies", int, partitions=1)
     events = collect(copies)

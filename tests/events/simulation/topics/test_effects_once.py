@@ -140,14 +140,16 @@ def storm(kind: str, seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @few_or_all("seeds", range(2), range(2, 15))
-def test_under_lost_answers_late_writes_pauses_and_kills(kind: str, seeds: range) -> None:
+def test_effects_happen_once_under_lost_responses_late_writes_pauses_and_kills(
+    kind: str, seeds: range
+) -> None:
     for seed in seeds:
         storm(kind, seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["transaction", exhaustive("plain")])
-def test_with_a_kill_after_each_write(kind: str) -> None:
+def test_effects_happen_once_with_a_kill_after_each_write(kind: str) -> None:
     writes = simulate(partial(play, kind, 12, {}.get))
     assert writes > 20
     for number in range(1, writes + 1):

@@ -176,7 +176,7 @@ async def replace_the_stream(*, running: bool, kept: int, new: int = 20) -> None
 
 @pytest.mark.parametrize("running", [False, True])
 @pytest.mark.parametrize("kept", [0, 4], ids=["created again", "restored"])
-def test_a_group_notices_that_a_longer_stream_is_another(running: bool, kept: int) -> None:
+def test_a_group_notices_that_its_stream_was_replaced_by_a_longer_one(running: bool, kept: int) -> None:
     simulate(partial(replace_the_stream, running=running, kept=kept))
 
 
@@ -316,7 +316,7 @@ async def test_a_key_that_is_stuck_in_the_parent_holds_up_no_other_of_an_added_p
 
 
 @virtual
-async def test_only_the_keys_that_wait_in_the_outbox_are_put_behind_them() -> None:
+async def test_only_keys_with_events_in_the_outbox_are_routed_through_the_outbox() -> None:
     app, numbers, _ = declare(key_of)
     async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
         await cluster.stop(0)

@@ -103,7 +103,7 @@ async def test_a_replay_repeats_no_write_after_failures_and_takeovers(kind: dict
 @pytest.mark.parametrize("batches", [False, True])
 @pytest.mark.parametrize("action", ["restart", "drop"])
 @virtual
-async def test_a_letter_can_be_restarted_or_dropped(action: str, batches: bool) -> None:
+async def test_a_dead_letter_can_be_restarted_or_dropped(action: str, batches: bool) -> None:
     async with Tally(batches=batches) as c:
         c.broken[1] = ValueError("no")
         await c.numbers.publish_many(range(3))
@@ -279,7 +279,7 @@ async def test_the_doctor_reports_a_handler_that_waits_after_an_effect() -> None
 
 
 @virtual
-async def test_the_journal_of_a_letter_moves_to_another_engine() -> None:
+async def test_the_journal_of_a_dead_letter_moves_to_another_engine() -> None:
     async with Tally(batches=True) as old:
         old.broken[1] = ValueError("no")
         await old.numbers.publish_many(range(3))

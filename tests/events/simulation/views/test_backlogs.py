@@ -235,7 +235,7 @@ async def test_a_failing_window_holds_up_only_its_key(error: type[BaseException]
 
 
 @virtual
-async def test_a_rebuild_that_lacks_events_has_to_be_asked_for() -> None:
+async def test_a_rebuild_with_missing_events_must_be_requested_explicitly() -> None:
     version = partial(counting, None, None, retention_s=20)
     app, readings = version()
     async with FaultyCluster(app) as cluster:
@@ -383,7 +383,7 @@ async def test_a_window_that_hangs_delays_the_others_only_by_seconds() -> None:
 
 
 @virtual
-async def test_an_event_of_the_future_makes_no_delayed_feed_late() -> None:
+async def test_an_event_from_the_future_does_not_make_a_delayed_feed_late() -> None:
     app, readings = counting(None, Tumbling(10))
     async with FaultyCluster(app) as cluster:
         for second in range(60):
@@ -451,7 +451,7 @@ async def test_an_event_that_leaves_the_result_as_it_is_prolongs_its_session() -
 
 @pytest.mark.parametrize("window", [None, Sliding(1000)], ids=repr)
 @virtual
-async def test_a_call_that_runs_at_once_holds_up_only_its_key(window: Any) -> None:
+async def test_a_failing_inline_callback_holds_up_only_its_key(window: Any) -> None:
     down = [True]
 
     async def report(txn: Transaction, sensor: str, count: int) -> None:
@@ -477,7 +477,7 @@ async def test_a_call_that_runs_at_once_holds_up_only_its_key(window: Any) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("sensors", [1, 150])
 @virtual
-async def test_a_partition_waits_when_too_many_calls_do(sensors: int) -> None:
+async def test_a_partition_waits_when_too_many_callbacks_are_pending(sensors: int) -> None:
     down, count = [True], 1200 // sensors
 
     async def report(txn: Transaction, sensor: str, number: int) -> None:

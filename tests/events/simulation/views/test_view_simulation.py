@@ -26,7 +26,7 @@ def test_results_and_callbacks_are_exact(versions: tuple[int, ...]) -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-def test_the_node_may_die_at_every_commit() -> None:
+def test_views_survive_a_node_crash_at_every_commit() -> None:
     (undisturbed,) = universes(1, "dying")
     assert undisturbed.verdict is Verdict.OK, undisturbed.detail
     assert undisturbed.value > 15
@@ -34,6 +34,6 @@ def test_the_node_may_die_at_every_commit() -> None:
         assert result.verdict is Verdict.OK, f"commit {result.seed}: {result.message}\n{result.detail}"
 
 
-def test_a_takeover_under_load() -> None:
+def test_views_survive_a_takeover_under_load() -> None:
     for result in universes(2, "racing"):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"

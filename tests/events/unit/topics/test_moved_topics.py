@@ -153,12 +153,14 @@ async def engines(tmp_path: Path) -> AsyncIterator[Callable[[str], Any]]:
 
 
 @pytest.mark.parametrize("names", [("one", "memory", "two"), ("memory", "one", "memory")])
-async def test_groups_go_on_after_a_move(names: tuple[str, str, str], engines: Callable[[str], Any]) -> None:
+async def test_groups_continue_after_a_migration(
+    names: tuple[str, str, str], engines: Callable[[str], Any]
+) -> None:
     old, new, last = [await engines(name) for name in names]
     await check_move(old, new, last)
 
 
-async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
+async def test_events_in_flight_keep_their_order_across_a_migration(tmp_path: Path) -> None:
     """No node runs, so they wait in the Store."""
     old, new = (f"sqlite:///{tmp_path}/{name}.db" for name in ("old", "new"))
     stuck.clear()
@@ -197,7 +199,7 @@ async def test_a_cluster_sees_copied_data_as_nodes_do(
 
 
 @virtual
-async def test_a_header_cannot_pass_for_that_of_a_move() -> None:
+async def test_a_user_header_cannot_pass_for_a_migration_header() -> None:
     old, new = (MemoryEngine(clock=SystemClock()) for _ in range(2))
     async with node(old):
         await orders.publish(0, headers={"coterie-moved": "yes"})

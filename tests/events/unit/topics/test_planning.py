@@ -25,7 +25,7 @@ def test_groups_with_one_partition_spread_as_nodes_join() -> None:
 
 
 @given(SIZES, st.lists(MEMBERS, min_size=1, max_size=5))
-def test_plans_are_balanced_and_stay(sizes: dict[str, int], history: list[list[str]]) -> None:
+def test_partition_plans_are_balanced_and_stable(sizes: dict[str, int], history: list[list[str]]) -> None:
     planned: dict[str, tuple[str, ...]] = {}
     for members in history:
         planned = plans(planned, dict.fromkeys(sizes, members), sizes)

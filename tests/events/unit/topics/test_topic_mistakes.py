@@ -43,7 +43,7 @@ MISTAKES: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("message", MISTAKES)
-def test_a_mistake_is_refused_before_it_fails_an_event(message: str) -> None:
+def test_a_programming_error_is_refused_before_it_fails_an_event(message: str) -> None:
     app = App("shop")
     orders = Topic(app, "orders", int, key=str)
     with pytest.raises(InvalidConfiguration, match=message):

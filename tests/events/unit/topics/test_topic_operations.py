@@ -15,12 +15,12 @@ from coterie import App, Retry, Transaction
 from coterie._core.node import Node
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic
-from coterie.events.admin import Letter, dead_letters, replay_dead_letters, topics
+from coterie.events.admin import DeadLetterSummary, dead_letters, replay_dead_letters, topics
 from coterie.events.rewinding import plan_rewind, rewind
 from coterie.testing import Cluster
 
 
-async def letters_of(node: Node, topic: str) -> list[Letter]:
+async def letters_of(node: Node, topic: str) -> list[DeadLetterSummary]:
     """Return the open dead letters of a topic, once the relay has had time for them."""
     await asyncio.sleep(5)
     return (await dead_letters(node.runtime, topic)).dead_letters

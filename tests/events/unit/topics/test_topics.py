@@ -160,7 +160,7 @@ async def test_each_dead_letter_is_read() -> None:
 
 
 @on_cluster(app, nodes=3)
-async def test_an_outage_is_no_attempt() -> None:
+async def test_an_outage_does_not_count_as_an_attempt() -> None:
     away.append(True)
     await orders.publish(Order("tea", 0))
     await asyncio.sleep(60)
@@ -173,7 +173,7 @@ async def test_an_outage_is_no_attempt() -> None:
 
 
 @on_cluster(app, nodes=3)
-async def test_events_are_published_once_for_each_id_and_later() -> None:
+async def test_publish_deduplicates_by_id_and_can_delay_an_event() -> None:
     began = datetime.now(UTC)
     await asyncio.gather(*(alerts.publish("once", id="1") for _ in range(5)))
     await alerts.publish("later", after_s=30)
@@ -190,7 +190,7 @@ async def test_events_are_published_once_for_each_id_and_later() -> None:
 
 
 @on_cluster(app, nodes=3)
-async def test_whoever_reads_gets_all_from_where_he_begins() -> None:
+async def test_a_reader_can_start_at_the_earliest_the_latest_or_a_given_time() -> None:
     await orders.publish_many(Order("tea", number) for number in range(5))
     moment = datetime.now(UTC)
     await asyncio.sleep(0.01)

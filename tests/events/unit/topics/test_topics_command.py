@@ -81,7 +81,7 @@ def tailed(run: Any, *words: str) -> list[str]:
     return [json.loads(line)["value"] for line in lines]
 
 
-def test_lag_tail_and_replay(run: Any) -> None:
+def test_the_topics_command_shows_lag_tails_and_replays(run: Any) -> None:
     for post in ("one", "two", "three"):
         run("publish", *POSTS, json.dumps(post), "--key", "k")
     assert tailed(run, "--from", "1h") == ["one", "two", "three"]

@@ -43,7 +43,7 @@ def joining(window: Any, right: str = "b") -> App:
         (lambda: joining(Sliding(1), right="a"), "with itself"),
     ],
 )
-def test_a_mistake_is_refused(declare: Callable[[], object], message: str) -> None:
+def test_an_invalid_view_declaration_is_refused(declare: Callable[[], object], message: str) -> None:
     with pytest.raises(CoterieError, match=message):
         declare()
 

@@ -141,7 +141,7 @@ async def test_a_topic_is_read_to_its_end(load: Any, engine: str) -> None:
     assert [row.value for row in rows if row.key == "7"] == list(range(7, 4000, 50))
 
 
-async def test_what_cannot_be_read_fails_the_query(load: Any, engine: str) -> None:
+async def test_unreadable_data_fails_the_query(load: Any, engine: str) -> None:
     async with other_types.connect(engine):
         await texts.put("seven", "seven")
         await words.publish("one")

@@ -198,7 +198,9 @@ async def bad_commands_are_explained(stage: Stage) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.servers("hadoop", "spark")
 @pytest.mark.timeout(1800)
-async def test_jobs_on_yarn(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+async def test_yarn_jobs_run_once_and_are_killed_when_cancelled_or_orphaned(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     if ran_isolated(request):
         return
     async with staged(tmp_path) as stage:

@@ -26,7 +26,7 @@ HEADERS = {"host": "shop.example", "content-type": "application/json", "authoriz
 
 
 @pytest.mark.servers("postgres")
-async def test_it_serves_and_leaves_all_else_to_members() -> None:
+async def test_a_serverless_node_serves_calls_and_leaves_other_work_to_members() -> None:
     async with lab.start("postgres") as server:
         config = NodeConfig(engine=server.engine_url, name="sandbox", http="off", gateway={"api_keys": True})
         served, member = (
@@ -110,7 +110,7 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
 
 @pytest.mark.exhaustive
 @pytest.mark.servers("postgres")
-async def test_azure_functions_serve_it_through_their_adapter(tmp_path: Path) -> None:
+async def test_azure_functions_serve_the_app_through_their_adapter(tmp_path: Path) -> None:
     try:
         from azure import functions
     except ModuleNotFoundError:

@@ -31,7 +31,7 @@ async def started(arguments: Sequence[str]) -> tuple[asyncio.subprocess.Process,
     return process, process.stdout
 
 
-async def test_start_tells_of_the_cluster_and_of_deaths_and_ends_it_with_ctrl_c() -> None:
+async def test_lab_start_reports_the_cluster_and_crashes_and_stops_on_ctrl_c() -> None:
     process, out = await started(["valkey", "--members", "3", "--set", "maxclients=77", "--json"])
     ready = json.loads(await out.readline())
     assert ready["event"] == "ready"
@@ -48,7 +48,7 @@ async def test_start_tells_of_the_cluster_and_of_deaths_and_ends_it_with_ctrl_c(
     assert not any(other.is_running() for other in others)
 
 
-async def test_start_shows_people_a_table() -> None:
+async def test_lab_start_prints_a_table() -> None:
     process, out = await started(["valkey"])
     lines = [(await out.readline()).decode() for _ in range(4)]
     assert lines[0].startswith("valkey 9.")

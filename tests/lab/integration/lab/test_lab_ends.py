@@ -64,7 +64,7 @@ async def gone(processes: list[psutil.Process]) -> None:
 
 
 @pytest.mark.parametrize(("engine", "members"), [("valkey", 3), ("postgres", 1)])
-async def test_after_a_kill_of_the_program(engine: str, members: int) -> None:
+async def test_lab_servers_stop_when_the_program_is_killed(engine: str, members: int) -> None:
     async with program(engine, members) as (process, facts):
         processes = all_of(facts)
         assert len(processes) >= 4
@@ -75,7 +75,7 @@ async def test_after_a_kill_of_the_program(engine: str, members: int) -> None:
                 await asyncio.sleep(0.05)
 
 
-async def test_after_a_kill_of_the_keeper() -> None:
+async def test_lab_servers_stop_when_the_keeper_is_killed() -> None:
     async with program("postgres", 1) as (_, facts):
         processes = all_of(facts)
         os.kill(facts["keeper"], signal.SIGKILL)
@@ -83,7 +83,7 @@ async def test_after_a_kill_of_the_keeper() -> None:
         shutil.rmtree(facts["folder"])  # nobody was left to do it
 
 
-async def test_after_an_error_and_after_a_cancellation() -> None:
+async def test_lab_servers_stop_after_an_error_and_after_a_cancellation() -> None:
     async def body(started: asyncio.Future[list[psutil.Process]], fail: bool) -> None:
         async with lab.start("valkey") as cluster:
             started.set_result([psutil.Process(cluster.members[0].pid)])
@@ -105,7 +105,7 @@ async def test_after_an_error_and_after_a_cancellation() -> None:
         assert not any(process.is_running() for process in processes)
 
 
-async def test_after_a_member_that_cannot_start() -> None:
+async def test_lab_servers_stop_when_a_member_cannot_start() -> None:
     before = psutil.Process().children()
     with pytest.raises(
         LabError, match=r"(?s)valkey-0 ended with 1.*the end of .*/valkey-0/log.*parsed into an integer"
@@ -124,7 +124,7 @@ async def test_a_given_folder_stays_with_its_logs(tmp_path: Path) -> None:
             pass
 
 
-async def test_a_paused_member_ends_as_well() -> None:
+async def test_a_paused_lab_member_is_stopped_too() -> None:
     async with lab.start("postgres") as cluster:
         await cluster.pause(0)
         processes = [psutil.Process(cluster.members[0].pid)]

@@ -148,7 +148,7 @@ async def test_two_laboratories_do_not_take_each_others_ports() -> None:
             await line.close()
 
 
-async def test_what_cannot_be_done_is_said() -> None:
+async def test_invalid_lab_operations_are_explained() -> None:
     with pytest.raises(LabError, match="there are etcd, postgres"):
         lab.start("mongodb")
     with pytest.raises(LabError, match="members is 1 or 3, not 2"):

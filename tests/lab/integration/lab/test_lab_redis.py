@@ -68,7 +68,7 @@ async def test_a_replica_is_promoted_by_hand_and_the_others_follow(network: Netw
                 await redis.set("d", "4")
 
 
-async def test_passwords_are_demanded_and_settings_go_before_the_labs() -> None:
+async def test_passwords_are_required_and_custom_settings_override_the_defaults() -> None:
     login = {"username": "ann", "password": 'a "quoted" \\secret'}
     settings = {"appendfsync": "everysec"}
     async with lab.start(

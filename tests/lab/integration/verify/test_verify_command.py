@@ -22,7 +22,7 @@ def verify(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *arguments], cwd=folder, capture_output=True, text=True, check=False)
 
 
-def test_people_are_told_what_was_found_and_where_it_is(tmp_path: Path) -> None:
+def test_verify_prints_its_findings_and_where_they_are_stored(tmp_path: Path) -> None:
     ran = verify(tmp_path, "memory:", "--time", "1s", "--workload", "set,bank", "--seed", "4")
     assert ran.returncode == 0, ran.stderr
     assert ran.stderr == "memory: 1 s of work; Ctrl-C judges what there is\n"
@@ -47,7 +47,7 @@ def test_people_are_told_what_was_found_and_where_it_is(tmp_path: Path) -> None:
     assert again.returncode == 0, again.stdout + again.stderr
 
 
-def test_machines_are_told_in_one_object(tmp_path: Path) -> None:
+def test_verify_prints_one_json_object(tmp_path: Path) -> None:
     ran = verify(tmp_path, "memory:", "--time", "1s", "--workload", "log", "--json", "--history", "h.jsonl")
     told = json.loads(ran.stdout)
     assert (ran.returncode, told["verdict"], told["exit_code"]) == (0, "ok", 0)
@@ -81,7 +81,7 @@ def offspring(process: psutil.Process) -> list[psutil.Process]:
     return process.children(recursive=True)
 
 
-def test_ctrl_c_ends_all_of_it_and_judges_what_there_is(tmp_path: Path) -> None:
+def test_ctrl_c_stops_verify_and_judges_the_partial_history(tmp_path: Path) -> None:
     running = subprocess.Popen(
         [*COMMAND, "sqlite", "--time", "50s", "--workload", "set", "--seed", "4", "--faults", "pause"],
         cwd=tmp_path,

@@ -19,7 +19,7 @@ from coterie.errors import InvalidArgument
 pytestmark = pytest.mark.servers("postgres")
 
 
-async def test_each_check_has_a_new_place_and_what_is_there_stays() -> None:
+async def test_each_check_gets_a_fresh_namespace_and_existing_data_is_untouched() -> None:
     async with (
         lab.start("postgres") as cluster,
         store_fixture(open_engine, f"{cluster.url}?schema=shop") as shop,

@@ -31,7 +31,7 @@ async def run(how: str, *workloads: str, time_s: float = 1.0, recovery_s: float 
         ("unchecked", "bank", "the total is conserved"),
     ],
 )
-async def test_what_is_broken_is_found(how: str, workload: str, promise: str) -> None:
+async def test_verify_detects_a_broken_engine(how: str, workload: str, promise: str) -> None:
     report = await run(how, workload, recovery_s=2)
     found = {j.promise.name: j.standing for j in report.judgements}
     assert found[promise] is Standing.BROKEN
@@ -47,7 +47,7 @@ async def test_a_lock_without_its_fence_is_found() -> None:
     assert report.exit_code() == 1
 
 
-async def test_nothing_is_found_where_nothing_is_broken() -> None:
+async def test_verify_reports_nothing_for_a_correct_engine() -> None:
     report = await run("none", *WORKLOADS)
     assert report.broken == ()
     assert report.exit_code() == 0

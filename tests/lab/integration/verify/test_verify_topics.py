@@ -38,6 +38,6 @@ async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> N
 
 
 @pytest.mark.parametrize("engines", ["kafka+postgres", "postgres+etcd", "etcd+redis+kafka"])
-async def test_a_pair_is_a_store_and_a_log(engines: str) -> None:
+async def test_an_engine_pair_must_be_a_store_followed_by_a_log(engines: str) -> None:
     with pytest.raises(InvalidArgument, match="an engine for state followed by one for events"):
         await verify(config(engines))

@@ -51,7 +51,7 @@ async def lab() -> Any:
     await found.inner.close()
 
 
-async def test_what_is_right_is_not_accused_and_values_come_back_as_they_were(lab: Lab) -> None:
+async def test_a_correct_history_passes_and_values_round_trip(lab: Lab) -> None:
     assert await lab.store.get(A) is None
     version = await lab.put(A, b"\x01")
     entry = await lab.store.get(A)
@@ -71,7 +71,7 @@ async def test_what_is_right_is_not_accused_and_values_come_back_as_they_were(la
     assert {noted.outcome for noted in lab.book.operations} == {"ok", "fail"}
 
 
-async def test_keys_that_are_no_map_are_left_alone(lab: Lab) -> None:
+async def test_keys_outside_of_maps_are_not_recorded(lab: Lab) -> None:
     await lab.store.commit(Commit((Put("shop/member/1", b"x"),)))
     found = await lab.inner.get("shop/member/1")
     assert found is not None
@@ -226,7 +226,7 @@ def test_calls_reach_their_handler_at_most_once_and_not_when_they_are_refused() 
     assert "got an answer to Shop.buy that no handler gave" in str(verdict())
 
 
-def test_a_full_notebook_is_inconclusive() -> None:
+def test_a_full_recording_is_inconclusive() -> None:
     book = Notebook("shop", lambda: 0, limit=1)
     for _ in range(3):
         book.keep(book.begin("node-1", "get", "stock/a"))
@@ -236,7 +236,7 @@ def test_a_full_notebook_is_inconclusive() -> None:
 
 
 @pytest.mark.parametrize("ends_late", [False, True])
-def test_what_saw_more_than_is_recorded_is_not_blamed(ends_late: bool) -> None:
+def test_a_read_of_an_unrecorded_write_is_not_a_violation(ends_late: bool) -> None:
     """A read that is under way when the notebook is full may see a write that began later."""
     ticks = itertools.count()
     book = Notebook("shop", lambda: next(ticks), limit=1)
@@ -299,7 +299,7 @@ class Till:
         return judge(self.book)
 
 
-def test_a_method_that_ran_again_for_want_of_a_reply_is_not_accused() -> None:
+def test_a_method_rerun_after_a_lost_reply_is_not_a_violation() -> None:
     till = Till()
     till.call("a")  # It never hears of it: its node dies.
     till.run("node-1")

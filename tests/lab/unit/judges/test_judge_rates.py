@@ -56,7 +56,7 @@ def book_of_two_hosts(**options: int) -> Book:
     return book
 
 
-def test_the_burst_and_what_hosts_may_hold_pass_at_once_and_no_more() -> None:
+def test_only_the_burst_plus_prefetched_units_may_pass_at_once() -> None:
     book = book_of_two_hosts()
     for turn in range(AT_ONCE):
         book.take(1.0, host=f"node-{turn % 2 + 1}")
@@ -68,7 +68,7 @@ def test_the_burst_and_what_hosts_may_hold_pass_at_once_and_no_more() -> None:
     )
 
 
-def test_keys_and_limits_are_judged_by_themselves() -> None:
+def test_keys_and_limits_are_judged_independently() -> None:
     book = Book()
     for key in ("ada", "bob", "cleo"):
         for _ in range(11):
@@ -76,7 +76,7 @@ def test_keys_and_limits_are_judged_by_themselves() -> None:
     assert book.sentence() is None
 
 
-def test_what_is_earned_may_pass_as_well() -> None:
+def test_units_refilled_over_time_may_pass_too() -> None:
     book = book_of_two_hosts()
     for turn in range(1000):
         book.take(turn / 10)
@@ -86,7 +86,7 @@ def test_what_is_earned_may_pass_as_well() -> None:
     assert "let 14 units of 'ada' through in 0.062 s" in str(book.sentence())
 
 
-def test_the_witness_is_the_shortest_time_and_shows_its_ends() -> None:
+def test_the_witness_is_the_shortest_violating_interval_and_shows_its_ends() -> None:
     book = book_of_two_hosts()
     for turn in range(100):
         book.take(turn / 10)
@@ -99,7 +99,7 @@ def test_the_witness_is_the_shortest_time_and_shows_its_ends() -> None:
     assert "let 18 units" in broken.sentence
 
 
-def test_one_that_takes_much_may_have_as_much_left_over() -> None:
+def test_a_host_that_requests_many_units_may_hold_as_many_unused() -> None:
     book = Book()
     book.asked("api", "ada", RATE, "node-1", 6)
     for _ in range(8 + 6 + 5 + 1):
@@ -109,7 +109,7 @@ def test_one_that_takes_much_may_have_as_much_left_over() -> None:
     assert "and 11 that 1 host may have held" in str(book.sentence())
 
 
-def test_clocks_that_are_apart_may_let_more_through() -> None:
+def test_clock_skew_may_let_more_units_through() -> None:
     book = book_of_two_hosts()
     book.set_off("node-1", (0.0, 0.5))
     book.set_off("node-2", (0.0, -0.5))
@@ -154,7 +154,7 @@ def test_a_record_that_the_store_forgets_early_is_allowed_for() -> None:
     assert "a burst of 20, 100 in 3600 s" in str(book.sentence())
 
 
-def test_a_notebook_that_is_full_says_so() -> None:
+def test_a_full_recording_is_reported() -> None:
     book = Book(limit=10)
     for turn in range(11):
         book.take(turn)
@@ -171,7 +171,7 @@ def brute_force(times: Sequence[tuple[float, int]], at_once: float) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_the_verdict_is_that_of_looking_at_every_span(seed: int) -> None:
+def test_the_rate_verdict_matches_a_brute_force_check_of_every_interval(seed: int) -> None:
     draw = random.Random(seed)
     book, now_s = book_of_two_hosts(), 0.0
     taken: list[tuple[float, int]] = []

@@ -60,7 +60,7 @@ class Book(Notebook):
         return None if broken is None else f"{broken.promise}: {broken.sentence}"
 
 
-def test_what_is_there_is_found() -> None:
+def test_a_scan_must_find_existing_entries() -> None:
     book = Book()
     cup, tea = book.put("cup"), book.put("tea")
     book.find(book.scan(), ("cup", cup), ("tea", tea))
@@ -75,7 +75,7 @@ def test_what_is_there_is_found() -> None:
     assert [op.f for op in broken.witness] == ["put", "scan"]
 
 
-def test_other_prefixes_are_not_looked_for() -> None:
+def test_a_scan_need_not_find_keys_of_other_prefixes() -> None:
     book = Book()
     book.put("cup")
     tea = book.put("tea")
@@ -85,7 +85,7 @@ def test_other_prefixes_are_not_looked_for() -> None:
     assert 'found "stock/cup" which lacks the prefix' in str(book.sentence())
 
 
-def test_keys_come_in_order_and_once() -> None:
+def test_a_scan_must_return_keys_in_order_and_once() -> None:
     book = Book()
     cup, tea = book.put("cup"), book.put("tea")
     book.find(book.scan(), ("tea", tea), ("cup", cup))
@@ -109,7 +109,7 @@ def test_an_entry_is_no_older_than_what_was_acknowledged_before() -> None:
     )
 
 
-def test_what_is_deleted_is_not_found_later() -> None:
+def test_a_scan_must_not_find_deleted_entries() -> None:
     book = Book()
     old = book.put("cup")
     book.delete("cup")
@@ -120,7 +120,7 @@ def test_what_is_deleted_is_not_found_later() -> None:
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_what_may_be_deleted_meanwhile_need_not_be_found(lost: bool) -> None:
+def test_a_scan_may_miss_a_concurrently_deleted_entry(lost: bool) -> None:
     book = Book()
     book.put("cup")
     scan = book.scan()
@@ -168,7 +168,7 @@ def test_a_scan_that_ended_early_is_judged_as_far_as_it_came() -> None:
     assert 'did not find "stock/ale"' in str(book.sentence())
 
 
-def test_without_all_the_evidence_nothing_is_said() -> None:
+def test_a_scan_is_not_judged_on_incomplete_evidence() -> None:
     book = Book()
     book.put("cup")
     book.find(book.scan())

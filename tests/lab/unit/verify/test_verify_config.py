@@ -37,6 +37,6 @@ def test_what_makes_no_sense_is_refused(options: dict[str, Any], said: str) -> N
         (VerifyConfig(engine="redis://:hunter2@h", settings={"save": ""}), "^(?!.*hunter2).*runs already"),
     ],
 )
-def test_what_there_is_no_system_for_is_refused(config: VerifyConfig, said: str) -> None:
+def test_a_configuration_without_a_matching_system_is_refused(config: VerifyConfig, said: str) -> None:
     with pytest.raises((InvalidArgument, InvalidConfiguration), match=said):
         system_for(config)

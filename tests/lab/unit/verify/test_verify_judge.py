@@ -50,7 +50,7 @@ LOST = history(("add", "1", None), ("read", "", []))
         (LOST, replace(FULL, consistency=Consistency.SEQUENTIAL), set(), Standing.OBSERVED),
     ],
 )
-def test_what_a_loss_means_depends_on_what_is_promised(
+def test_a_lost_write_is_judged_by_the_promised_durability(
     recorded: History, terms: Terms, faults: set[str], standing: Standing
 ) -> None:
     [judgement] = judge(WORKLOADS["set"], recorded, terms, faults)
@@ -64,7 +64,7 @@ def test_the_log_has_a_durability_of_its_own() -> None:
     assert judgement.standing is Standing.BROKEN
 
 
-def test_a_reason_names_the_fault_and_what_it_would_take() -> None:
+def test_a_reason_names_the_fault_and_the_durability_that_it_needs() -> None:
     why = SYNCED.why_not("set", WORKLOADS["set"].promises[0], {"failover"})
     assert why == "failover: writes outlive power loss here, not machine loss"
 
@@ -126,7 +126,7 @@ def held_twice(late_write: str) -> History:
     )
 
 
-def test_two_holders_are_nobodys_fault_but_the_write_of_a_former_one_is() -> None:
+def test_two_lock_holders_are_tolerated_but_a_stale_holders_write_is_not() -> None:
     standings = [j.standing for j in judge(WORKLOADS["lock"], held_twice("fail"), FULL, ())]
     assert standings == [Standing.OBSERVED, Standing.KEPT]
     standings = [j.standing for j in judge(WORKLOADS["lock"], held_twice("ok"), FULL, ())]
@@ -140,12 +140,12 @@ def test_a_client_that_is_stuck_breaks_the_promise_of_progress() -> None:
     assert "set-1, set-3" in judgement.verdict.sentence
 
 
-def test_who_forgets_all_at_a_crash_need_not_go_on() -> None:
+def test_a_volatile_engine_need_not_make_progress_after_a_crash() -> None:
     assert judge_progress("set", ["set-1"], 30, VOLATILE, {"kill"}).standing is Standing.OBSERVED
     assert judge_progress("set", ["set-1"], 30, VOLATILE, {"pause"}).standing is Standing.BROKEN
 
 
-def test_nothing_decided_is_not_kept() -> None:
+def test_a_history_without_successes_is_undecided() -> None:
     failed = History(
         [HistoryRecord(process=0, type=type_, f="add", key="k", value=1) for type_ in ("invoke", "fail")]
     )
@@ -177,7 +177,7 @@ BALANCES = dict.fromkeys("abcde", 100)
         ("lock", history(("acquire", "", 1)), refused("write", 1), "no write"),
     ],
 )
-def test_where_nothing_could_have_shown_a_violation_nothing_is_kept(
+def test_a_history_that_could_not_show_a_violation_is_undecided(
     workload: str, answered: History, failed: list[HistoryRecord], never: str
 ) -> None:
     for judgement in judge(WORKLOADS[workload], History([*answered, *with_time(answered, failed)]), FULL, ()):
@@ -190,7 +190,7 @@ def with_time(before: History, operations: list[HistoryRecord]) -> list[HistoryR
     return [msgspec.structs.replace(operation, time=last) for operation in operations]
 
 
-def test_a_violation_is_told_though_nothing_was_acknowledged() -> None:
+def test_a_violation_is_reported_although_nothing_was_acknowledged() -> None:
     seen = history(("read", "", ["1"]))
     recorded = History([*refused("add", "1"), *seen])
     [judgement] = judge(WORKLOADS["set"], recorded, FULL, ())

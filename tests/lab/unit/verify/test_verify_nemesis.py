@@ -45,14 +45,14 @@ async def test_each_fault_is_done_and_undone(planned: Fault, expected: list[str]
     assert done.happened
 
 
-async def test_somebody_is_hit_when_nobody_leads() -> None:
+async def test_a_fault_hits_some_member_when_there_is_no_leader() -> None:
     members = Members(leader=None)
     nemesis = await done_to(members, fault("kill"))
     assert members.noted == ["kill 0", "start 0"]
     assert not nemesis.injected[0].leader
 
 
-async def test_trouble_is_noted_and_the_next_fault_comes() -> None:
+async def test_a_failed_fault_is_noted_and_the_next_fault_is_injected() -> None:
     members = Members(failing=("pause",))
     nemesis = await done_to(members, fault("pause"), fault("kill"))
     assert members.noted == ["pause 1", "kill 1", "start 1"]
@@ -60,12 +60,12 @@ async def test_trouble_is_noted_and_the_next_fault_comes() -> None:
     assert [done.happened for done in nemesis.injected] == [False, True]
 
 
-async def test_what_may_have_happened_counts_as_having_happened() -> None:
+async def test_a_fault_with_an_unknown_outcome_counts_as_injected() -> None:
     nemesis = await done_to(Members(failing=("kill",), outcome=Outcome.UNKNOWN), fault("kill"))
     assert [done.happened for done in nemesis.injected] == [True]
 
 
-async def test_a_failover_without_a_replica_is_trouble_and_not_the_end_of_the_run() -> None:
+async def test_a_failover_without_a_replica_is_noted_and_does_not_end_the_run() -> None:
     members = Members()
     members.stopped.update({0, 2})
     nemesis = await done_to(members, fault("failover"), fault("kill"))
@@ -74,7 +74,7 @@ async def test_a_failover_without_a_replica_is_trouble_and_not_the_end_of_the_ru
     assert [done.happened for done in nemesis.injected] == [False, True]
 
 
-async def test_what_is_under_way_is_undone_when_the_time_is_over() -> None:
+async def test_an_active_fault_is_undone_when_time_runs_out() -> None:
     members = Members()
     nemesis = Nemesis(
         members,
@@ -94,7 +94,7 @@ async def test_what_is_under_way_is_undone_when_the_time_is_over() -> None:
     assert nemesis.current is None
 
 
-async def test_what_cannot_be_healed_is_told() -> None:
+async def test_a_failed_heal_is_reported() -> None:
     members = Members(failing=("heal",))
     nemesis = await done_to(members)
     assert "heal did not work" in await nemesis.heal()

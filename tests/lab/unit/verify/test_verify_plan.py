@@ -30,7 +30,7 @@ def test_another_seed_makes_another_plan() -> None:
 
 
 @given(seeds, kinds, times)
-def test_one_fault_comes_after_the_other_and_the_ends_are_calm(
+def test_faults_do_not_overlap_and_spare_the_start_and_the_end(
     seed: int, chosen: list[str], time_s: float
 ) -> None:
     plan = plan_faults(seed, chosen, time_s=time_s, members=3)
@@ -55,7 +55,7 @@ def test_most_faults_aim_at_the_leader_and_some_at_each_member() -> None:
     assert set(aims) == {"leader", "0", "1", "2"}
 
 
-def test_of_one_member_only_the_clients_can_be_cut_off() -> None:
+def test_a_single_member_can_only_be_partitioned_from_its_clients() -> None:
     plan = plan_faults(3, ["partition"], time_s=120, members=1)
     assert {fault.cut for fault in plan} == {"from-clients"}
 
@@ -65,7 +65,7 @@ def test_a_failover_aims_at_the_primary() -> None:
     assert {fault.aim for fault in plan} == {"leader"}
 
 
-def test_no_faults_are_planned_of_no_classes() -> None:
+def test_no_faults_are_planned_without_fault_classes() -> None:
     assert plan_faults(1, [], time_s=60, members=3) == ()
 
 
@@ -133,7 +133,7 @@ def test_some_holders_of_locks_outlast_their_lease() -> None:
 
 
 @pytest.mark.parametrize("workload", ["register", "set", "log", "append", "workflows"])
-def test_the_last_reads_are_of_all_that_was_written(workload: str) -> None:
+def test_the_final_reads_cover_everything_that_was_written(workload: str) -> None:
     used = [action for client in range(3) for action in actions(workload, 5, client)]
 
     def keys(some: list[Action]) -> set[str]:

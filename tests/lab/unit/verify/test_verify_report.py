@@ -43,7 +43,7 @@ def test_the_headline_of_an_interrupted_run_says_so() -> None:
     assert report(interrupted=True).headline == "Interrupted: no promise was seen broken until then"
 
 
-def test_machines_read_all_of_it() -> None:
+def test_the_json_report_is_complete() -> None:
     told = json.loads(json.dumps(report(lost=True, faults=(FAILOVER,)).to_json()))
     assert told["engine"] == "redis"
     assert told["settings"] == {"appendfsync": "no"}
@@ -59,7 +59,7 @@ def test_machines_read_all_of_it() -> None:
     assert progress["standing"] == "kept"
 
 
-def test_what_is_undecided_or_was_interrupted_is_not_ok() -> None:
+def test_an_undecided_or_interrupted_run_is_not_ok() -> None:
     assert report().to_json()["verdict"] == "ok"
     assert report(lost=True, interrupted=True).to_json()["verdict"] == "violated"
     assert report(interrupted=True).to_json()["verdict"] == "inconclusive"
@@ -69,7 +69,7 @@ def test_what_is_undecided_or_was_interrupted_is_not_ok() -> None:
     assert replace(told, parts=(nothing,)).to_json()["verdict"] == "inconclusive"
 
 
-def test_what_was_left_out_is_told_by_its_reason() -> None:
+def test_skipped_parts_are_reported_by_reason() -> None:
     left_out = ["left out: log, lock: not offered", "left out: partition: cannot be done"]
     assert report().remarks == [*left_out, "note: A <note>."]
 

@@ -56,18 +56,18 @@ def test_an_operation_without_an_end_counts_as_unknown() -> None:
     assert tally.counts["unknown"] == tally.buckets[3].unknown == 1
 
 
-def test_latencies_are_those_of_what_succeeded() -> None:
+def test_latencies_count_only_successful_operations() -> None:
     tally = Tally.of(RUN, until_s=10, worked_s=10)
     assert [tally.latency_ms(share) for share in (0.0, 0.5, 0.99)] == pytest.approx([100, 700, 2900])
 
 
-def test_a_line_of_bars() -> None:
+def test_a_sparkline_scales_its_bars() -> None:
     assert sparkline([0, 1, 4, 8]) == " ▂▅█"
     assert sparkline([0, 0]) == "  "
     assert sparkline([]) == ""
 
 
-def test_percentiles() -> None:
+def test_percentiles_are_computed_also_for_an_empty_list() -> None:
     assert percentile([1.0, 2.0, 3.0, 4.0], 0.5) == 3.0
     assert percentile([1.0, 2.0, 3.0, 4.0], 0.99) == 4.0
     assert percentile([], 0.5) == 0.0

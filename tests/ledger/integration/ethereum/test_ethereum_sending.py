@@ -89,7 +89,7 @@ async def test_waiting_transactions_outlast_any_number_of_deaths(anvil: Anvil) -
     assert await anvil.balance() == 3
 
 
-async def test_a_single_step_pays_twice(anvil: Anvil) -> None:
+async def test_sending_in_a_single_plain_step_pays_twice_after_a_crash(anvil: Anvil) -> None:
     app, has_sent = App("shop"), asyncio.Event()
 
     async def send() -> None:
@@ -123,7 +123,7 @@ async def test_a_node_that_stops_hands_its_transaction_over(anvil: Anvil) -> Non
     assert await anvil.balance() == 1
 
 
-async def test_more_wei_than_64_bits_hold(anvil: Anvil) -> None:
+async def test_an_amount_of_wei_beyond_64_bits_can_be_sent(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=1):
         await anvil.mining(chain.send(ChainCall(BOB, 500 * ETHER + 1)))

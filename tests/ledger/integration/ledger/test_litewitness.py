@@ -85,7 +85,7 @@ async def cosigners(it: Shop, id_: str) -> list[str]:
     return [line.split()[1] for line in verify_receipt(receipt, it.policy).checkpoint.text.splitlines()[5:]]
 
 
-async def test_all_cosign_the_empty_tree_and_each_checkpoint_again_after_a_restart(
+async def test_all_witnesses_cosign_the_empty_tree_and_checkpoints_after_a_restart(
     witnesses: Witnesses, tmp_path: Path
 ) -> None:
     it = witnesses.shop()
@@ -102,7 +102,9 @@ async def test_all_cosign_the_empty_tree_and_each_checkpoint_again_after_a_resta
             assert witnesses.sizes() == [end] * 3
 
 
-async def test_sealing_goes_on_with_one_down_and_waits_with_two(witnesses: Witnesses, tmp_path: Path) -> None:
+async def test_sealing_continues_with_one_witness_down_and_waits_with_two(
+    witnesses: Witnesses, tmp_path: Path
+) -> None:
     it = witnesses.shop()
     async with running(it.app, tmp_path / "data"):
         await sell(it, 0, 5)
@@ -123,7 +125,7 @@ async def test_sealing_goes_on_with_one_down_and_waits_with_two(witnesses: Witne
 @pytest.mark.parametrize(
     ("sold_meanwhile", "why"), [(0, "10 entries, not 5"), (5, "other entries"), (20, "other entries")]
 )
-async def test_a_restored_backup_raises_the_alarm_and_a_new_origin_goes_on(
+async def test_a_restored_backup_raises_the_alarm_and_a_new_origin_continues(
     witnesses: Witnesses, tmp_path: Path, sold_meanwhile: int, why: str
 ) -> None:
     """After the restore, the tree is smaller than the witnesses know, as large, or larger."""

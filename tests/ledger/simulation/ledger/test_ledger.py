@@ -209,7 +209,9 @@ async def tamper(it: Shop, attack: str) -> None:
     ],
 )
 @virtual
-async def test_each_change_is_named(tmp_path: Path, attack: str, complaint: str) -> None:
+async def test_each_kind_of_tampering_is_detected_and_named(
+    tmp_path: Path, attack: str, complaint: str
+) -> None:
     it = shop(tmp_path, id=by_id, verify_s=200)
     async with Cluster(it.app, nodes=1) as cluster:
         await sell(it, 0, 300)
@@ -301,7 +303,7 @@ async def test_a_forged_tile_is_not_signed(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_witnesses_that_are_added_or_think_again_are_asked(tmp_path: Path) -> None:
+async def test_added_and_recovered_witnesses_are_asked_to_cosign(tmp_path: Path) -> None:
     async with witnessing() as witnesses:
         it = shop(tmp_path, id=by_id)
         async with Cluster(it.app) as cluster:
@@ -362,7 +364,7 @@ def test_cloud_events_get_no_ledger(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_a_header_is_no_id(tmp_path: Path) -> None:
+async def test_a_header_named_id_is_not_the_event_id(tmp_path: Path) -> None:
     it, headers = shop(tmp_path), list[object]()
 
     @it.app.transactional

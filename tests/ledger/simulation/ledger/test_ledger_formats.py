@@ -50,7 +50,7 @@ def test_appends_from_any_edge_give_the_same_tree(size: int, counts: list[int]) 
 
 
 @given(sizes, sizes)
-def test_proofs_hold_for_their_place_and_no_other(first: int, second: int) -> None:
+def test_proofs_hold_only_for_their_position(first: int, second: int) -> None:
     old, size = sorted((first, second))
     assert continues(old, root(old), size, root(size), hashes(merkle.consistency(old, size)))
     spans = merkle.consistency(old, size)

@@ -84,7 +84,7 @@ async def test_an_edge_removes_what_others_have_written_and_a_crash_does_not_und
 
 
 @pytest.mark.slow
-async def test_bytes_follow_the_difference_and_not_the_history_or_the_size() -> None:
+async def test_sync_traffic_depends_on_the_difference_and_not_on_history_or_size() -> None:
     async with Halls() as c:
         await asyncio.gather(*(add(f"a/{n}") for n in range(2000)))
         await until(lambda: len(c.log("counts").table) == 2000)
@@ -193,7 +193,7 @@ async def test_a_removal_waits_until_the_node_has_what_it_removes() -> None:
             assert not set(await on(c.nodes[1], tags.get("a/1")))
 
 
-async def test_an_edge_sees_and_is_confirmed_only_what_the_engine_has() -> None:
+async def test_an_edge_gets_reads_and_confirmations_only_for_data_in_the_engine() -> None:
     async with Halls() as c:
         edge = await c.add_edge("a", "counts=a/")
         await edge_of(edge).sync()
@@ -393,7 +393,7 @@ async def test_a_clock_a_year_ahead_does_not_win() -> None:
         assert (await modes.get("k")).value == c.nodes[0].name
 
 
-async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
+async def test_schedules_run_on_an_edge_and_other_features_are_refused() -> None:
     app, ticked = App("whole"), asyncio.Event()
     ticks, orders = app.map("ticks", int), Topic(app, "orders", str)
     causal = CausalMap(app, "causal", PNCounter)

@@ -18,7 +18,7 @@ from coterie.testing.simulation.program.merged import DeltaWrite, KeyHistory, Pa
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
 WANDERERS = Trial(app="wanderers:app", judges="lab.judges", duration_s=1.5, intensity=40)
-"""The settings of the 10,000 universes in docs/causal-maps.md."""
+"""The settings for simulating the causal maps of `wanderers.py`."""
 COURIERS = Trial(
     app="couriers:app",
     judges="lab.judges",

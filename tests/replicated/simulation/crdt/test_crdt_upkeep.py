@@ -267,7 +267,7 @@ def test_counters_stay_exact_in_more_universes(seed: int) -> None:
         (Register[int], Register[int | str], {}, [Compatibility.TWO_STEPS]),
     ],
 )
-def test_versions_are_compared(
+def test_compare_judges_changes_of_crdt_types(
     old: Any, new: Any, options: dict[str, Any], verdicts: list[Compatibility]
 ) -> None:
     assert [each.verdict for each in compare(Nodes(old).app, Nodes(new, **options).app)] == verdicts

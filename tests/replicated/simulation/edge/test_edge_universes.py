@@ -35,7 +35,7 @@ def universes(scenario: str, count: int) -> Iterator[Result]:
     ("scenario", "count"),
     [("storm", 2), exhaustive("storm", int(os.getenv("EDGE_UNIVERSES", "8"))), ("month", 1)],
 )
-def test_all_agree_and_nothing_acknowledged_is_lost(scenario: str, count: int) -> None:
+def test_edges_converge_and_lose_no_acknowledged_write(scenario: str, count: int) -> None:
     for result in universes(scenario, count):
         assert result.verdict is Verdict.OK, (result.seed, result.message)
 

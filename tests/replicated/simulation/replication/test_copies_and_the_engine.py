@@ -298,7 +298,7 @@ async def outgrow_the_snapshot(site: Site) -> dict[str, int]:
 
 
 @simulated
-async def test_a_restore_of_only_the_store_is_mended_by_a_node_that_has_its_disk(
+async def test_a_restore_of_only_the_store_is_repaired_by_a_node_that_has_its_disk(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:
     await site.start("a", spread)
@@ -317,7 +317,7 @@ async def test_a_restore_of_only_the_store_is_mended_by_a_node_that_has_its_disk
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["restored", "deleted"])
 @simulated
-async def test_without_the_end_of_the_log_all_go_on_from_the_snapshot(
+async def test_nodes_continue_from_the_snapshot_if_the_end_of_the_log_is_lost(
     site: Site, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await site.start("ab", spread)

@@ -108,7 +108,7 @@ async def like() -> int:
 
 
 @virtual
-async def test_what_no_backend_need_do_is_refused() -> None:
+async def test_operations_that_large_maps_do_not_support_are_refused() -> None:
     @(other := App("other")).transactional
     async def in_a_transaction(_txn: Transaction) -> None:
         await large.update("n", PNCounter.add)

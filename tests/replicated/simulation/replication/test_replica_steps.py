@@ -202,7 +202,7 @@ async def test_an_update_in_a_step_takes_one_commit_and_one_append() -> None:
 
 
 @virtual
-async def test_turns_that_reach_the_log_late_count_nothing_twice() -> None:
+async def test_late_appends_of_the_keeper_count_nothing_twice() -> None:
     (app, counts, count), draw = counting(), random.Random(0)
 
     def fault(write: str) -> Fault | None:

@@ -144,7 +144,7 @@ async def test_a_node_that_returns_after_the_log_was_trimmed_revives_nothing(
 
 
 @simulated
-async def test_a_node_delivers_what_it_has_heard_from_one_that_is_gone(site: Site) -> None:
+async def test_a_node_delivers_changes_received_from_a_node_that_is_gone(site: Site) -> None:
     await site.start("ab")
     site.world.partition(["engine"])
     await site.on("a", add("ann", "apple", "pear"))
@@ -228,7 +228,7 @@ async def test_durable_writes_through_a_node_that_lags_stick(site: Site, through
 
 
 @simulated
-async def test_without_the_engine_the_flags_fail_with_the_true_outcome(site: Site) -> None:
+async def test_durable_and_fresh_fail_with_the_true_outcome_without_the_engine(site: Site) -> None:
     await site.start("ab")
     with pytest.raises(Unavailable, match="needs the engine") as late:
         await site.on(
@@ -312,7 +312,7 @@ async def test_two_versions_share_the_maps_that_both_declare(site: Site) -> None
 
 
 @simulated
-async def test_rules_apply(site: Site) -> None:
+async def test_access_rules_apply_to_replicated_maps(site: Site) -> None:
     program = App("shop")
     notes = restrict(program, EventualMap(program, "notes", Register[str]), read=Role("staff"))
 

@@ -70,7 +70,7 @@ async def test_copies_of_one_disk_count_its_changes_once(site: Site, together: b
 
 @pytest.mark.parametrize("fault", ["lost answer", "late append", "crash", "second restore"])
 @simulated
-async def test_a_fault_in_the_middle_doubles_nothing(
+async def test_a_fault_while_resending_changes_after_a_restore_doubles_nothing(
     site: Site, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "_BATCH_BYTES", 150)
@@ -180,7 +180,7 @@ async def test_a_distant_node_gets_through_while_steps_keep_the_keeper_busy(site
 
 
 @simulated
-async def test_the_changes_of_an_unused_replica_outlive_it_too(site: Site) -> None:
+async def test_changes_of_an_adopted_replica_survive_a_restore(site: Site) -> None:
     restore = await start_and_outrun_a_backup(site, "ab")
     site.world.partition(["engine"])
     await site.on("a", like("k"))
@@ -196,7 +196,9 @@ async def test_the_changes_of_an_unused_replica_outlive_it_too(site: Site) -> No
 
 
 @simulated
-async def test_so_do_writes_that_wait_for_a_slow_disk(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_that_wait_for_a_slow_disk_survive_a_restore(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     flush, has_recovered = journal.FileJournal._flush, asyncio.Event()
 
     async def flush_late(files: journal.FileJournal) -> None:
@@ -220,7 +222,7 @@ async def test_so_do_writes_that_wait_for_a_slow_disk(site: Site, monkeypatch: p
 
 
 @simulated
-async def test_and_a_second_restore_that_takes_the_new_generation_back(
+async def test_changes_survive_a_second_restore_that_reverts_the_new_generation(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     restore = await start_and_outrun_a_backup(site, "a")

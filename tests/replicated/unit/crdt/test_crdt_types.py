@@ -277,7 +277,7 @@ def test_elements_and_records_can_gain_fields() -> None:
         (Register[PricedItem], Register[Item], "`value[].price` exists only here, and has no default"),
     ],
 )
-def test_which_types_can_share_a_map(here: Any, there: Any, reason: str) -> None:
+def test_only_compatible_crdt_types_can_share_a_map(here: Any, there: Any, reason: str) -> None:
     ours, theirs = shape_of(kind_of(here)), shape_of(kind_of(there))
     assert (mismatch(ours, theirs), bool(mismatch(theirs, ours))) == (reason, bool(reason))
 

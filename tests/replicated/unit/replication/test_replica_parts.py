@@ -40,7 +40,7 @@ def test_an_upload_that_comes_twice_revives_nothing() -> None:
         assert logged.get("k") == expected
 
 
-def test_of_two_keepers_that_relay_the_same_intent_one_loses() -> None:
+def test_only_one_of_two_keepers_relays_the_same_intent() -> None:
     logged, kind = Logged(), kind_of(PNCounter)
 
     def relay(*keys: str) -> KeeperTurn:

@@ -12,7 +12,7 @@ from coterie.errors import InvalidConfiguration
 TOKEN = "correct-horse-battery"
 
 
-async def test_a_token_is_asked_for(serve: Serve) -> None:
+async def test_a_configured_token_is_required(serve: Serve) -> None:
     server = await serve(token=TOKEN)
     async with httpx.AsyncClient(base_url=f"http://{server.address}", verify=False) as client:
         reply = await client.post("/Shop/nothing")
@@ -31,13 +31,13 @@ async def test_a_token_is_asked_for(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0"])
-async def test_beyond_loopback_needs_a_token(sample: Sample, address: str) -> None:
+async def test_serving_beyond_loopback_needs_a_token(sample: Sample, address: str) -> None:
     server = sample.server(GatewayConfig(address=address))
     with pytest.raises(InvalidConfiguration, match="needs a token"):
         await server.start()
 
 
-async def test_beyond_loopback_with_a_token(serve: Serve) -> None:
+async def test_serving_beyond_loopback_works_with_a_token(serve: Serve) -> None:
     server = await serve(address="0.0.0.0:0", token=TOKEN)
     port = server.address.rpartition(":")[2]
     async with httpx.AsyncClient(headers={"Authorization": f"Bearer {TOKEN}"}) as client:
@@ -65,7 +65,7 @@ async def test_beyond_loopback_with_a_token(serve: Serve) -> None:
         ({"host": "localhost.evil.example"}, 403),
     ],
 )
-async def test_web_pages_of_others_stay_out(
+async def test_requests_from_other_sites_are_refused(
     client: httpx.AsyncClient, headers: dict[str, str], status: int
 ) -> None:
     host = client.base_url.netloc.decode()
@@ -76,7 +76,9 @@ async def test_web_pages_of_others_stay_out(
         assert reply.json()["code"] == "permission_denied"
 
 
-async def test_a_link_from_anywhere_leads_to_the_page_and_to_no_call(client: httpx.AsyncClient) -> None:
+async def test_a_cross_site_link_may_open_the_index_page_but_not_call_a_method(
+    client: httpx.AsyncClient,
+) -> None:
     followed = {"sec-fetch-site": "cross-site", "sec-fetch-mode": "navigate", "sec-fetch-dest": "document"}
     assert (await client.get("/", headers=followed)).status_code == 200
     assert (await client.post("/Shop/nothing", headers=followed)).status_code == 403
@@ -84,7 +86,7 @@ async def test_a_link_from_anywhere_leads_to_the_page_and_to_no_call(client: htt
     assert (await client.get("/", headers=framed)).status_code == 403
 
 
-async def test_no_answer_allows_other_origins_to_read_it(client: httpx.AsyncClient) -> None:
+async def test_no_response_allows_other_origins_to_read_it(client: httpx.AsyncClient) -> None:
     preflight = {"origin": "https://evil.example", "access-control-request-method": "POST"}
     reply = await client.options("/Shop/nothing", headers=preflight)
     assert reply.status_code == 403
@@ -107,7 +109,7 @@ async def test_a_port_in_use_is_told(server: HttpServer, sample: Sample) -> None
 
 
 @pytest.mark.parametrize("address", ["no-such-host.invalid:0", "203.0.113.7:0"])
-async def test_an_address_of_no_use_is_told(sample: Sample, address: str) -> None:
+async def test_an_unusable_listen_address_is_reported(sample: Sample, address: str) -> None:
     server = sample.server(GatewayConfig(address=address, token=TOKEN))
     with pytest.raises(InvalidConfiguration, match=address.rpartition(":")[0]):
         await server.start()

@@ -129,7 +129,7 @@ def varies_by(answer: httpx.Response) -> set[str]:
     return set(vary.split(", "))
 
 
-async def test_a_public_answer_has_nothing_of_its_request() -> None:
+async def test_a_public_response_contains_nothing_of_its_request() -> None:
     traced = {"x-request-id": "mine", "traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
     async with served(origins=["https://shop.example"]) as (_, web):
         got = await web.get("/Shop/price?sku=tea", headers=traced)
@@ -162,12 +162,12 @@ async def check_that_users_get_private_answers() -> None:
             assert not web.cookies
 
 
-async def test_an_answer_is_private_if_more_than_the_url_may_have_shaped_it() -> None:
+async def test_a_response_is_private_if_it_may_depend_on_more_than_the_url() -> None:
     await check_that_users_get_private_answers()
 
 
 @pytest.mark.slow
-async def test_no_answer_is_reused_unasked_where_certificates_tell_users_apart(tmp_path: Path) -> None:
+async def test_responses_need_revalidation_when_certificates_identify_users(tmp_path: Path) -> None:
     made = await make_certificates(tmp_path, [])
     files = {"certificate": str(made.certificate), "private_key": str(made.key), "client_ca": str(made.ca)}
     for tls, name in ((made.client_context(), "localhost"), (ssl.create_default_context(cafile=made.ca), "")):
@@ -176,7 +176,7 @@ async def test_no_answer_is_reused_unasked_where_certificates_tell_users_apart(t
             assert (got.json(), got.headers["cache-control"]) == (name, "private, no-cache")
 
 
-async def test_no_answer_is_reused_without_asking_the_app_around_the_gateway() -> None:
+async def test_responses_of_a_mounted_gateway_need_revalidation() -> None:
     async with served() as (node, _):
         transport = httpx.ASGITransport(node.open_gateway(GatewayConfig()))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as web:
@@ -184,7 +184,7 @@ async def test_no_answer_is_reused_without_asking_the_app_around_the_gateway() -
             assert (got.json(), got.headers["cache-control"]) == (400, "private, no-cache")
 
 
-async def test_the_rules_apply() -> None:
+async def test_access_rules_apply_to_get_requests() -> None:
     async with served() as (node, web):
         for kind, status in ((None, 401), ("service", 403), ("user", 200)):
             if kind:
@@ -328,12 +328,12 @@ async def takes_anything(self: object, what: Any) -> None: ...
         (takes_anything, "cannot hold `what"),
     ],
 )
-def test_what_a_get_cannot_serve_is_refused_when_it_is_declared(function: Any, reason: str) -> None:
+def test_a_method_that_get_cannot_serve_is_refused_at_the_declaration(function: Any, reason: str) -> None:
     with pytest.raises(InvalidConfiguration, match=reason):
         service(App("shop"))(type("Shop", (), {"read": cacheable(max_age_s=1)(function)}))
 
 
 @pytest.mark.parametrize("max_age_s", [0, 1.5, True, 10**9])
-def test_the_age_is_a_whole_number_of_seconds(max_age_s: Any) -> None:
+def test_the_cache_age_is_an_integer_number_of_seconds(max_age_s: Any) -> None:
     with pytest.raises(InvalidConfiguration, match="max_age_s"):
         cacheable(max_age_s=max_age_s)

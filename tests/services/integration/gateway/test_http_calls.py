@@ -1,4 +1,4 @@
-"""Calls over real HTTP: the mapping that docs/http.md promises."""
+"""Calls over real HTTP: the mapping that docs/services.md promises."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_a_call_is_a_post_of_its_parameters(client: httpx.AsyncClient) -> 
     assert reply.json() == "receipt-o1-gift"
 
 
-async def test_no_result_is_null_and_no_body_is_no_arguments(client: httpx.AsyncClient) -> None:
+async def test_a_none_result_is_null_and_an_empty_body_means_no_arguments(client: httpx.AsyncClient) -> None:
     for reply in (await client.post("/Shop/nothing"), await client.post("/Shop/nothing", json={})):
         assert reply.status_code == 200
         assert reply.content == b"null"
@@ -72,7 +72,7 @@ async def test_standard_types_and_pydantic_models_go_both_ways(client: httpx.Asy
         ("count", b'{"to": 1} x', ("", "#", "")),
     ],
 )
-async def test_wrong_arguments_are_told_apart(
+async def test_wrong_arguments_get_a_400_that_names_the_parameter(
     client: httpx.AsyncClient, method: str, body: bytes, where: tuple[str, str, str]
 ) -> None:
     headers = {"content-type": "application/json"} if body else {}
@@ -125,7 +125,7 @@ async def test_errors_have_their_status(
 
 
 @pytest.mark.parametrize("how", ["remote", "undeclared"])
-async def test_an_undeclared_error_is_logged_and_not_told(
+async def test_an_undeclared_error_is_logged_and_hidden_from_the_client(
     client: httpx.AsyncClient, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
     logged_for: list[str] = []  # A node's own handler adds the id of the request to each line.
@@ -168,7 +168,7 @@ async def test_unknown_paths_are_404_with_a_hint(client: httpx.AsyncClient, path
     assert hint in reply.json()["hint"]
 
 
-async def test_other_http_methods(client: httpx.AsyncClient) -> None:
+async def test_other_http_methods_get_405_on_calls_and_head_works_on_pages(client: httpx.AsyncClient) -> None:
     for method in ("GET", "HEAD", "PUT", "DELETE", "PATCH"):
         reply = await client.request(method, "/Shop/buy")
         assert reply.status_code == 405
@@ -197,7 +197,9 @@ async def test_other_http_methods(client: httpx.AsyncClient) -> None:
         ("", 415),
     ],
 )
-async def test_only_json_is_taken(client: httpx.AsyncClient, content_type: str, status: int) -> None:
+async def test_only_json_bodies_are_accepted(
+    client: httpx.AsyncClient, content_type: str, status: int
+) -> None:
     reply = await client.post("/Shop/nothing", content=b"{}", headers={"content-type": content_type})
     assert reply.status_code == status
     if status == 415:

@@ -12,7 +12,7 @@ from gateway_sample import Raw, Sample, Serve, eventually
 from coterie._core.gateway import HttpServer
 
 
-async def test_drain_finishes_what_was_accepted(server: HttpServer, sample: Sample) -> None:
+async def test_a_drain_finishes_accepted_requests(server: HttpServer, sample: Sample) -> None:
     held, streaming, idle = [await Raw.connect(server) for _ in range(3)]
     idle.post("/Shop/nothing")
     await idle.reply()
@@ -34,7 +34,7 @@ async def test_drain_finishes_what_was_accepted(server: HttpServer, sample: Samp
         await raw.close()
 
 
-async def test_a_request_on_its_way_is_answered_and_is_the_last(serve: Serve) -> None:
+async def test_a_request_in_transit_is_answered_and_its_connection_closed(serve: Serve) -> None:
     server = await serve(linger_s=20)
     known, fresh = [await Raw.connect(server) for _ in range(2)]
     known.post("/Shop/nothing")

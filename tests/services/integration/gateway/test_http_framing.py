@@ -135,14 +135,14 @@ async def test_a_request_keeps_its_body(
 
 @pytest.mark.parametrize("name", AMBIGUOUS)
 @pytest.mark.parametrize("exchange", ["coterie"], indirect=True)
-async def test_no_request_is_taken_for_two(exchange: Exchange, name: str) -> None:
+async def test_no_request_is_parsed_as_two(exchange: Exchange, name: str) -> None:
     [answer] = await exchange(AMBIGUOUS[name])
     assert answer[:3] in {b"400", b"501"}, answer
 
 
 @pytest.mark.parametrize("name", DOUBTFUL)
 @pytest.mark.parametrize("exchange", ["coterie"], indirect=True)
-async def test_nothing_is_read_after_a_doubtful_end(exchange: Exchange, name: str) -> None:
+async def test_nothing_is_read_after_ambiguous_framing(exchange: Exchange, name: str) -> None:
     [answer] = await exchange(post(CHUNKED, DOUBTFUL[name]) + HIDDEN)
     assert answer == b'200 "receipt-7"' or answer[:3] == b"400"
 

@@ -29,7 +29,7 @@ async def _alive(server: HttpServer) -> bool:
         return (await client.get(f"http://{server.address}/healthz")).status_code == 200
 
 
-async def test_a_body_over_the_limit(tight: HttpServer, sample: Sample) -> None:
+async def test_a_body_over_the_limit_gets_413(tight: HttpServer, sample: Sample) -> None:
     for size, status in ((1000, 400), (1001, 413), (7000, 413), (500_000, 413)):
         raw = await Raw.connect(tight)
         raw.post("/Shop/buy", b"x" * size)
@@ -41,7 +41,7 @@ async def test_a_body_over_the_limit(tight: HttpServer, sample: Sample) -> None:
         await raw.close()
 
 
-async def test_a_chunked_body_over_the_limit(tight: HttpServer) -> None:
+async def test_a_chunked_body_over_the_limit_gets_413(tight: HttpServer) -> None:
     raw = await Raw.connect(tight)
     raw.post("/Shop/buy", headers="Transfer-Encoding: chunked\r\n")
     for _ in range(20):
@@ -54,7 +54,7 @@ async def test_a_chunked_body_over_the_limit(tight: HttpServer) -> None:
 
 
 @pytest.mark.slow
-async def test_a_body_without_end_is_cut(tight: HttpServer) -> None:
+async def test_an_endless_body_is_cut_off(tight: HttpServer) -> None:
     raw = await Raw.connect(tight)
     raw.post("/Shop/buy", headers="Transfer-Encoding: chunked\r\n")
     sending = asyncio.create_task(_send_for_ever(raw))
@@ -87,7 +87,7 @@ async def test_expect_continue_is_answered_before_the_body(tight: HttpServer) ->
     await raw.close()
 
 
-async def test_an_answer_without_continue_is_the_last(tight: HttpServer) -> None:
+async def test_a_response_without_100_continue_closes_the_connection(tight: HttpServer) -> None:
     # The client may send its next request where this one's body was announced.
     raw = await Raw.connect(tight)
     raw.writer.write(
@@ -98,7 +98,7 @@ async def test_an_answer_without_continue_is_the_last(tight: HttpServer) -> None
     await raw.close()
 
 
-async def test_a_body_that_does_not_come(tight: HttpServer, sample: Sample) -> None:
+async def test_a_body_that_never_arrives_gets_408(tight: HttpServer, sample: Sample) -> None:
     raw = await Raw.connect(tight)
     raw.writer.write(
         b"POST /Shop/buy HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
@@ -110,7 +110,7 @@ async def test_a_body_that_does_not_come(tight: HttpServer, sample: Sample) -> N
     await raw.close()
 
 
-async def test_the_time_for_the_body_ends_with_the_body(tight: HttpServer) -> None:
+async def test_the_body_timeout_stops_when_the_body_is_complete(tight: HttpServer) -> None:
     raw = await Raw.connect(tight)
     raw.writer.write(
         b"POST /Shop/hold HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
@@ -122,7 +122,7 @@ async def test_the_time_for_the_body_ends_with_the_body(tight: HttpServer) -> No
     await raw.close()
 
 
-async def test_a_head_over_the_limit(tight: HttpServer) -> None:
+async def test_an_incomplete_request_head_over_the_limit_is_refused(tight: HttpServer) -> None:
     for head in (b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nX: " + b"x" * 9000, b"GET /" + b"x" * 9000):
         raw = await Raw.connect(tight)
         raw.writer.write(head)
@@ -132,7 +132,7 @@ async def test_a_head_over_the_limit(tight: HttpServer) -> None:
         await raw.close()
 
 
-async def test_a_complete_head_over_the_limit(tight: HttpServer) -> None:
+async def test_a_complete_request_head_over_the_limit_gets_431(tight: HttpServer) -> None:
     raw = await Raw.connect(tight)
     raw.writer.write(b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nX: " + b"x" * 3000 + b"\r\n\r\n")
     status, _, body = await raw.reply()
@@ -140,7 +140,7 @@ async def test_a_complete_head_over_the_limit(tight: HttpServer) -> None:
     await raw.close()
 
 
-async def test_headers_of_one_name_count_each(tight: HttpServer) -> None:
+async def test_repeated_headers_each_count_towards_the_limit(tight: HttpServer) -> None:
     raw = await Raw.connect(tight)
     raw.writer.write(b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\n" + b"X: xxxxxxxx\r\n" * 300 + b"\r\n")
     status, _, body = await raw.reply()
@@ -148,7 +148,7 @@ async def test_headers_of_one_name_count_each(tight: HttpServer) -> None:
     await raw.close()
 
 
-async def test_a_head_that_does_not_come(tight: HttpServer) -> None:
+async def test_a_request_head_that_never_completes_times_out(tight: HttpServer) -> None:
     silent, slow, second = [await Raw.connect(tight) for _ in range(3)]
     slow.writer.write(b"POST /Shop/buy HTT")
     second.post("/Shop/nothing")
@@ -170,7 +170,7 @@ async def test_an_idle_connection_is_closed(tight: HttpServer) -> None:
     await raw.close()
 
 
-async def test_the_last_chunk_is_no_beginning_of_a_head(serve: Serve) -> None:
+async def test_the_last_chunk_does_not_start_the_timeout_of_the_next_head(serve: Serve) -> None:
     server = await serve(head_timeout_s=1.0, keep_alive_s=1)
     raw = await Raw.connect(server)
     raw.post("/Shop/nothing", b"2\r\n{}\r\n", headers="Transfer-Encoding: chunked\r\n")
@@ -199,7 +199,7 @@ async def test_a_peer_that_reads_nothing_does_not_keep_its_connection(serve: Ser
     raw.writer.transport.abort()
 
 
-async def test_too_many_connections(serve: Serve) -> None:
+async def test_connections_over_the_limit_are_refused(serve: Serve) -> None:
     server = await serve(max_connections=2)
     kept = [await Raw.connect(server) for _ in range(2)]
     for raw in kept:
@@ -236,7 +236,7 @@ async def test_health_checks_are_answered_whatever_the_load(serve: Serve, sample
         await raw.close()
 
 
-async def test_too_many_requests(serve: Serve, sample: Sample) -> None:
+async def test_requests_over_the_limit_are_refused_as_overloaded(serve: Serve, sample: Sample) -> None:
     server = await serve(max_requests=1)
     first, second = [await Raw.connect(server) for _ in range(2)]
     first.post("/Shop/hold")
@@ -261,7 +261,7 @@ async def test_pipelined_requests_are_answered_in_order(tight: HttpServer) -> No
     await raw.close()
 
 
-async def test_a_pipelined_head_without_end(tight: HttpServer, sample: Sample) -> None:
+async def test_an_endless_pipelined_request_head_gets_431(tight: HttpServer, sample: Sample) -> None:
     raw = await Raw.connect(tight)
     raw.post("/Shop/hold")
     await sample.shop.entered.wait()
@@ -290,7 +290,7 @@ async def test_a_pipelined_head_without_end(tight: HttpServer, sample: Sample) -
         "GET /ü HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode(),
     ],
 )
-async def test_what_is_not_http_gets_an_error(
+async def test_input_that_is_not_http_gets_an_error(
     tight: HttpServer, garbage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     raw = await Raw.connect(tight)
@@ -342,7 +342,7 @@ async def test_a_chunked_body_and_an_unread_one_keep_the_connection(raw: Raw) ->
     assert (await raw.reply())[0] == 200
 
 
-async def test_a_body_that_breaks_after_its_call_has_begun(
+async def test_a_body_that_turns_malformed_after_its_call_has_begun_gets_400(
     serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = await serve(body_timeout_s=3600)
@@ -364,7 +364,7 @@ async def test_a_body_that_breaks_after_its_call_has_begun(
     ],
     ids=["head", "trailers"],
 )
-async def test_lines_that_are_too_long_only_together(serve: Serve, start: bytes) -> None:
+async def test_header_lines_that_together_exceed_the_limit_get_431(serve: Serve, start: bytes) -> None:
     raw = await Raw.connect(await serve(head_timeout_s=3600, body_timeout_s=3600))
     raw.writer.write(start + b"X: %b\r\n" % (b"x" * 8000) * 10)
     assert (await raw.reply())[0] == 431
@@ -372,7 +372,9 @@ async def test_lines_that_are_too_long_only_together(serve: Serve, start: bytes)
 
 
 @pytest.mark.slow
-async def test_a_client_that_is_far_ahead_has_to_wait(server: HttpServer, raw: Raw, sample: Sample) -> None:
+async def test_a_client_that_pipelines_far_ahead_has_to_wait(
+    server: HttpServer, raw: Raw, sample: Sample
+) -> None:
     raw.post("/Shop/hold")
     for _ in range(20):
         raw.post("/Shop/nothing", b"{}" + b" " * 30_000)

@@ -55,7 +55,9 @@ async def test_calls_and_links_respect_the_root_path(sample: Sample, make: Any, 
     ("options", "status"),
     [({}, 403), ({"trusted_hosts": ("shop.example",)}, 200), ({"token": "t" * 16}, 200)],
 )
-async def test_only_names_of_loopback_are_trusted_unasked(sample: Sample, options: Any, status: int) -> None:
+async def test_only_loopback_host_names_are_trusted_by_default(
+    sample: Sample, options: Any, status: int
+) -> None:
     transport = httpx.ASGITransport(sample.asgi(GatewayConfig(**options)))
     headers = {"Authorization": f"Bearer {'t' * 16}"}
     async with httpx.AsyncClient(
@@ -88,7 +90,7 @@ async def test_without_credentials_only_loopback_clients_are_served(
         assert (await client.get("/healthz")).status_code == 200
 
 
-async def test_the_neighbours_keep_working(sample: Sample) -> None:
+async def test_routes_of_the_host_framework_keep_working(sample: Sample) -> None:
     transport = httpx.ASGITransport(_fastapi(sample))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         assert (await client.get("/own")).json() == "own"
@@ -118,7 +120,7 @@ async def test_lifespan_and_websocket_are_answered(sample: Sample) -> None:
         assert answers == sent
 
 
-async def test_a_cancellation_from_outside_stays_one(sample: Sample) -> None:
+async def test_an_external_cancellation_propagates(sample: Sample) -> None:
     # The guard turns only its own cancellations into errors.
     app = sample.asgi()
     never = asyncio.Event()

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from coterie._core.gateway import GatewayConfig
 
 
-async def test_health_and_readiness(client: httpx.AsyncClient, sample: Sample) -> None:
+async def test_health_and_readiness_are_served(client: httpx.AsyncClient, sample: Sample) -> None:
     reply = await client.get("/healthz")
     assert (reply.status_code, reply.json()["status"]) == (200, "alive")
     assert (await client.get("/readyz")).json() == {"ready": True, "node": "node-1", "reasons": []}
@@ -49,7 +49,7 @@ async def test_metrics_count_by_route_and_status(client: httpx.AsyncClient) -> N
     assert "made" not in reply.text
 
 
-async def test_metrics_as_open_metrics(client: httpx.AsyncClient) -> None:
+async def test_metrics_are_served_in_the_openmetrics_format(client: httpx.AsyncClient) -> None:
     reply = await client.get("/metrics", headers={"accept": "application/openmetrics-text; version=1.0.0"})
     assert reply.headers["content-type"].startswith("application/openmetrics-text")
     assert reply.text.endswith("# EOF\n")
@@ -80,7 +80,7 @@ async def test_the_openapi_document_is_valid(client: httpx.AsyncClient) -> None:
         assert reference[1] in document["components"][reference[0]]
 
 
-async def test_the_document_asks_for_the_token(sample: Sample) -> None:
+async def test_the_openapi_document_declares_the_token(sample: Sample) -> None:
     app = sample.asgi(GatewayConfig(token="a-token-of-some-length"))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
         headers = {"Authorization": "Bearer a-token-of-some-length"}
@@ -102,6 +102,6 @@ async def test_the_index_is_a_page_for_people_and_json_for_programs(client: http
 
 
 @pytest.mark.parametrize("path", ["/", "/openapi.json", "/metrics"])
-async def test_pages_answer_head(client: httpx.AsyncClient, path: str) -> None:
+async def test_pages_answer_head_requests(client: httpx.AsyncClient, path: str) -> None:
     reply = await client.head(path)
     assert (reply.status_code, reply.content) == (200, b"")

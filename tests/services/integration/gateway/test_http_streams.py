@@ -37,7 +37,7 @@ async def test_a_stream_that_fails_at_once_has_a_status_of_its_own(client: httpx
     assert reply.json()["code"] == "SoldOut"
 
 
-async def test_server_sent_events(client: httpx.AsyncClient) -> None:
+async def test_a_stream_can_be_served_as_server_sent_events(client: httpx.AsyncClient) -> None:
     headers = {"accept": "text/event-stream"}
     reply = await client.post("/Shop/count", json={"to": 2}, headers=headers)
     assert reply.headers["content-type"] == "text/event-stream"
@@ -55,7 +55,7 @@ async def test_an_item_is_sent_before_the_next_is_there(client: httpx.AsyncClien
         assert await anext(lines) == "1"
 
 
-async def test_the_head_comes_though_no_item_does(server: HttpServer, sample: Sample) -> None:
+async def test_response_headers_are_sent_before_the_first_item(server: HttpServer, sample: Sample) -> None:
     # Otherwise a client could not tell a quiet stream from a node that does not answer.
     url = f"http://{server.address}/Shop/quiet"
     async with httpx.AsyncClient(timeout=None, verify=False) as client, client.stream("POST", url) as reply:
@@ -64,7 +64,7 @@ async def test_the_head_comes_though_no_item_does(server: HttpServer, sample: Sa
         assert [line async for line in reply.aiter_lines()] == ["1"]
 
 
-async def test_a_late_error_after_the_head_is_a_last_line(client: httpx.AsyncClient) -> None:
+async def test_an_error_after_the_headers_is_sent_as_the_last_line(client: httpx.AsyncClient) -> None:
     reply = await client.post("/Shop/quiet", headers={"Coterie-Timeout": "0.6"})
     assert reply.status_code == 200
     assert json.loads(reply.text)["$error"]["code"] == "deadline_exceeded"

@@ -198,7 +198,7 @@ async def test_an_update_is_answered_once_and_a_run_is_cancelled(cluster: Cluste
 
 
 @on_cluster(app)
-async def test_only_what_is_named_and_allowed_is_reached(cluster: Cluster) -> None:
+async def test_only_listed_and_permitted_operations_are_reachable(cluster: Cluster) -> None:
     ada, clerk = await client(cluster, "user:ada"), await client(cluster, "service:clerk")
     stranger, other = await client(cluster), await client(cluster, "service:other")
     run = await ada.ok("checkout/start", arguments=TEA)
@@ -264,7 +264,9 @@ async def test_a_client_learns_only_of_declared_errors(cluster: Cluster) -> None
         ({"keyed": ()}, "need a key"),
     ],
 )
-async def test_what_cannot_be_served_keeps_the_node_from_starting(served: Any, message: str) -> None:
+async def test_a_workflow_that_cannot_be_served_keeps_the_node_from_starting(
+    served: Any, message: str
+) -> None:
     async def body() -> None: ...
 
     odd = App("odd")
@@ -288,7 +290,7 @@ async def on_loopback(workflows: dict[str, tuple[str, ...]]) -> AsyncIterator[tu
         await node.close()
 
 
-async def test_nothing_is_served_by_being_declared() -> None:
+async def test_declaring_a_workflow_does_not_expose_it_over_http() -> None:
     async with on_loopback({}) as (_, web):
         answer = await web.post("/workflows/unnamed/start", json={"arguments": {}})
         assert answer.status_code == 404
@@ -296,7 +298,7 @@ async def test_nothing_is_served_by_being_declared() -> None:
         assert "workflows" not in (await web.get("/openapi.json")).text
 
 
-async def test_the_document_has_the_types() -> None:
+async def test_the_openapi_document_has_the_workflow_types() -> None:
     async with on_loopback(SERVED) as (_, web):
         document = (await web.get("/openapi.json")).json()
         assert "/workflows/note/start" in (await web.get("/", headers={"Accept": "text/html"})).text
@@ -318,7 +320,7 @@ async def test_the_document_has_the_types() -> None:
     assert not any("paid" in path or "unnamed" in path for path in document["paths"])
 
 
-async def test_a_draining_node_tells_a_follower_to_come_back() -> None:
+async def test_a_draining_node_tells_a_follower_to_reconnect() -> None:
     async with on_loopback(SERVED) as (node, web):
         run = await Client(web).ok("waiter/start", arguments={})
         events = {"Accept": "text/event-stream"}

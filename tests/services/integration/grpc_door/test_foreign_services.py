@@ -54,7 +54,7 @@ async def foreign() -> AsyncIterator[Foreign]:
     await server.stop(None)
 
 
-async def test_only_what_is_safe_is_repeated(foreign: Foreign) -> None:
+async def test_only_safe_calls_are_retried(foreign: Foreign) -> None:
     async with channel(foreign.address, policy=PATIENT, idempotent=[GET]) as prices:
         foreign.codes = ["UNAVAILABLE"] * 2
         assert await prices.unary_unary(GET)(b"tea") == b"tea"
@@ -66,7 +66,7 @@ async def test_only_what_is_safe_is_repeated(foreign: Foreign) -> None:
         assert await prices.unary_unary(PAY)(b"tea") == b"tea"
 
 
-async def test_faults_open_the_breaker_and_answers_do_not(foreign: Foreign) -> None:
+async def test_server_faults_open_the_breaker_and_application_errors_do_not(foreign: Foreign) -> None:
     async with channel(
         foreign.address, policy=Policy(timeout_s=300, retry=None, breaker=BreakerConfig())
     ) as prices:

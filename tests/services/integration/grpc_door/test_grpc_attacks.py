@@ -104,7 +104,7 @@ async def test_bad_calls_are_refused_without_a_word_in_the_log(
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
 
 
-async def test_answers_that_nobody_reads_are_few_and_are_dropped(tmp_path: Path) -> None:
+async def test_unread_responses_are_bounded_and_dropped(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN, max_requests=4, stall_timeout_s=2) as client:
         async with raw(client) as first, raw(client) as second:
             for each in (first, second):
@@ -116,7 +116,7 @@ async def test_answers_that_nobody_reads_are_few_and_are_dropped(tmp_path: Path)
         assert await is_served(client)
 
 
-async def test_a_stranger_makes_way_for_a_caller(tmp_path: Path) -> None:
+async def test_an_unauthenticated_connection_is_evicted_for_a_caller(tmp_path: Path) -> None:
     async with (
         serving(app, tmp_path, TOKEN, max_connections=1, keep_alive_s=600) as client,
         raw(client) as stranger,
@@ -150,13 +150,15 @@ def frame(kind: int, payload: bytes, stream: int = 0) -> bytes:
         pytest.param(frame(1, b" " * 16384, 1) + frame(9, b" " * 16384, 1) * 5, id="endless headers"),
     ],
 )
-async def test_what_would_fill_the_memory_ends_the_connection(tmp_path: Path, attack: bytes) -> None:
+async def test_input_that_would_exhaust_memory_closes_the_connection(tmp_path: Path, attack: bytes) -> None:
     async with serving(app, tmp_path, TOKEN, head_timeout_s=3600) as client, raw(client) as attacker:
         attacker.writer.write(attacker.h2.data_to_send() + attack)
         await attacker.until_closed()
 
 
-async def test_a_busy_connection_takes_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_busy_connection_does_not_starve_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection, "_TURN_S", -1)
     async with serving(app, tmp_path, TOKEN) as client, raw(client) as caller:
         for _ in range(100):
@@ -172,7 +174,7 @@ async def test_long_calls_leave_room_for_others(tmp_path: Path) -> None:
         await asyncio.gather(*(client.value("Shop/Wait", given, metadata=[BEARER]) for _ in range(100)))
 
 
-async def test_a_stalled_answer_is_not_kept_by_other_frames(tmp_path: Path) -> None:
+async def test_a_stalled_response_is_not_kept_alive_by_other_frames(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN, stall_timeout_s=0.5) as client, raw(client) as attacker:
         attacker.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
         attacker.call(LARGE, BEARER)

@@ -164,7 +164,7 @@ async def test_a_call_ends_when_its_client_leaves(client: Client, seen: Seen) ->
     await seen.ended.wait()
 
 
-async def test_a_stream_tells_its_items_from_its_error(client: Client) -> None:
+async def test_a_stream_distinguishes_its_items_from_its_error(client: Client) -> None:
     call = client.begin("Shop/Tricky")
     assert dict((await call.read()).value) == {"$error": "only data"}
     with pytest.raises(grpc.aio.AioRpcError, match="no more"):
@@ -200,7 +200,7 @@ async def test_a_run_is_started_followed_and_signalled(client: Client) -> None:
     assert await client.value("WorkflowsShip/Result", run) == "tea: False"
 
 
-async def test_strangers_learn_only_the_health(tmp_path: Path) -> None:
+async def test_unauthenticated_callers_can_only_check_health(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN) as client:
         unknown = client.channel.unary_unary("/shop.Shop/Steal")
         silent = client.channel.stream_unary("/shop.Shop/Pay")()  # It is refused before it sends a request.

@@ -142,7 +142,7 @@ def test_a_payment_takes_effect_once_if_its_node_dies(site: Site, method: str, k
     assert [front.call("total").json() for _ in range(6)] == [100] * 6  # Some of these find the dead node.
 
 
-def test_with_retries_on_5xx_it_takes_effect_twice(site: Site) -> None:
+def test_with_envoy_retries_on_5xx_a_payment_takes_effect_twice(site: Site) -> None:
     front = three_nodes(site, {SAFE: "5xx"})
     (site.folder / "doom").touch()
     assert front.call("pay", cents=100).json()["total"] == 200

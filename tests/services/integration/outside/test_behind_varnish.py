@@ -95,7 +95,7 @@ async def test_a_hundred_requests_at_once_make_one_call(
 
 
 @pytest.mark.parametrize("more", ["", LOOKS_UP_ALL], ids=["as it is", "looks up all"])
-async def test_everybody_gets_their_own_answer(
+async def test_each_user_gets_their_own_response(
     site: Site, origin: Origin, web: httpx.AsyncClient, more: str
 ) -> None:
     front, _ = site.varnish(origin.node.http_address, more)
@@ -115,7 +115,9 @@ async def test_a_users_answer_is_not_shared_even_if_vary_is_ignored(
     assert (await web.get(url)).json() == ""
 
 
-async def test_a_purge_removes_what_has_its_key(site: Site, origin: Origin, web: httpx.AsyncClient) -> None:
+async def test_a_purge_removes_the_responses_with_its_key(
+    site: Site, origin: Origin, web: httpx.AsyncClient
+) -> None:
     front, purges = site.varnish(origin.node.http_address)
     origin.may_answer.set()
 
@@ -147,7 +149,7 @@ async def test_a_purge_during_a_call_is_lost_and_a_second_one_is_not(
     assert (await web.get(url)).json() == 500
 
 
-async def test_nothing_is_kept_longer_than_it_may_be(
+async def test_no_response_is_cached_longer_than_allowed(
     site: Site, origin: Origin, web: httpx.AsyncClient
 ) -> None:
     front, _ = site.varnish(origin.node.http_address)

@@ -28,7 +28,7 @@ def urls(file: Path) -> set[str]:
     return {"http://{address}:{port_value}".format_map(each["address"]["socket_address"]) for each in found}
 
 
-def test_the_file_follows_the_nodes_but_keeps_the_last(site: Site) -> None:
+def test_the_endpoints_file_follows_the_nodes_but_never_becomes_empty(site: Site) -> None:
     file, first = site.folder / "shop.json", site.node("a", "--release", "1")
     watcher = site.watch("--share", "1=100", "--share", "2=0")
     wait_listed(watcher, "a")
@@ -45,7 +45,7 @@ def test_the_file_follows_the_nodes_but_keeps_the_last(site: Site) -> None:
     assert urls(file) == {second}
 
 
-def test_with_grpc_it_lists_those_ports_and_only_the_nodes_that_have_one(site: Site) -> None:
+def test_with_grpc_the_endpoints_file_lists_only_grpc_ports(site: Site) -> None:
     address = f"127.0.0.1:{free_ports()}"
     site.node("with", "--grpc", address)
     site.node("without")
@@ -53,7 +53,7 @@ def test_with_grpc_it_lists_those_ports_and_only_the_nodes_that_have_one(site: S
     assert urls(site.folder / "shop.json") == {f"http://{address}"}
 
 
-def test_what_cannot_be_right_is_refused_and_leaves_the_file_alone(site: Site) -> None:
+def test_invalid_options_are_refused_and_leave_the_endpoints_file_alone(site: Site) -> None:
     def refusal(*options: str, to: str = "shop.json") -> tuple[int, str]:
         done = command("services", "endpoints", TILL, "--to", to, "--json", *options, folder=site.folder)
         assert (site.folder / "shop.json").read_text() == "before"

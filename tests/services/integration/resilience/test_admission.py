@@ -62,7 +62,7 @@ async def test_a_method_with_a_limit_leaves_room_for_the_others() -> None:
 
 
 @virtual
-async def test_who_the_service_turns_away_gives_its_place_in_the_method_back() -> None:
+async def test_a_call_rejected_by_the_service_releases_its_method_slot() -> None:
     site = Site()
     app, cls = an_app(site)
     work = client(app, cls)

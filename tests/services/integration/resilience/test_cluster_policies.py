@@ -89,7 +89,7 @@ def faults() -> Faults:
 
 
 @virtual
-async def test_an_idempotent_call_is_repeated_elsewhere(faults: Faults) -> None:
+async def test_an_idempotent_call_is_retried_on_another_node(faults: Faults) -> None:
     app, cls = an_app(faults, Policy(retry=GENEROUS, retry_budget=AMPLE))
     work = client(app, cls)
     async with Cluster(app, nodes=3) as cluster, calling(app, cluster):
@@ -102,7 +102,7 @@ async def test_an_idempotent_call_is_repeated_elsewhere(faults: Faults) -> None:
 
 
 @virtual
-async def test_what_is_not_idempotent_is_not_repeated(faults: Faults) -> None:
+async def test_a_non_idempotent_call_is_not_retried(faults: Faults) -> None:
     app, cls = an_app(faults)
     work = client(app, cls)
     async with Cluster(app, nodes=2) as cluster, calling(app, cluster):
@@ -114,7 +114,7 @@ async def test_what_is_not_idempotent_is_not_repeated(faults: Faults) -> None:
 
 
 @virtual
-async def test_repeats_stay_within_the_budget(faults: Faults) -> None:
+async def test_retries_stay_within_the_budget(faults: Faults) -> None:
     budget = RetryBudgetConfig(ratio=0.1, floor_per_s=0, burst=5)
     app, cls = an_app(faults, Policy(retry=Retry(base_s=0, longest_s=0), retry_budget=budget))
     work = client(app, cls)
@@ -175,7 +175,7 @@ async def test_the_deadline_bounds_all_attempts(faults: Faults) -> None:
 
 
 @virtual
-async def test_an_error_is_of_all_attempts(faults: Faults) -> None:
+async def test_the_outcome_of_an_error_covers_all_attempts(faults: Faults) -> None:
     """The first attempt may have had its effect; that the second reached nobody does not change that."""
     app, cls = an_app(faults)
     work = client(app, cls)
@@ -189,7 +189,7 @@ async def test_an_error_is_of_all_attempts(faults: Faults) -> None:
 
 
 @virtual
-async def test_an_attempt_that_takes_too_long_is_repeated_elsewhere(faults: Faults) -> None:
+async def test_a_slow_attempt_is_retried_on_another_node(faults: Faults) -> None:
     app, cls = an_app(faults, Policy(attempt_timeout_s=0.05, retry=GENEROUS, retry_budget=AMPLE))
     work = client(app, cls)
     async with Cluster(app, nodes=2) as cluster, calling(app, cluster):
@@ -241,7 +241,7 @@ async def test_a_client_has_a_rate_and_a_limit_of_its_own(faults: Faults) -> Non
 
 
 @virtual
-async def test_who_listens_is_told_of_each_attempt(faults: Faults) -> None:
+async def test_policy_listeners_are_notified_of_each_attempt(faults: Faults) -> None:
     app, cls = an_app(faults, Policy(retry=GENEROUS, retry_budget=AMPLE))
     work, events = client(app, cls), list[PolicyEvent]()
 

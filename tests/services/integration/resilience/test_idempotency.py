@@ -146,7 +146,7 @@ async def test_a_key_with_other_arguments_is_refused(bank: Bank) -> None:
 
 
 @virtual
-async def test_a_declared_error_is_a_reply_and_any_other_is_not(bank: Bank) -> None:
+async def test_a_declared_error_is_stored_as_the_reply_and_other_errors_are_not(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = services.client(app, cls)
     async with Cluster(app, nodes=2) as cluster, calling(app, cluster):
@@ -161,7 +161,7 @@ async def test_a_declared_error_is_a_reply_and_any_other_is_not(bank: Bank) -> N
 
 
 @virtual
-async def test_repeats_of_a_call_without_a_key_have_one_effect(bank: Bank) -> None:
+async def test_retries_of_a_call_without_a_key_have_one_effect(bank: Bank) -> None:
     """The caller cannot know whether a lost call had its effect; the key that it made up does."""
     app, cls = an_app(bank)
     payments = services.client(app, cls)
@@ -180,7 +180,7 @@ async def test_repeats_of_a_call_without_a_key_have_one_effect(bank: Bank) -> No
 
 
 @virtual
-async def test_when_the_first_dies_a_duplicate_runs_it_again_after_its_lease(bank: Bank) -> None:
+async def test_a_duplicate_reruns_a_call_whose_node_died_once_the_lease_expires(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = services.client(app, cls)
     async with Cluster(app, nodes=2, lease_s=1.0) as cluster, calling(app, cluster):
@@ -198,7 +198,7 @@ async def test_when_the_first_dies_a_duplicate_runs_it_again_after_its_lease(ban
 
 
 @virtual
-async def test_a_caller_that_leaves_leaves_its_reply_to_the_next(bank: Bank) -> None:
+async def test_the_reply_to_a_cancelled_caller_goes_to_the_next_duplicate(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = services.client(app, cls)
     async with Cluster(app, nodes=2) as cluster, calling(app, cluster):
@@ -216,7 +216,7 @@ async def test_a_caller_that_leaves_leaves_its_reply_to_the_next(bank: Bank) -> 
 
 
 @virtual
-async def test_a_call_whose_time_was_over_gives_its_key_free(bank: Bank) -> None:
+async def test_a_timed_out_call_releases_its_key(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = services.client(app, cls)
     async with Cluster(app, nodes=2, lease_s=30.0) as cluster, calling(app, cluster):
@@ -229,7 +229,7 @@ async def test_a_call_whose_time_was_over_gives_its_key_free(bank: Bank) -> None
 
 
 @virtual
-async def test_in_process_and_without_a_mark(bank: Bank) -> None:
+async def test_keys_work_in_process_and_do_not_deduplicate_unmarked_methods(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = services.client(app, cls)
     async with Cluster(app, nodes=1):
@@ -253,7 +253,7 @@ async def test_a_reply_that_is_too_large_to_keep_still_has_one_effect(bank: Bank
 
 @pytest.mark.parametrize("key", ["", "x" * 256, "a\0b", "line\n", 3])
 @virtual
-async def test_a_key_is_some_printable_text(key: Any) -> None:
+async def test_an_idempotency_key_must_be_a_printable_string(key: Any) -> None:
     async with Cluster(App("shop"), nodes=1):
         with pytest.raises(InvalidArgument, match="1 to 255 printable characters"), idempotency_key(key):
             pass

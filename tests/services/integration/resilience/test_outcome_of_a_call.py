@@ -122,7 +122,7 @@ async def test_not_applied_is_true_of_the_whole_call(before: str, place: str) ->
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("before", ["a put", "nothing"])
 @virtual
-async def test_so_it_is_of_a_stream(before: str, place: str) -> None:
+async def test_not_applied_is_true_of_the_whole_stream(before: str, place: str) -> None:
     async with caller(place):
         items = worker.stream(before)
         assert await anext(items) == 1
@@ -133,7 +133,7 @@ async def test_so_it_is_of_a_stream(before: str, place: str) -> None:
 
 @pytest.mark.parametrize("place", PLACES)
 @virtual
-async def test_a_method_that_knows_better_says_so(place: str) -> None:
+async def test_a_method_can_state_the_outcome_of_its_error(place: str) -> None:
     async with caller(place):
         with pytest.raises(Conflict, match="it was undone") as caught:
             await worker.knows_better()
@@ -150,5 +150,5 @@ async def fail_in_the_second_step() -> tuple[int, Outcome]:
 
 
 @virtual
-async def test_a_call_of_which_one_half_happened_is_not_repeated() -> None:
+async def test_a_partly_applied_call_is_not_retried() -> None:
     assert await fail_in_the_second_step() == (1, Outcome.UNKNOWN)

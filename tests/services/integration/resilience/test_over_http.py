@@ -27,7 +27,7 @@ async def http(app: App) -> AsyncIterator[httpx.AsyncClient]:
         await node.close()
 
 
-async def test_a_rate_that_is_used_up_is_a_429_and_says_when_to_come_back() -> None:
+async def test_an_exhausted_rate_limit_is_a_429_with_retry_after() -> None:
     app = App("shop")
     limit = RateLimit(app, "api", rate=1, per=30.0, burst=2)
 
@@ -83,7 +83,7 @@ async def test_a_key_has_one_effect_and_the_first_reply() -> None:
         assert (await charge(client, "broken", "order-3")).json() == 4, "a failure is no reply"
 
 
-async def test_what_a_node_cannot_take_is_a_503_and_says_when_to_come_back() -> None:
+async def test_an_overloaded_node_answers_503_with_retry_after() -> None:
     app, gate = App("shop"), asyncio.Event()
     begun = 0
 

@@ -105,7 +105,7 @@ async def test_over_time_no_more_than_the_rate_comes_through() -> None:
     assert 80 <= count <= 8 + 10 * 10
 
 
-async def test_a_refusal_says_when_to_come_back() -> None:
+async def test_a_refusal_says_when_to_retry() -> None:
     clock = Clock()
     node = a_node(await a_store(), clock)
     await admitted(node, "ada", 20)
@@ -120,7 +120,7 @@ async def test_a_refusal_says_when_to_come_back() -> None:
     await node.acquire("ada", 1)
 
 
-async def test_a_clock_that_is_behind_is_refused_and_none_gets_more() -> None:
+async def test_a_node_with_a_slow_clock_is_refused_and_no_node_gets_extra() -> None:
     store, right, behind = await a_store(), Clock(), Clock(ahead_s=-5.0)
     assert await admitted(a_node(store, right), "ada", 20) == 8
     assert await admitted(a_node(store, behind), "ada", 20) == 0
@@ -132,7 +132,7 @@ async def test_a_record_from_the_far_future_is_not_believed() -> None:
     assert await admitted(a_node(store, right), "ada", 20) == 8
 
 
-async def test_open_or_closed_without_the_store() -> None:
+async def test_a_rate_limit_fails_open_or_closed_without_the_store() -> None:
     away: Any = Away(await a_store())
     opened, closed = a_node(away, Clock()), a_node(away, Clock(), when_unsure="closed")
     assert await admitted(opened, "ada", 100) == 100
@@ -148,7 +148,7 @@ async def test_concurrent_calls_fetch_once() -> None:
     assert sum(result is None for result in results) == 8
 
 
-async def test_in_an_app() -> None:
+async def test_a_rate_limit_declared_in_an_app_is_enforced() -> None:
     app = App("shop")
     limit = RateLimit(app, "api", rate=0.001, burst=3)
     with pytest.raises(InvalidConfiguration, match="twice"):
@@ -173,7 +173,7 @@ async def test_in_an_app() -> None:
     st.integers(1, 50),
     st.lists(st.tuples(st.floats(0, 2), st.integers(1, 10), st.integers(0, 20)), max_size=60),
 )
-def test_what_is_granted_stays_within_the_rate_and_the_burst(
+def test_granted_units_stay_within_the_rate_and_the_burst(
     per_s: float, burst: int, steps: list[tuple[float, int, int]]
 ) -> None:
     rate, due, now, total = Rate(rate=per_s, burst=burst), 0.0, 1e9, 0

@@ -54,7 +54,7 @@ def an_app(site: Site, app_policy: Policy | None, limit: int) -> tuple[App, type
 
 
 @virtual
-async def test_callers_that_are_turned_away_go_elsewhere() -> None:
+async def test_rejected_calls_go_to_another_node() -> None:
     site = Site()
     app, cls = an_app(site, PATIENT, 2)
     work = client(app, cls)
@@ -65,7 +65,7 @@ async def test_callers_that_are_turned_away_go_elsewhere() -> None:
 
 
 @virtual
-async def test_who_waits_too_long_is_turned_away_and_nothing_has_happened() -> None:
+async def test_a_call_that_waits_too_long_is_rejected_as_not_applied() -> None:
     site = Site()
     app, cls = an_app(site, Policy(retry=None), 1)
     work = client(app, cls)
@@ -82,7 +82,7 @@ async def test_who_waits_too_long_is_turned_away_and_nothing_has_happened() -> N
 
 
 @virtual
-async def test_the_important_go_first() -> None:
+async def test_higher_priority_calls_go_first() -> None:
     site = Site()
     app, cls = an_app(site, PATIENT, 1)
     work = client(app, cls)
@@ -99,7 +99,7 @@ async def test_the_important_go_first() -> None:
 
 
 @virtual
-async def test_nobody_waits_where_there_is_no_queue() -> None:
+async def test_without_a_queue_no_call_waits() -> None:
     site, app = Site(), App("shop")
     set_defaults(app, policy=Policy(retry=None))
 
@@ -125,6 +125,6 @@ async def test_nobody_waits_where_there_is_no_queue() -> None:
         service(app, queue=QueueConfig())(type("Other", (Work,), {}))
 
 
-def test_a_priority_is_one_of_four() -> None:
+def test_only_the_four_priorities_are_accepted() -> None:
     with pytest.raises(InvalidConfiguration, match="0, 1, 2 or 3, not 4"):
         priority(4)

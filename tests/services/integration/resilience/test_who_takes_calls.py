@@ -122,7 +122,7 @@ async def test_the_last_node_answers_its_own_calls_while_it_drains() -> None:
 
 
 @virtual
-async def test_a_node_that_drains_finishes_what_it_has_and_gets_nothing_new() -> None:
+async def test_a_draining_node_finishes_its_calls_and_gets_no_new_ones() -> None:
     site = Site()
     app, cls = an_app(site)
     work = client(app, cls)

@@ -160,7 +160,7 @@ async def test_a_method_that_cancels_itself_is_a_remote_error(far: Place, worker
     assert await client.remaining() is not None
 
 
-async def test_what_waited_too_long_is_not_started(far: Place) -> None:
+async def test_a_call_that_waited_too_long_is_not_started(far: Place) -> None:
     """The deadline is checked again after queueing: the loop is busy while the calls wait in line."""
 
     class Busy:
@@ -186,7 +186,7 @@ async def test_what_waited_too_long_is_not_started(far: Place) -> None:
     assert busy.started == [*before, 99]
 
 
-async def test_metadata_travels_but_the_key_and_the_count_of_retries_stay(
+async def test_metadata_propagates_but_the_key_and_the_retry_count_do_not(
     place: Place, worker: Worker
 ) -> None:
     outer, inner = await chain(place, worker)

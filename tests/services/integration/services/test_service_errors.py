@@ -270,7 +270,7 @@ async def test_an_error_of_a_nested_call_does_not_say_that_the_outer_one_had_no_
 
 @pytest.mark.parametrize("kind", PLACES)
 @virtual
-async def test_a_nested_call_that_reaches_nobody_is_no_effect_of_the_outer_one(kind: str) -> None:
+async def test_an_unroutable_nested_call_is_no_effect_of_the_outer_call(kind: str) -> None:
     async with open_place(kind) as place:
         client = await serve_outer(place)
         with pytest.raises(Unavailable, match="no live node offers") as caught:
@@ -310,7 +310,7 @@ async def test_an_unknown_method_is_not_found_with_a_suggestion(far: Place, chan
             await anext(aiter(channel.stream(target, body, timeout_s=20)))
 
 
-async def test_a_stream_is_not_a_request(channel: Channel) -> None:
+async def test_a_stream_method_cannot_be_called_as_a_request(channel: Channel) -> None:
     with pytest.raises(
         Failure, match=r"Faulty\.items returns a stream; the caller expected otherwise"
     ) as one:
@@ -341,7 +341,7 @@ async def test_a_malformed_body_harms_no_later_call(
         await client.fail("bug")
 
 
-async def test_an_undeclared_client_says_so(place: Place) -> None:
+async def test_an_undeclared_client_raises_not_running(place: Place) -> None:
     await place.serve(Liar())
     client = services.client(App("other"), Faulty)
     with pytest.raises(NotRunning, match="'Faulty'> is not declared by the app that runs here"):
@@ -350,7 +350,7 @@ async def test_an_undeclared_client_says_so(place: Place) -> None:
         await anext(aiter(client.items("bug", 1)))
 
 
-async def test_no_node_at_all_is_unavailable(far: Place) -> None:
+async def test_a_call_without_any_node_raises_unavailable(far: Place) -> None:
     client = await far.client(Faulty)
     with far.calling(timeout_s=0.05), pytest.raises(Unavailable) as caught:
         await client.fail("bug")

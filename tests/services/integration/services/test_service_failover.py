@@ -129,7 +129,7 @@ async def test_a_refusal_by_the_method_itself_is_not_repeated(nodes: Nodes) -> N
     assert nodes.applied.total() == 1
 
 
-async def test_a_stream_goes_elsewhere_only_before_it_began(nodes: Nodes) -> None:
+async def test_a_stream_fails_over_only_before_it_has_begun(nodes: Nodes) -> None:
     await nodes.place.listeners["a"].close()
     streams = [nodes.client.items() for _ in range(12)]
     assert {await anext(stream) for stream in streams} <= {"b", "c"}
@@ -197,7 +197,7 @@ class Refusing:
 
 
 @pytest.mark.parametrize("cls", [Unavailable, Overloaded, NotFound, DeadlineExceeded])
-async def test_what_a_handler_says_is_the_answer(far: Place, cls: Any) -> None:
+async def test_an_error_from_a_handler_is_final_and_causes_no_failover(far: Place, cls: Any) -> None:
     """Also when it says that nothing was applied: it was reached, and the caller decides."""
     client: Any = await far.client(Where)
     refusing = Refusing(Failure(cls.code, "no", outcome=Outcome.NOT_APPLIED))
@@ -210,7 +210,7 @@ async def test_what_a_handler_says_is_the_answer(far: Place, cls: Any) -> None:
     assert refusing.asked == 2
 
 
-async def test_a_reply_that_is_no_reply_is_not_repeated(far: Place) -> None:
+async def test_a_call_with_a_malformed_reply_is_not_retried(far: Place) -> None:
     asked = 0
 
     async def request(request: Request) -> bytes:

@@ -71,7 +71,7 @@ async def serve(place: Place, *shelves: Shelf) -> Any:
     return client
 
 
-async def test_the_first_that_agree_decide_and_the_rest_is_cancelled(place: Place) -> None:
+async def test_the_first_agreeing_replies_decide_and_other_calls_are_cancelled(place: Place) -> None:
     shelves = [Shelf(7), Shelf(hangs=True), Shelf(7)]
     shelf = await serve(place, *shelves)
     assert await shelf.quorum(2, of=3).read("a") == {"a": 7, "other": 1}
@@ -79,20 +79,20 @@ async def test_the_first_that_agree_decide_and_the_rest_is_cancelled(place: Plac
     assert [each.asked for each in shelves] == [1, 1, 1]
 
 
-async def test_one_that_differs_is_outvoted(place: Place) -> None:
+async def test_a_dissenting_node_is_outvoted(place: Place) -> None:
     shelf = await serve(place, Shelf(7), Shelf(8), Shelf(7))
     for _ in range(10):
         assert (await quorum(shelf, 2, of=3).read("a"))["a"] == 7
 
 
-async def test_exactly_as_many_as_asked_for_are_asked(place: Place) -> None:
+async def test_a_quorum_calls_exactly_the_requested_number_of_nodes(place: Place) -> None:
     shelves = [Shelf(7) for _ in range(5)]
     shelf = await serve(place, *shelves)
     await shelf.quorum(3, of=3).read("a")
     assert sum(each.asked for each in shelves) == 3
 
 
-async def test_when_nobody_agrees_each_answer_is_told(place: Place) -> None:
+async def test_without_agreement_the_error_lists_each_reply(place: Place) -> None:
     shelf = await serve(place, Shelf(1), Shelf(2), Shelf(3))
     with pytest.raises(Conflict, match=r"no 2 of 3 nodes gave the same answer") as caught:
         await shelf.quorum(2, of=3).read("a")
@@ -103,7 +103,7 @@ async def test_when_nobody_agrees_each_answer_is_told(place: Place) -> None:
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_it_gives_up_as_soon_as_there_is_no_hope(place: Place) -> None:
+async def test_a_quorum_fails_as_soon_as_agreement_is_impossible(place: Place) -> None:
     shelves = [Shelf(1), Shelf(2), Shelf(hangs=True)]
     shelf = await serve(place, *shelves)
     with pytest.raises(Conflict, match="was cancelled"):
@@ -112,7 +112,7 @@ async def test_it_gives_up_as_soon_as_there_is_no_hope(place: Place) -> None:
 
 @pytest.mark.parametrize("kind", PLACES[1:])
 @virtual
-async def test_too_few_in_time_is_a_deadline(kind: str) -> None:
+async def test_too_few_replies_in_time_exceed_the_deadline(kind: str) -> None:
     async with open_place(kind, timeout_s=5.0) as place:
         shelf = await serve(place, Shelf(1), Shelf(hangs=True), Shelf(hangs=True))
         with place.calling(0.3), pytest.raises(DeadlineExceeded, match="gave no answer") as caught:
@@ -133,7 +133,7 @@ async def test_dead_nodes_are_named_and_a_quorum_of_the_rest_answers(place: Plac
 
 @pytest.mark.parametrize("kind", PLACES[1:])
 @virtual
-async def test_without_enough_nodes_nobody_is_asked(kind: str) -> None:
+async def test_without_enough_nodes_no_node_is_called(kind: str) -> None:
     async with open_place(kind, timeout_s=5.0) as place:
         shelves = [Shelf(1), Shelf(1)]
         shelf = await serve(place, *shelves)
@@ -143,7 +143,7 @@ async def test_without_enough_nodes_nobody_is_asked(kind: str) -> None:
         assert [each.asked for each in shelves] == [0, 0]
 
 
-async def test_they_may_agree_on_a_declared_error(place: Place) -> None:
+async def test_a_quorum_may_agree_on_a_declared_error(place: Place) -> None:
     shelf = await serve(place, Shelf(Stale("old")), Shelf(Stale("old")), Shelf(1))
     with pytest.raises(Stale, match="old"):
         await shelf.quorum(2, of=3).read("a")
@@ -153,7 +153,7 @@ async def test_they_may_agree_on_a_declared_error(place: Place) -> None:
 
 
 @pytest.mark.parametrize(("agreeing", "of"), [(0, 3), (4, 3), (-1, 1), (1, 65)])
-async def test_a_quorum_that_cannot_be_is_refused(place: Place, agreeing: int, of: int) -> None:
+async def test_an_impossible_quorum_is_refused(place: Place, agreeing: int, of: int) -> None:
     shelf = await serve(place, Shelf())
     with pytest.raises(InvalidArgument, match=r"client\.quorum\(2, of=3\)"):
         shelf.quorum(agreeing, of=of)
@@ -179,7 +179,7 @@ async def test_the_caller_is_cancelled_with_its_attempts(place: Place) -> None:
     await eventually(lambda: all(each.cancelled for each in shelves))
 
 
-def test_outside_of_a_node_it_says_so() -> None:
+def test_a_quorum_outside_of_a_node_raises_not_running() -> None:
     from coterie import App
 
     client = services.client(App("x"), Shelf)

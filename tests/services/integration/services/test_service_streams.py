@@ -76,7 +76,7 @@ async def test_all_items_arrive_in_order(client: Any, source: Source, count: int
     assert (source.produced, source.closed) == (count, 1)
 
 
-async def test_items_arrive_while_the_rest_is_not_there_yet(client: Any, source: Source) -> None:
+async def test_items_arrive_before_the_stream_is_complete(client: Any, source: Source) -> None:
     items = client.wait(["a", "b"])
     assert [await anext(items), await anext(items)] == ["a", "b"]
     assert source.closed == 0
@@ -84,7 +84,7 @@ async def test_items_arrive_while_the_rest_is_not_there_yet(client: Any, source:
     assert [item async for item in items] == ["released"]
 
 
-async def test_what_a_stream_leads_to_has_keys_of_its_own(client: Any) -> None:
+async def test_a_stream_does_not_inherit_the_idempotency_key_of_its_caller(client: Any) -> None:
     with idempotency_key("of the caller"):
         items = client.keys()
         assert [item async for item in items] == [None, None]
@@ -100,7 +100,7 @@ async def test_leaving_early_closes_the_generator(client: Any, source: Source) -
     assert source.produced < 1000
 
 
-async def test_leaving_while_nothing_comes_closes_the_generator(client: Any, source: Source) -> None:
+async def test_leaving_an_idle_stream_closes_the_generator(client: Any, source: Source) -> None:
     items = client.wait(["a"])
     assert await anext(items) == "a"
     reading = asyncio.ensure_future(anext(items))
@@ -141,7 +141,7 @@ async def test_a_failure_midway_comes_after_the_items_before_it(client: Any, cou
         await anext(stream)
 
 
-async def test_wrong_arguments_are_told_by_the_first_item(client: Any, source: Source) -> None:
+async def test_wrong_arguments_are_raised_at_the_first_item(client: Any, source: Source) -> None:
     with pytest.raises(InvalidArgument, match=r"Source\.count: parameter `to`: expected `int`, got `str`"):
         await anext(client.count("three"))
     with pytest.raises(InvalidArgument, match=r"Source\.count: unexpected keyword argument 'up_to'"):
@@ -204,7 +204,7 @@ async def test_streams_that_work_close_the_breaker_of_their_endpoint(far: Place)
     assert breaker.state is BreakerState.CLOSED
 
 
-async def test_streams_that_say_nothing_leave_their_endpoint_to_the_next(far: Place) -> None:
+async def test_a_cancelled_silent_stream_frees_the_probe_slot_of_its_breaker(far: Place) -> None:
     source = Source()
     client = cast("Any", await far.serve(source))
     breaker = half_open(far)

@@ -213,7 +213,7 @@ class Defaults:
         return f"{a} {b} {c} {d}"
 
 
-async def test_arguments_by_position_by_name_and_by_default(place: Place) -> None:
+async def test_arguments_can_be_positional_named_or_defaulted(place: Place) -> None:
     client = await place.serve(Defaults())
     assert await client.call(1) == "1 b [1, 9] None"
     assert await client.call(1) == "1 b [1, 9] None"
@@ -257,7 +257,7 @@ class Immutable:
         return name + "\udcff"
 
 
-async def test_what_cannot_be_sent_is_refused_in_process_as_well(place: Place) -> None:
+async def test_unsendable_values_are_refused_in_process_too(place: Place) -> None:
     client = await place.serve(Immutable())
     assert await client.exceed(2**63 - 1) == 2**64 - 2
     with pytest.raises(InvalidArgument, match=r"Immutable\.exceed: parameter `number`: "):
@@ -318,13 +318,13 @@ class Points(Repository[Point]):
         await self.wait()
 
 
-async def test_methods_behind_decorators_and_of_generic_bases(place: Place) -> None:
+async def test_methods_behind_decorators_and_of_generic_bases_can_be_called(place: Place) -> None:
     client: Any = await place.serve(Points())
     assert await client.price("tea") == 3
     assert await client.kind(Point(1), [Point(2)]) == "Point [Point(x=2, y=0)]"
 
 
-async def test_a_moment_arrives_in_utc(place: Place) -> None:
+async def test_a_datetime_arrives_in_utc(place: Place) -> None:
     client = await place.serve(Points())
     berlin = ZoneInfo("Europe/Berlin")
     tomorrow = await client.tomorrow(datetime(2026, 10, 24, 9, tzinfo=berlin))
@@ -351,7 +351,7 @@ class Lossy:
         return options[0] if options else MoreOptions(dry=True, note="x")
 
 
-async def test_what_would_lose_a_key_or_a_zone_is_refused(place: Place) -> None:
+async def test_a_value_that_would_lose_a_key_or_a_time_zone_is_refused(place: Place) -> None:
     client = await place.serve(Lossy())
     assert await client.options([{"dry": True}], time(1, tzinfo=UTC)) == {"dry": True}
     with pytest.raises(InvalidArgument, match="`options`: a Options would arrive without 'note'"):
@@ -362,7 +362,7 @@ async def test_what_would_lose_a_key_or_a_zone_is_refused(place: Place) -> None:
         await client.options([])
 
 
-async def test_a_cancellation_that_nobody_asked_for_is_an_error(place: Place) -> None:
+async def test_a_stray_cancellation_is_an_error(place: Place) -> None:
     client = await place.serve(Points())
     with pytest.raises(RemoteError, match="waited for something that was cancelled"):
         await client.wait()

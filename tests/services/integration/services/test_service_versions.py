@@ -122,7 +122,9 @@ async def test_arguments_travel_by_name(old: Place) -> None:
         (lambda shop: quorum(shop, 1, of=1).charge("a", 1), Exception, "no 1 of 1 nodes"),
     ],
 )
-async def test_what_no_node_knows_is_refused(old: Place, call: Any, error: type, says: str) -> None:
+async def test_a_call_that_no_node_understands_is_refused(
+    old: Place, call: Any, error: type, says: str
+) -> None:
     with pytest.raises(error, match=says) as raised:
         await call(await old.client(NewShop))
     assert raised.value.outcome is Outcome.NOT_APPLIED

@@ -138,7 +138,7 @@ PIECES = st.one_of(
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pieces=st.lists(PIECES, max_size=8))
-def test_bytes_of_any_kind_leave_the_server_well(runner: asyncio.Runner, pieces: list[bytes]) -> None:
+def test_arbitrary_bytes_do_not_harm_the_server(runner: asyncio.Runner, pieces: list[bytes]) -> None:
     async def run() -> None:
         async with running() as sample:
             await _throw(sample, pieces)

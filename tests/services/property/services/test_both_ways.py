@@ -151,7 +151,7 @@ async def outcome(kind: str, service: type, value: Any) -> list[str]:
 @pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(st.data())
-def test_in_process_and_over_the_wire_it_is_the_same(data: st.DataObject) -> None:
+def test_calls_behave_the_same_in_process_and_over_the_wire(data: st.DataObject) -> None:
     tp, values = data.draw(typed())
     service = service_of(tp)
     try:

@@ -193,7 +193,7 @@ def test_an_owner_that_was_replaced_changes_nothing_more() -> None:
 
 
 @virtual
-async def test_code_that_does_something_else_the_second_time_is_told_both() -> None:
+async def test_a_diverging_retry_reports_both_the_old_and_the_new_effect() -> None:
     async with Bank() as bank:
         with idempotency_key("k"):
             with pytest.raises(Unavailable):
@@ -268,7 +268,7 @@ def test_all_get_one_reply_whatever_happens_to_a_commit(trouble: str, decline: b
         simulate(lambda number=number: replies_despite(number + 1, trouble, decline=decline))
 
 
-def test_the_stored_replies_are_needed() -> None:
+def test_without_stored_replies_duplicates_do_not_get_one_reply() -> None:
     with fails_without("replies"):
         test_all_get_one_reply_whatever_happens_to_a_commit("it arrives late", decline=False)
 
@@ -330,7 +330,7 @@ async def test_one_transaction_costs_one_sync() -> None:
 
 
 @virtual
-async def test_a_duplicate_does_not_read_the_replies_to_keys_that_begin_alike() -> None:
+async def test_a_duplicate_does_not_read_the_replies_of_keys_with_the_same_prefix() -> None:
     async with NotedBank() as bank:
         for key, text in (("1", "mine"), ("12", "foreign"), ("1/2", "foreign")):
             with idempotency_key(key):
@@ -347,7 +347,7 @@ async def test_a_duplicate_does_not_read_the_replies_to_keys_that_begin_alike() 
 
 @pytest.mark.slow
 @virtual
-async def test_what_waits_for_a_store_that_does_not_answer_is_bounded() -> None:
+async def test_pending_keys_are_bounded_while_the_store_does_not_respond() -> None:
     async def call(number: int) -> None:
         with idempotency_key(f"order-{number}"), pytest.raises(Unavailable) as raised:
             await bank.teller.receipt("ada")

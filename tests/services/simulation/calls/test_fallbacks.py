@@ -116,7 +116,7 @@ async def list_price(item: str) -> int:
     ],
 )
 @virtual
-async def test_a_function_answers_for_an_outage_that_hides_no_effect(
+async def test_a_fallback_function_covers_an_outage_that_hides_no_effect(
     name: str, error: Exception, falls_back: bool
 ) -> None:
     async with Shop() as shop:
@@ -133,7 +133,7 @@ async def test_a_function_answers_for_an_outage_that_hides_no_effect(
 
 
 @virtual
-async def test_the_last_good_answer_is_that_of_the_same_arguments_and_principal_up_to_its_age() -> None:
+async def test_the_last_good_result_is_per_arguments_and_principal_and_expires() -> None:
     async with Shop() as shop:
         remembering = last_good(shop.prices.quote, max_age_s=60)
         quote = fallback(remembering)(list_price)
@@ -150,7 +150,7 @@ async def test_the_last_good_answer_is_that_of_the_same_arguments_and_principal_
 
 
 @virtual
-async def test_an_answer_is_forgotten_after_an_error_and_when_there_are_too_many(
+async def test_a_cached_result_is_evicted_after_an_error_and_when_the_cache_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(fallbacks, "_MAX_BYTES", 1200)

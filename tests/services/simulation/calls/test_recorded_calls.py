@@ -152,7 +152,7 @@ async def test_the_answers_of_a_rate_limit_are_replayed() -> None:
 
 @pytest.mark.slow
 @virtual
-async def test_a_method_that_exits_fails_and_its_node_goes_on() -> None:
+async def test_a_method_that_exits_fails_and_its_node_keeps_running() -> None:
     async with Office() as c:
         with pytest.raises(RemoteError, match="SystemExit"):
             await c.books.leave()

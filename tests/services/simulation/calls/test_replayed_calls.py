@@ -14,7 +14,7 @@ from coterie.testing import Cluster
 
 @pytest.mark.parametrize("inside_remember", [False, True])
 @virtual
-async def test_code_cannot_go_on_after_an_outage_except_inside_of_once(
+async def test_code_cannot_continue_after_an_outage_except_inside_of_once(
     caplog: pytest.LogCaptureFixture, inside_remember: bool
 ) -> None:
     app, outages = App("prices"), [Unavailable("not yet")]

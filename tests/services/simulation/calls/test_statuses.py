@@ -79,7 +79,7 @@ def failing_shop() -> tuple[App, list[str], Fail]:
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/Shop/fail", "/Shop/ask", "/Shop/stream", "/own"])
 @virtual
-async def test_no_error_invites_a_repetition_unless_nothing_has_happened(path: str) -> None:
+async def test_no_error_invites_a_retry_unless_nothing_has_happened(path: str) -> None:
     app, kinds, fail = failing_shop()
 
     async def own(scope: Any, receive: Any, send: Any) -> None:
@@ -108,7 +108,7 @@ async def test_no_error_invites_a_repetition_unless_nothing_has_happened(path: s
 
 
 @virtual
-async def test_a_write_that_is_still_under_way_counts_as_an_effect() -> None:
+async def test_a_write_still_in_flight_counts_as_an_effect() -> None:
     app = App("shop")
     paid = app.map("paid", int)
 
@@ -167,7 +167,7 @@ def new_shop() -> App:
 
 
 @virtual
-async def test_during_an_upgrade_a_client_is_asked_back_if_another_version_can_read_its_call() -> None:
+async def test_during_an_upgrade_a_client_may_retry_if_another_version_can_read_its_call() -> None:
     calls: dict[int, list[tuple[str, dict[str, object]]]] = {
         400: [("/Shop/buy", {"size": "large"}), ("/Shop/buy", {"size": "small", "tip": 1})],
         404: [("/Shop/refund", {}), ("/Coupons/redeem", {})],
@@ -213,7 +213,7 @@ def guarded_shop(*, is_new: bool, opens_only: bool = False) -> App:
 
 @pytest.mark.parametrize("opens_only", [True, False])
 @virtual
-async def test_a_stranger_is_asked_back_only_for_what_anyone_may_call(opens_only: bool) -> None:
+async def test_an_anonymous_client_is_told_to_retry_only_public_methods(opens_only: bool) -> None:
     async with Cluster(guarded_shop(is_new=False), nodes=1) as cluster, http(cluster.nodes[0]) as old:
         cluster.app = guarded_shop(is_new=True, opens_only=opens_only)
         await cluster.add()
@@ -228,7 +228,7 @@ async def test_a_stranger_is_asked_back_only_for_what_anyone_may_call(opens_only
 
 
 @virtual
-async def test_a_client_is_not_asked_back_for_a_service_of_another_part_of_the_app() -> None:
+async def test_a_client_is_not_told_to_retry_a_service_of_another_part_of_the_app() -> None:
     bank = App("shop")
 
     @service(bank)

@@ -90,7 +90,7 @@ def test_no_span_of_time_has_more_than_the_burst_and_its_rate(seed: int) -> None
     assert most_beyond(sorted(through)) <= HELD
 
 
-def test_without_faults_it_is_used_up() -> None:
+def test_without_faults_most_of_the_rate_limit_is_usable() -> None:
     through, began = let_through(1, faults=False)
     assert len(through) >= 0.8 * RATE * (max(through) - began)
     assert most_beyond(sorted(through)) <= HELD

@@ -36,7 +36,7 @@ def after_ten_seconds(storms: ModuleType, course: object) -> list[float]:
     return course.goodput[int(storms.CAUSE_S[1]) + 10 :]  # type: ignore[attr-defined, no-any-return]
 
 
-def test_without_bounds_it_stays_when_its_cause_is_gone(
+def test_without_protection_a_retry_storm_outlasts_its_cause(
     storms: ModuleType, courses: Mapping[str, object]
 ) -> None:
     course = courses["neither"]
@@ -46,7 +46,7 @@ def test_without_bounds_it_stays_when_its_cause_is_gone(
 
 
 @pytest.mark.parametrize("variant", ["both", "limit of the service"])
-def test_with_them_it_is_over_within_ten_seconds(
+def test_with_protection_a_retry_storm_ends_within_ten_seconds(
     storms: ModuleType, courses: Mapping[str, object], variant: str
 ) -> None:
     course = courses[variant]
@@ -54,7 +54,7 @@ def test_with_them_it_is_over_within_ten_seconds(
     assert min(after_ten_seconds(storms, course)) >= 0.95
 
 
-def test_with_a_budget_alone_it_is_over_when_the_queue_is(
+def test_with_only_a_retry_budget_a_storm_ends_once_the_queue_drains(
     storms: ModuleType, courses: Mapping[str, object]
 ) -> None:
     """No more than a tenth is repeated, so what had piled up is worked off, one day."""
@@ -66,11 +66,13 @@ def test_with_a_budget_alone_it_is_over_when_the_queue_is(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [2, 3, 4])
-def test_other_universes_recover_as_well(storms: ModuleType, seed: int) -> None:
+def test_a_protected_cluster_recovers_from_a_retry_storm_with_other_seeds(
+    storms: ModuleType, seed: int
+) -> None:
     assert storms.recovered_after_s(storms.storm(storms.PROTECTED, seed=seed)) <= 10
 
 
-def test_the_command_shows_it(storms: ModuleType, courses: Mapping[str, object]) -> None:
+def test_retry_storms_are_plotted_and_tabulated(storms: ModuleType, courses: Mapping[str, object]) -> None:
     picture = ET.fromstring(storms.plot(courses))
     assert len(picture.findall("{*}polyline")) == 2 * len(courses), (
         "a curve and a line of the legend for each"

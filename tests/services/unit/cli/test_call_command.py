@@ -64,7 +64,7 @@ def test_the_help_has_examples(run: Run) -> None:
     assert "--json" in ran.stdout
 
 
-def test_a_call_says_where_it_found_nobody(run: Run) -> None:
+def test_the_call_command_names_the_engine_where_it_found_no_node(run: Run) -> None:
     ran = run(
         "services",
         "call",
@@ -90,7 +90,9 @@ def test_methods_are_listed(run: Run) -> None:
     assert method == {"method": "Sums.add", "signature": "(a: int, b: int = 1) -> int", "doc": "Add them."}
 
 
-def test_an_app_without_services_and_a_file_with_two_apps(run: Run, tmp_path: Path) -> None:
+def test_the_call_command_explains_an_app_without_services_and_a_file_with_two_apps(
+    run: Run, tmp_path: Path
+) -> None:
     (tmp_path / "two.py").write_text("from coterie import App\na, b = App('a'), App('b')\n")
     assert run("services", "call", "two.py:a").stdout == "the app 'a' has no service\n"
     assert run("services", "call", "two.py:a", "--json").json == {"app": "a", "methods": []}

@@ -44,13 +44,13 @@ def test_the_nodes_of_a_release_divide_its_share_in_all_zones() -> None:
     assert percents(*nodes, shares=CANARY) == [{0: 30, 1: 60, 2: 10}]
 
 
-def test_other_zones_stand_by_if_the_own_one_has_a_node() -> None:
+def test_other_zones_are_standbys_if_the_local_zone_has_a_node() -> None:
     nodes = node(zone="a"), node(zone="b"), node()
     assert percents(*nodes, zone="a") == [{0: 100}, {1: 50, 2: 50}]
     assert percents(*nodes, zone="c") == [{0: 33, 1: 33, 2: 33}]
 
 
-def test_shares_come_before_the_zone() -> None:
+def test_release_shares_take_precedence_over_the_zone() -> None:
     assert percents(node("new", "a"), node("old", "b"), zone="a", shares=CANARY) == [{0: 10, 1: 90}]
     nodes = node("old", "a"), node("old", "b"), node("new", "b")
     assert percents(*nodes, zone="a", shares=CANARY) == [{0: 90, 2: 10}, {1: 100}]

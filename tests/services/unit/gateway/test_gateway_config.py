@@ -27,7 +27,7 @@ from coterie.errors import InvalidConfiguration
         ({"address": "localhost:http"}, "HOST:PORT"),
     ],
 )
-def test_what_cannot_be_right_is_refused_by_name(options: dict[str, Any], named: str) -> None:
+def test_an_invalid_gateway_setting_is_refused_by_name(options: dict[str, Any], named: str) -> None:
     with pytest.raises(InvalidConfiguration, match=named):
         GatewayConfig(**options)
 
@@ -47,6 +47,6 @@ def test_a_token_is_never_shown() -> None:
     assert "secret" not in repr(GatewayConfig(token="a-secret-of-some-length"))
 
 
-def test_addresses_of_both_families() -> None:
+def test_ipv4_and_ipv6_addresses_are_parsed() -> None:
     assert GatewayConfig(address="localhost:0").host_and_port() == ("localhost", 0)
     assert GatewayConfig(address="[::1]:8000").host_and_port() == ("::1", 8000)

@@ -7,7 +7,7 @@ from coterie._core.kernel.telemetry import Counter, Histogram, gauge, render
 from coterie.errors import InvalidConfiguration
 
 
-def test_counters_and_histograms_as_prometheus_reads_them() -> None:
+def test_counters_and_histograms_are_rendered_in_the_prometheus_format() -> None:
     calls = Counter("calls_total", "Calls.", ("method",))
     calls.add(("a",))
     calls.add(("a",), 2)
@@ -34,7 +34,7 @@ def test_counters_and_histograms_as_prometheus_reads_them() -> None:
     }
 
 
-def test_what_prometheus_would_misread_is_refused() -> None:
+def test_metrics_that_prometheus_would_misread_are_refused() -> None:
     with pytest.raises(InvalidConfiguration, match="_total"):
         Counter("calls", "Calls.")
     for bounds in ((), (1.0, 0.5), (1.0, 1.0)):

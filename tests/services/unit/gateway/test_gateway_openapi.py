@@ -78,7 +78,7 @@ def test_defaults_are_given_as_json() -> None:
     assert schema["properties"]["note"]["default"] == {"text": "new", "links": [], "place": None}
 
 
-def test_every_reference_leads_somewhere() -> None:
+def test_every_openapi_reference_resolves() -> None:
     document = _document("/api")
     assert document["servers"] == [{"url": "/api"}]
 

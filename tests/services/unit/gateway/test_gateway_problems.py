@@ -52,13 +52,13 @@ def test_every_error_has_a_problem_or_is_internal(cls: type[CoterieError]) -> No
     assert problem.outcome == cls.default_outcome.value
 
 
-def test_the_outcome_is_that_of_the_instance() -> None:
+def test_a_problem_has_the_outcome_of_the_error_instance() -> None:
     found = problem_of(Unavailable("x", outcome=Outcome.NOT_APPLIED), NONE_DECLARED)
     assert found is not None
     assert found[0].outcome == "not_applied"
 
 
-def test_a_declared_error_goes_before_its_built_in_base() -> None:
+def test_a_declared_error_takes_precedence_over_its_built_in_base() -> None:
     class BadSku(InvalidArgument):
         pass
 
@@ -83,7 +83,9 @@ def test_a_declared_error_goes_before_its_built_in_base() -> None:
         (b"1", "", "#", "Expected `object`, got `int`"),
     ],
 )
-def test_a_fault_says_where_and_what(body: bytes, parameter: str, pointer: str, said: str) -> None:
+def test_an_argument_fault_names_the_parameter_and_the_cause(
+    body: bytes, parameter: str, pointer: str, said: str
+) -> None:
     with pytest.raises(InvalidArgument) as caught:
         PUT.arguments_json.decode_json(body)
     cause = caught.value.__cause__

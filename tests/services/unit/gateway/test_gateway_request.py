@@ -40,20 +40,20 @@ async def test_a_body_over_the_limit_is_read_to_its_end_if_that_is_near(times: i
     assert body.asked == times
 
 
-async def test_a_body_without_end_is_given_up() -> None:
+async def test_an_endless_body_is_abandoned() -> None:
     body = Body(b"ab")
     with pytest.raises(TooLarge):
         await read_body(body.receive, {}, 20)
     assert body.asked <= 81
 
 
-async def test_a_length_that_lies_does_not_count() -> None:
+async def test_a_false_content_length_is_not_trusted() -> None:
     with pytest.raises(TooLarge):
         await read_body(Body(b"ab", 11).receive, {b"content-length": b"2"}, 20)
     assert await read_body(Body(b"ab", 1).receive, {b"content-length": b"9" * 5000}, 20) == b"ab"
 
 
 @pytest.mark.parametrize("times", [1, 3])
-async def test_a_client_that_leaves_meanwhile(times: int) -> None:
+async def test_a_disconnect_while_reading_the_body_raises_disconnected(times: int) -> None:
     with pytest.raises(Disconnected):
         await read_body(Body(b"ab", times, leaves=True).receive, {}, 20)

@@ -57,7 +57,9 @@ END = {"type": "http.response.body", "body": b"", "more_body": False}
 
 
 @pytest.mark.parametrize(("items", "end"), [((1, 2), END), ((1, object()), "failed")])
-async def test_the_iterator_is_closed_however_it_ends(items: tuple[object, ...], end: object) -> None:
+async def test_the_iterator_of_a_stream_is_closed_however_the_stream_ends(
+    items: tuple[object, ...], end: object
+) -> None:
     source = Items(*items)
     sent = await _stream(source)
     assert source.closed

@@ -56,7 +56,7 @@ def test_a_slow_target_gets_little() -> None:
     assert chosen["node-0"] < 25
 
 
-def test_what_fails_at_once_does_not_look_fast() -> None:
+def test_a_target_that_fails_immediately_does_not_look_fast() -> None:
     loads, chance, chosen = Loads(), random.Random(1), Counter[str]()
     for n in range(2000):
         now = n / 1000
@@ -67,7 +67,7 @@ def test_what_fails_at_once_does_not_look_fast() -> None:
     assert chosen["node-0"] < 20
 
 
-def test_a_new_target_starts_slowly_and_those_of_the_start_do_not() -> None:
+def test_a_new_target_gets_a_slow_start_and_initial_targets_do_not() -> None:
     loads = Loads(warm_s=10)
     loads.retain([t.address for t in FIVE[:4]], 100.0)
     assert [loads.slow_start(t.address, 100.0) for t in FIVE[:4]] == [1.0] * 4
@@ -139,7 +139,7 @@ def test_a_queue_that_keeps_up_is_fair_and_one_that_does_not_serves_the_newest()
 
 
 @given(st.lists(st.tuples(st.sampled_from("atxl"), st.integers(0, 3), st.floats(0, 0.05)), max_size=100))
-def test_the_queue_is_bounded_and_loses_nobody(steps: list[tuple[str, int, float]]) -> None:
+def test_the_queue_is_bounded_and_loses_no_waiter(steps: list[tuple[str, int, float]]) -> None:
     queue, now = AdmissionQueue[int](QueueConfig(length=4)), 0.0
     waiting: dict[int, int] = {}
     places = {}

@@ -54,7 +54,7 @@ def test_the_transcript() -> None:
         assert play(breaker, float(now), what) == state, line
 
 
-def test_probes_that_are_never_heard_of_do_not_shut_it_for_good() -> None:
+def test_probes_that_never_report_do_not_block_the_breaker_forever() -> None:
     breaker = Breaker(CONFIG)
     for _ in range(4):
         breaker.record(0.0, failed=True, took_s=0.0)
@@ -67,7 +67,7 @@ def test_probes_that_are_never_heard_of_do_not_shut_it_for_good() -> None:
     assert breaker.record(4.5, failed=False, took_s=0.4) is BreakerState.CLOSED
 
 
-def test_a_call_from_before_is_no_probe() -> None:
+def test_a_call_admitted_before_the_breaker_opened_is_not_a_probe() -> None:
     breaker = Breaker(CONFIG)
     for _ in range(4):
         breaker.record(0.0, failed=True, took_s=0.0)
@@ -84,7 +84,7 @@ def test_a_call_from_before_is_no_probe() -> None:
 @given(
     st.lists(st.tuples(st.floats(0, 0.7), st.sampled_from(["ok", "fail", "slow", "cancelled"])), max_size=80)
 )
-def test_it_always_comes_back_and_never_opens_on_few_calls(calls: list[tuple[float, str]]) -> None:
+def test_a_breaker_always_recovers_and_never_opens_on_few_calls(calls: list[tuple[float, str]]) -> None:
     breaker, now, admitted = Breaker(CONFIG), 0.0, 0
     for gap_s, what in calls:
         now += gap_s

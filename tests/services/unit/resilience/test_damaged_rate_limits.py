@@ -11,7 +11,7 @@ from coterie.services import RateLimit
 from coterie.testing import Cluster
 
 
-async def test_a_damaged_record_is_an_error_of_ours_wherever_it_is_read() -> None:
+async def test_a_damaged_rate_limit_record_raises_a_coterie_error_wherever_it_is_read() -> None:
     app = App("damaged")
     scarce = RateLimit(app, "scarce", rate=1.0, burst=2)
 

@@ -46,7 +46,7 @@ class Flaky:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_what_may_be_repeated_is(waits: bool) -> None:
+async def test_an_idempotent_call_is_retried(waits: bool) -> None:
     events: list[PolicyEvent] = []
     guard, flaky = Guard(Policy(retry=QUICK), name="flaky", listener=events.append), Flaky(2)
     assert await guard.run(flaky, waits=waits, idempotent=True) == "done"
@@ -58,7 +58,7 @@ async def test_what_may_be_repeated_is(waits: bool) -> None:
     assert [e.kind for e in events].count(PolicyEventKind.ATTEMPT) == 3
 
 
-async def test_an_unknown_outcome_is_not_repeated_unless_idempotent() -> None:
+async def test_an_unknown_outcome_is_not_retried_unless_idempotent() -> None:
     flaky = Flaky(1)
     with pytest.raises(Unavailable):
         await Guard(Policy(retry=QUICK)).run(flaky)
@@ -74,7 +74,7 @@ async def test_attempts_are_bounded_and_the_last_error_is_raised() -> None:
     assert flaky.calls == 4
 
 
-async def test_a_spent_budget_ends_the_repeats() -> None:
+async def test_an_exhausted_budget_stops_retries() -> None:
     events: list[PolicyEvent] = []
     budget = RetryBudgetConfig(ratio=0, floor_per_s=0, burst=3)
     policy = Policy(retry=Retry(attempts=3, base_s=0, longest_s=0), retry_budget=budget, breaker=None)
@@ -86,7 +86,7 @@ async def test_a_spent_budget_ends_the_repeats() -> None:
     assert [event.kind for event in events].count(PolicyEventKind.BUDGET_SPENT) == 9
 
 
-async def test_no_repeat_begins_that_could_not_end_in_time() -> None:
+async def test_no_retry_begins_that_could_not_finish_in_time() -> None:
     flaky = Flaky(5, lambda: Overloaded("later", retry_after_s=60))
     with pytest.raises(Overloaded):
         await Guard(Policy(timeout_s=1)).run(flaky)
@@ -107,7 +107,7 @@ async def test_an_open_breaker_refuses_at_once_and_says_for_how_long() -> None:
 
 
 @pytest.mark.parametrize("error", [Conflict, asyncio.CancelledError])
-async def test_answers_and_cancellations_say_nothing_against_the_target(
+async def test_application_errors_and_cancellations_do_not_count_against_the_target(
     error: Callable[[], BaseException],
 ) -> None:
     guard = Guard(Policy(breaker=BreakerConfig(min_calls=1)))
@@ -138,7 +138,7 @@ async def test_a_call_ends_by_its_timeout_and_its_work_is_cancelled() -> None:
     assert cancelled.is_set()
 
 
-async def test_a_timeout_of_the_work_itself_is_its_own() -> None:
+async def test_a_timeout_error_of_the_work_itself_propagates_unchanged() -> None:
     async def times_out() -> None:
         await asyncio.sleep(0)
         raise TimeoutError("mine")
@@ -163,7 +163,7 @@ async def test_deadlines_nest_and_only_shrink() -> None:
 
 
 @pytest.mark.parametrize("policy", [Policy(timeout_s=0.5), Policy(attempt_timeout_s=0.5)])
-async def test_what_is_called_sees_how_long_it_has(policy: Policy) -> None:
+async def test_the_callee_sees_its_remaining_time(policy: Policy) -> None:
     async def left() -> float | None:
         await asyncio.sleep(0)
         return remaining_s()
@@ -180,7 +180,7 @@ async def test_what_is_called_sees_how_long_it_has(policy: Policy) -> None:
     assert await Guard(Policy.none()).run(left) is None
 
 
-async def test_a_deadline_keeps_the_call_it_is_in() -> None:
+async def test_a_deadline_preserves_the_context_of_the_current_call() -> None:
     token = CURRENT.set(Call("node", bindings := Bindings(), None))
     try:
         with deadline(1):
@@ -190,7 +190,7 @@ async def test_a_deadline_keeps_the_call_it_is_in() -> None:
         CURRENT.reset(token)
 
 
-async def test_a_rate_refuses_and_says_when_to_come_back() -> None:
+async def test_a_rate_limit_refuses_and_says_when_to_retry() -> None:
     guard = Guard(Policy(rate=Rate(rate=1, per=60, burst=2), retry=None))
     await guard.run(Flaky(0))
     await guard.run(Flaky(0))
@@ -199,7 +199,7 @@ async def test_a_rate_refuses_and_says_when_to_come_back() -> None:
     assert 58 < (limited.value.retry_after_s or 0) <= 60
 
 
-async def test_a_bulkhead_lets_in_so_many_and_lets_a_few_wait() -> None:
+async def test_a_bulkhead_limits_running_and_waiting_calls() -> None:
     limiter = Limiter(2, QueueConfig(length=1, interval_s=5), name="it")
     await limiter.enter()
     await limiter.enter()
@@ -215,7 +215,7 @@ async def test_a_bulkhead_lets_in_so_many_and_lets_a_few_wait() -> None:
     assert limiter.refused == 1
 
 
-async def test_the_more_important_takes_the_place_of_the_less_important() -> None:
+async def test_a_higher_priority_call_displaces_a_lower_priority_waiter() -> None:
     limiter = Limiter(1, QueueConfig(length=1, interval_s=5), name="it")
     await limiter.enter()
     unimportant = asyncio.create_task(limiter.enter(priority=3))
@@ -228,7 +228,7 @@ async def test_the_more_important_takes_the_place_of_the_less_important() -> Non
 
 
 @pytest.mark.slow
-async def test_nobody_waits_longer_than_the_queue_allows() -> None:
+async def test_no_call_waits_longer_than_the_queue_allows() -> None:
     limiter = Limiter(1, QueueConfig(length=5, target_s=0.01, interval_s=0.02), name="it")
     await limiter.enter()
     with pytest.raises(Overloaded):
@@ -237,7 +237,7 @@ async def test_nobody_waits_longer_than_the_queue_allows() -> None:
 
 
 @pytest.mark.parametrize("how", ["cancelled", "deadline"])
-async def test_giving_up_leaves_no_place_taken(how: str) -> None:
+async def test_a_cancelled_waiter_holds_no_slot(how: str) -> None:
     limiter = Limiter(1, QueueConfig(length=5, interval_s=5), name="it")
     await limiter.enter()
     until = asyncio.get_running_loop().time() + 0.01 if how == "deadline" else None
@@ -252,7 +252,7 @@ async def test_giving_up_leaves_no_place_taken(how: str) -> None:
     assert limiter.under_way == 0
 
 
-async def test_one_who_is_let_in_while_giving_up_gives_the_place_back() -> None:
+async def test_a_waiter_admitted_while_it_is_cancelled_releases_its_slot() -> None:
     limiter = Limiter(1, QueueConfig(length=5, interval_s=5), name="it")
     await limiter.enter()
     waiting = asyncio.create_task(limiter.enter())
@@ -265,7 +265,7 @@ async def test_one_who_is_let_in_while_giving_up_gives_the_place_back() -> None:
     assert limiter.enter_nowait()
 
 
-async def test_a_guard_with_a_limit_counts_who_is_inside() -> None:
+async def test_a_guard_with_a_limit_counts_running_calls() -> None:
     guard = Guard(Policy(limit=1, queue=QueueConfig(length=0), retry=None), name="one at a time")
     release = asyncio.Event()
     first = asyncio.create_task(guard.run(release.wait))

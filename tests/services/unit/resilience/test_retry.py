@@ -26,26 +26,28 @@ from coterie.services.resilience.retry import allows, backoff_s
         (ValueError(), False, False),
     ],
 )
-def test_only_what_is_worth_it_and_safe_is_repeated(error: Exception, alone: bool, idempotent: bool) -> None:
+def test_only_transient_and_safe_failures_are_retried(
+    error: Exception, alone: bool, idempotent: bool
+) -> None:
     retry = Retry(also=(OSError,))
     assert allows(retry, error, idempotent=False) is alone
     assert allows(retry, error, idempotent=True) is idempotent
 
 
 @given(st.integers(1, 200), st.floats(0, 1, exclude_max=True), st.none() | st.floats(0, 60))
-def test_pauses_are_within_their_bounds(repeat: int, chance: float, after: float | None) -> None:
+def test_backoffs_are_within_their_bounds(repeat: int, chance: float, after: float | None) -> None:
     retry = Retry(base_s=0.02, longest_s=1.0)
     pause_s = backoff_s(retry, repeat, chance, Overloaded("", retry_after_s=after))
     assert (after or 0.0) <= pause_s <= (after or 0.0) + min(1.0, 0.02 * 2.0 ** (min(repeat, 60) - 1))
 
 
-def test_the_ceiling_of_the_pause_doubles() -> None:
+def test_the_ceiling_of_the_backoff_doubles() -> None:
     retry = Retry(base_s=0.02, longest_s=0.1)
     assert [round(backoff_s(retry, n, 0.5), 4) for n in (1, 2, 3, 4, 5)] == [0.01, 0.02, 0.04, 0.05, 0.05]
 
 
 @given(st.lists(st.tuples(st.booleans(), st.floats(0, 2)), max_size=300))
-def test_repeats_stay_within_the_ratio_the_floor_and_the_burst(steps: list[tuple[bool, float]]) -> None:
+def test_retries_stay_within_the_ratio_the_floor_and_the_burst(steps: list[tuple[bool, float]]) -> None:
     config = RetryBudgetConfig(ratio=0.1, floor_per_s=0.5, burst=5)
     budget, now, firsts, repeats = RetryBudget(config), 0.0, 0, 0
     for first, gap_s in steps:
@@ -58,7 +60,7 @@ def test_repeats_stay_within_the_ratio_the_floor_and_the_burst(steps: list[tuple
         assert repeats <= config.burst + config.ratio * firsts + config.floor_per_s * now + 1e-6
 
 
-def test_a_failing_service_gets_a_tenth_more_and_no_storm() -> None:
+def test_retries_add_only_a_tenth_to_the_load_of_a_failing_service() -> None:
     budget = RetryBudget(RetryBudgetConfig(ratio=0.1, floor_per_s=0, burst=20))
     repeats = 0
     for _ in range(10_000):
@@ -88,7 +90,7 @@ def test_gcra_keeps_the_rate(calls: list[tuple[float, int]], burst: int, per_sec
         assert taken <= burst + per_second * now + 1e-6
 
 
-def test_coming_back_when_told_works() -> None:
+def test_gcra_admits_a_retry_after_the_wait_that_it_returned() -> None:
     gcra = Gcra(Rate(rate=3, per=1.0, burst=2))
     assert gcra.wait_s(0.0) == gcra.wait_s(0.0) == 0
     wait_s = gcra.wait_s(0.0)
@@ -96,7 +98,7 @@ def test_coming_back_when_told_works() -> None:
     assert gcra.wait_s(wait_s) == 0
 
 
-def test_a_peak_jumps_up_and_decays() -> None:
+def test_the_peak_ewma_jumps_up_and_decays() -> None:
     ewma = PeakEwma(decay_s=10)
     ewma.add(0.0, 0.1)
     ewma.add(1.0, 2.0)

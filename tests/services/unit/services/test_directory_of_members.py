@@ -16,7 +16,7 @@ def host(id_: str, service: str = "S", **facts: object) -> Member:
     return member(id_, announced={"services": {"services": [service]}}, **facts)
 
 
-def test_only_those_that_serve_are_called() -> None:
+def test_only_serving_members_are_called() -> None:
     view = MemberView("app/member/")
     members = [
         host("b"),

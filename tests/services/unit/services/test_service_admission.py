@@ -30,7 +30,7 @@ def test_a_method_has_a_limit_of_its_own() -> None:
     assert (look.admission, look.priority) == (None, 1)
 
 
-def test_what_cannot_be_right_in_code_is_refused_where_it_stands() -> None:
+def test_an_invalid_limit_is_refused_at_the_declaration() -> None:
     with pytest.raises(InvalidConfiguration, match="limit must be between 1 and 1,000,000, not 0"):
         limit(0)
     with pytest.raises(InvalidConfiguration, match="a priority must be 0, 1, 2 or 3, not 4"):

@@ -56,7 +56,9 @@ def failures(dispatcher: CallDispatcher) -> dict[tuple[str, ...], object]:
 
 
 @pytest.mark.parametrize("name", ["forever", "items_forever"])
-async def test_a_call_whose_time_is_over_is_counted_as_that(dispatcher: CallDispatcher, name: str) -> None:
+async def test_a_timed_out_call_is_counted_as_deadline_exceeded(
+    dispatcher: CallDispatcher, name: str
+) -> None:
     with pytest.raises(DeadlineExceeded, match=rf"deadline of Slow\.{name} was over while it ran") as raised:
         await call(dispatcher, name, 0.01)
     assert raised.value.outcome is Outcome.UNKNOWN
@@ -65,7 +67,7 @@ async def test_a_call_whose_time_is_over_is_counted_as_that(dispatcher: CallDisp
 
 
 @pytest.mark.parametrize("name", ["own_timeout", "items_timeout"])
-async def test_a_time_that_was_over_further_down_is_an_error_like_any_other(
+async def test_a_timeout_error_inside_a_method_is_counted_as_internal(
     dispatcher: CallDispatcher, name: str
 ) -> None:
     with pytest.raises(TimeoutError, match="further down"):

@@ -29,7 +29,7 @@ PLAIN = describe(Shop)
 BUY, LOOK = SPEC.methods["buy"], SPEC.methods["look"]
 
 
-def test_marks_are_read_off_the_class() -> None:
+def test_method_marks_are_read_from_the_class() -> None:
     assert (BUY.idempotent, BUY.policy) == (True, OF_METHOD)
     assert (LOOK.idempotent, LOOK.policy) == (False, None)
 
@@ -44,10 +44,12 @@ def test_marks_are_read_off_the_class() -> None:
         ((PLAIN, LOOK), None, None, Policy()),
     ],
 )
-def test_the_nearest_counts_whole(called: Any, app: Any, client: Any, expected: Policy) -> None:
+def test_the_most_specific_policy_applies_as_a_whole(
+    called: Any, app: Any, client: Any, expected: Policy
+) -> None:
     assert policy_of(*called, client=client, app=app) == expected
 
 
-def test_a_policy_is_not_something_else() -> None:
+def test_the_policy_decorator_refuses_other_types() -> None:
     with pytest.raises(InvalidConfiguration, match="takes a Policy"):
         policy(3)  # type: ignore[arg-type]

@@ -115,7 +115,7 @@ def test_the_fields_of_a_dataclass_arrive_typed(errors: ErrorRegistry) -> None:
 
 @pytest.mark.parametrize("outcome", list(Outcome))
 @pytest.mark.parametrize("cls", [Own, OwnConflict, NotFound, TooLarge, Unavailable, CoterieError])
-def test_errors_of_our_kind_keep_message_hint_and_outcome(
+def test_coterie_errors_keep_message_hint_and_outcome(
     errors: ErrorRegistry, cls: type[CoterieError], outcome: Outcome
 ) -> None:
     error = crossed(errors, cls("what", hint="do", outcome=outcome))
@@ -123,7 +123,7 @@ def test_errors_of_our_kind_keep_message_hint_and_outcome(
     assert (error.message, error.hint, error.outcome) == ("what", "do", outcome)
 
 
-def test_errors_of_our_kind_may_have_a_constructor_of_their_own(errors: ErrorRegistry) -> None:
+def test_coterie_errors_may_have_a_custom_constructor(errors: ErrorRegistry) -> None:
     error = crossed(errors, Slots("a"))
     assert type(error) is Slots
     assert (error.sku, error.message, error.hint, error.outcome) == (
@@ -150,13 +150,13 @@ def test_an_undeclared_error_arrives_with_its_name_and_trace(errors: ErrorRegist
 
 
 @pytest.mark.parametrize("cls", [Plain, Own, ValueError, NotFound])
-def test_text_that_utf_8_has_no_code_for_is_escaped(errors: ErrorRegistry, cls: type[Exception]) -> None:
+def test_strings_that_utf_8_cannot_encode_are_escaped(errors: ErrorRegistry, cls: type[Exception]) -> None:
     error = crossed(errors, cls("a file \udcff"))
     assert type(error) is (RemoteError if cls is ValueError else cls)
     assert "a file \\udcff" in str(error)
 
 
-def test_arguments_that_cannot_be_sent_become_text(errors: ErrorRegistry) -> None:
+def test_error_arguments_that_cannot_be_sent_become_strings(errors: ErrorRegistry) -> None:
     endless: list[object] = []
     endless.append(endless)
     for argument in (object(), 1 << 80, endless, {"a": object()}):
@@ -209,7 +209,7 @@ def test_bad_declarations_are_refused(errors: ErrorRegistry) -> None:
 
 
 @pytest.mark.parametrize("wait_s", [None, 0.0, 2.5])
-def test_when_to_come_back_crosses_the_wire(wait_s: float | None) -> None:
+def test_retry_after_crosses_the_wire(wait_s: float | None) -> None:
     registry = ErrorRegistry()
     failure = registry.to_failure(Overloaded("too much", retry_after_s=wait_s))
     received = registry.from_failure(failure)
@@ -218,7 +218,7 @@ def test_when_to_come_back_crosses_the_wire(wait_s: float | None) -> None:
 
 
 @pytest.mark.parametrize("detail", [b"\xc1", b"\xa1x", b"\x92\xcb\xff\xf0\x00\x00\x00\x00\x00\x00\xc2"])
-def test_a_hostile_time_to_come_back_is_ignored(detail: bytes) -> None:
+def test_a_hostile_retry_after_is_ignored(detail: bytes) -> None:
     received = ErrorRegistry().from_failure(Failure("overloaded", "", detail=detail))
     assert isinstance(received, Overloaded)
     assert received.retry_after_s is None

@@ -46,7 +46,7 @@ def play(router: Router, calls: list[tuple[str, str, float]]) -> float:
 
 
 @given(address_lists, st.lists(addresses), ends, chances)
-def test_it_finds_an_untried_endpoint_if_there_is_one(
+def test_the_router_finds_an_untried_endpoint_if_there_is_one(
     names: list[str], tried: list[str], calls: list[tuple[str, str, float]], chance: float
 ) -> None:
     routes = router(names)
@@ -107,7 +107,7 @@ def test_quick_successes_that_were_only_counted_reach_the_breaker() -> None:
     assert peer.breaker.state is BreakerState.OPEN
 
 
-def test_what_left_is_forgotten_and_what_comes_starts_slowly() -> None:
+def test_removed_endpoints_are_dropped_and_new_ones_start_slowly() -> None:
     routes = router("ab", balancer=None)
     routes.update([ServiceEndpoint("n", "a")], 1.0)
     assert routes.only is not None
@@ -119,7 +119,7 @@ def test_what_left_is_forgotten_and_what_comes_starts_slowly() -> None:
 
 
 @pytest.mark.parametrize("names", ["", "a"])
-def test_few_endpoints(names: str) -> None:
+def test_the_router_handles_zero_or_one_endpoint(names: str) -> None:
     routes = router(names)
     chosen = routes.choose((), now=0.0, chance=0.5)
     assert (chosen.address if chosen else "") == names
@@ -133,7 +133,7 @@ def suspecting(names: str, suspected: str) -> Router:
 
 
 @given(st.sets(addresses, max_size=8), chances)
-def test_the_suspected_are_called_last_and_never_leave_nobody(suspected: set[str], chance: float) -> None:
+def test_suspected_endpoints_are_tried_last_but_never_excluded(suspected: set[str], chance: float) -> None:
     routes = suspecting("abcdefgh", "".join(suspected))
     tried: list[str] = []
     while (peer := routes.choose(tried, now=0.0, chance=chance)) is not None:
@@ -143,7 +143,7 @@ def test_the_suspected_are_called_last_and_never_leave_nobody(suspected: set[str
         assert set(tried[: 8 - len(suspected)]).isdisjoint(suspected)
 
 
-def test_when_nearly_all_are_suspected_nobody_is_avoided() -> None:
+def test_no_endpoint_is_avoided_when_nearly_all_are_suspected() -> None:
     routes = suspecting("abcd", "abc")
     chosen = {peer.address for n in range(100) if (peer := routes.choose((), now=0.0, chance=n / 100))}
     assert chosen == set("abcd")

@@ -82,7 +82,7 @@ def test_inherited_methods_belong_to_the_service() -> None:
     assert {"plain", "stream", "more"} <= set(describe(Inherited).methods)
 
 
-def test_it_may_have_another_name() -> None:
+def test_a_service_spec_may_have_a_custom_name() -> None:
     assert describe(Good, "Shop").methods["plain"].target == "Shop.plain"
 
 

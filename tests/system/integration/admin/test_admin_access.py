@@ -62,7 +62,7 @@ async def test_without_a_login_only_a_local_browser_gets_in() -> None:
         {"login": True, "console": False},
     ],
 )
-async def test_the_console_is_off_where_strangers_might_reach_it(settings: dict[str, Any]) -> None:
+async def test_the_console_is_off_on_a_publicly_reachable_address(settings: dict[str, Any]) -> None:
     async with serving(**settings) as (node, api):
         api.http.headers["authorization"] = f"Bearer {TOKEN}"
         assert "the console is off" in (await api.post("about")).text
@@ -73,7 +73,9 @@ async def test_the_console_is_off_where_strangers_might_reach_it(settings: dict[
     ("console", "client", "status"),
     [(None, "127.0.0.1", 404), (True, "192.0.2.1", 403), (True, "127.0.0.1", 200)],
 )
-async def test_mounted(console: bool | None, client: str, status: int) -> None:
+async def test_access_to_a_mounted_console_depends_on_the_setting_and_the_client(
+    console: bool | None, client: str, status: int
+) -> None:
     node = app.asgi(config=NodeConfig(engine="memory://", http="off", gateway={"console": console}))
     transport = httpx.ASGITransport(node, root_path="/inner", client=(client, 1))
     async with (
@@ -84,7 +86,7 @@ async def test_mounted(console: bool | None, client: str, status: int) -> None:
 
 
 @pytest.mark.slow
-async def test_roles() -> None:
+async def test_roles_decide_which_admin_endpoints_are_allowed() -> None:
     async with serving(TOKEN, api_keys=True) as (node, api):
 
         async def allowed() -> set[str]:
@@ -165,7 +167,7 @@ async def test_the_files_need_no_login_and_no_other_file_is_served() -> None:
         assert (await api.post("about")).status_code == 401
 
 
-async def test_an_action_that_fails_midway_invites_no_repetition(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_action_that_fails_midway_does_not_invite_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(console=True) as (node, api):
         store = node.runtime.ports.store
         commit = type(store).commit

@@ -66,14 +66,14 @@ async def test_values_are_shown_as_the_payload_codec_decodes_them() -> None:
         assert all("4111-1111" in json.dumps(each) for each in shown)
 
 
-async def test_calls() -> None:
+async def test_the_admin_api_calls_methods_and_streams() -> None:
     async with serving() as (_, api):
         assert (await api("call", method="Desk.add", arguments='{"a": 2}'))["result"]["values"] == ["3"]
         assert set((await api("call", method="Desk.endless"))["result"]["values"]) == {"1"}
         assert "expected `int`" in (await api.post("call", method="Desk.add", arguments='{"a": ""}')).text
 
 
-async def test_dead_letters() -> None:
+async def test_the_admin_api_lists_and_resolves_dead_letters() -> None:
     async with serving() as (_, api):
         for order in ("first", "second"):
             await orders.publish(order)
@@ -89,7 +89,7 @@ async def test_dead_letters() -> None:
         assert await stock.get("first") is None
 
 
-async def test_workflows_singly_and_in_bulk() -> None:
+async def test_the_admin_api_controls_runs_singly_and_in_bulk() -> None:
     async with serving() as (_, api):
         first, *_ = [await ask.options(id=name).start() for name in ("one", "two", "three")]
         await api.until("show_run", lambda found: found["choices"], run="ask/one")

@@ -52,7 +52,7 @@ def sample(tp: types.Type, text: str) -> object:
 
 
 @pytest.mark.parametrize("name", ENDPOINTS)
-def test_each_has_a_command_and_json_types(name: str) -> None:
+def test_each_admin_endpoint_has_a_command_and_json_types(name: str) -> None:
     endpoint = ENDPOINTS[name]
     command, _ = command_of(endpoint.command.split())
     assert "json_" in [each.name for each in command.params]
@@ -89,7 +89,7 @@ def test_docstrings_give_each_option_its_help_and_each_command_examples(name: st
         assert "Options:" not in str(command.help)
 
 
-def test_configuration_from_the_command_line(
+def test_admin_commands_show_the_configuration_without_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -64,7 +64,7 @@ async def connect(scheme: str, address: str, folder: Path) -> None:
 
 @pytest.mark.parametrize("flaw", ["", "another authority", "another name", "no key usage"])
 @pytest.mark.parametrize("scheme", ["rediss", "https"])
-async def test_only_a_server_with_a_proper_certificate_is_told_anything(
+async def test_nothing_is_sent_to_a_server_without_a_valid_certificate(
     scheme: str, flaw: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))

@@ -42,14 +42,14 @@ async def flood(hosts: Hosts, port: int, start: Any, call: Any) -> list[Any]:
         return await asyncio.gather(*calls)
 
 
-async def test_members_get_through_and_the_log_stays_short(hosts: Hosts) -> None:
+async def test_members_get_through_a_flood_and_the_log_stays_short(hosts: Hosts) -> None:
     hosts.settings["cluster_key"] = KEY
     assert ["gold"] * 3 in await flood(hosts, PORT, lambda: hosts.node("one"), lambda: hosts.deposit("gold"))
     assert 1 <= hosts.log("one").count("is closed") <= 12  # Three reasons, each once a minute.
 
 
 @pytest.mark.parametrize("https", [False, True])
-async def test_http_clients_get_through_too(hosts: Hosts, https: bool) -> None:
+async def test_http_clients_get_through_a_flood(hosts: Hosts, https: bool) -> None:
     address = hosts.network.address("one")
     made = await make_certificates(hosts.directory / "one", [address])
     files = f"certificate = '{made.certificate}'\nprivate_key = '{made.key}'" if https else ""

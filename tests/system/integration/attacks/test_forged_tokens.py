@@ -108,7 +108,7 @@ async def test_claims_become_the_principal() -> None:
 
 
 @pytest.mark.slow
-async def test_keys_rotate_and_the_issuer_may_be_away() -> None:
+async def test_signing_keys_rotate_and_the_issuer_may_be_down() -> None:
     async with trusting() as (provider, _, buy):
         old, new, brief = provider.token(), provider.token(NEW), provider.token(exp=provider.now + 1)
 
@@ -165,7 +165,9 @@ async def test_api_keys_and_the_default_for_strangers() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_https_and_client_certificates(run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_https_and_client_certificates_work(
+    run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(https, "_MAX_HANDSHAKES", 4)
 
     async def attack() -> None:

@@ -99,7 +99,7 @@ async def site(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[S
     assert "Traceback" not in hosts.log("one")
 
 
-async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) -> None:
+async def test_forged_old_and_foreign_credentials_are_refused(site: Site, tmp_path: Path) -> None:
     async def who(token: str, method: str = "who") -> httpx.Response:
         return await site.attacker.post(f"/Bank/{method}", headers=bearer(token))
 
@@ -135,7 +135,7 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     assert "does not publish" in (await who(old)).json()["detail"]
 
 
-async def test_a_page_of_another_site(site: Site) -> None:
+async def test_a_page_of_another_site_cannot_use_a_session(site: Site) -> None:
     link = await ApiKeys(site.operator, "login link").create(Principal("user", "ada"), 600)
     await site.honest.post("/login/link", headers=bearer(link))  # Now it has a cookie and a certificate.
     assert (await site.attacker.post("/login/link", headers=bearer(link))).status_code == 403
@@ -148,7 +148,7 @@ async def test_a_page_of_another_site(site: Site) -> None:
     assert (await site.honest.post("/Bank/who", headers=own)).json() == "user:ada"
 
 
-async def test_another_app_of_the_same_ca(site: Site) -> None:
+async def test_another_app_of_the_same_ca_reaches_only_exported_methods(site: Site) -> None:
     at, web = f"{site.hosts.network.address('one')}:{PORT}", App("web")
     client: Any = services.client(web, bank.Bank, app="bank", version="1.0", at=at)
     config = NodeConfig(
@@ -167,7 +167,7 @@ async def test_another_app_of_the_same_ca(site: Site) -> None:
                 await connection.runtime.channels[at].request("Bank.private", b"\x90", timeout_s=60)
 
 
-async def test_a_stolen_backup(site: Site) -> None:
+async def test_a_stolen_backup_is_unreadable_without_the_key(site: Site) -> None:
     hosts, loot = site.hosts, site.hosts.directory / "attacker"
     assert (await site.call("put", key="lovelace", what="gold bars")).is_success
     loot.mkdir()

@@ -117,7 +117,7 @@ async def test_a_revocation_ends_streams(kind: Any) -> None:
                 assert b"revoked" in await stream.aread()
 
 
-async def test_a_404_names_methods_only_to_those_who_may_see_the_index() -> None:
+async def test_a_404_names_methods_only_to_callers_that_may_see_the_index() -> None:
     async with served(api_keys=True) as (node, web):
         for role in ("clerk", "coterie-viewer"):
             key = await ApiKeys(node.runtime).create(Principal("service", "x", roles=(role,)), 3600)

@@ -98,7 +98,7 @@ async def company(tmp_path: Path) -> AsyncIterator[Company]:
         yield made
 
 
-async def test_a_caller_is_its_app_whoever_it_claims_to_be(company: Company) -> None:
+async def test_a_caller_is_identified_as_its_app_whatever_it_claims(company: Company) -> None:
     at = (await company.serve(billing())).runtime.address
     for name in ("web", "portal"):
         app = App(name)
@@ -133,7 +133,7 @@ async def test_another_app_cannot_say_where_a_journal_is_kept(company: Company) 
     assert not (await node.ports.store.scan("billing/forged/")).entries
 
 
-async def test_nothing_else_is_reachable(company: Company) -> None:
+async def test_another_app_reaches_nothing_but_the_exports(company: Company) -> None:
     gossip: list[bytes] = []
     with patch.object(DetectionBlock, "datagram", lambda _block, body, _peer: gossip.append(body)):
         node, web = (await company.serve(billing())).runtime, App("web")
@@ -222,7 +222,7 @@ async def test_calls_find_the_nodes_with_their_version(company: Company) -> None
     assert [each.facts().calls for each in (old, new)] == [0, 10]
 
 
-def test_mistakes_in_contracts() -> None:
+def test_invalid_export_contracts_are_refused() -> None:
     assert not compare(billing(), billing(("1.3", "2.0")))
     assert [each.what for each in compare(billing(), billing("2.0"))] == ["the export Billing 1.2"]
     with pytest.raises(InvalidConfiguration, match="such as"):

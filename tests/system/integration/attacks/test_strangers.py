@@ -125,7 +125,7 @@ async def test_the_program_cannot_store_what_is_too_deep_for_some_reader() -> No
             await refused
 
 
-async def test_errors_tell_nothing_about_the_engine_or_parked_work(
+async def test_errors_reveal_nothing_about_the_engine_or_parked_work(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with served(tmp_path) as (node, web):
@@ -177,7 +177,7 @@ class Street:
 
 
 @virtual
-async def test_an_error_tells_the_same_whichever_node_has_raised_it() -> None:
+async def test_an_error_reveals_the_same_whichever_node_has_raised_it() -> None:
     async with Cluster(doors, nodes=2) as cluster:
         for node in cluster.nodes:
             transport = httpx.ASGITransport(node.open_gateway(GatewayConfig()))

@@ -92,7 +92,7 @@ async def test_a_caller_reaches_all_nodes(world: World, cluster: Cluster) -> Non
         assert sum(status.facts.calls for status in statuses if status.facts) >= 60
 
 
-async def test_calls_go_on_when_a_node_dies(world: World, cluster: Cluster) -> None:
+async def test_calls_continue_when_a_node_dies(world: World, cluster: Cluster) -> None:
     async with connect(world.app, ports=await world.ports(cluster, "caller")):
         await world.where.here()
         dead = await cluster.kill(1)
@@ -114,7 +114,7 @@ async def test_a_call_on_a_node_that_dies_has_an_unknown_outcome(world: World, c
     assert {error.outcome.value for error in lost} == {"unknown"}
 
 
-async def test_handles_lead_to_a_node_that_lives(world: World, cluster: Cluster) -> None:
+async def test_handles_use_a_live_node(world: World, cluster: Cluster) -> None:
     assert await world.where.here() == "world-1"
     await asyncio.create_task(cluster.kill(0))  # Whatever task it is that kills.
     assert await world.where.here() == "world-2"
@@ -175,7 +175,7 @@ async def test_a_draining_node_finishes_and_takes_nothing_new(world: World, clus
     assert leaving.name in answers
 
 
-async def test_what_does_not_end_in_time_is_counted(world: World, cluster: Cluster) -> None:
+async def test_a_drain_counts_the_calls_that_do_not_finish_in_time(world: World, cluster: Cluster) -> None:
     async with connect(world.app, ports=await world.ports(cluster, "caller")):
         waiting = [asyncio.create_task(world.where.wait()) for _ in range(12)]
         await eventually(lambda: sum(node.pending for node in cluster.nodes) == 12)
@@ -228,7 +228,7 @@ async def test_a_node_that_cannot_leave_still_releases_everything(
 
 
 @pytest.mark.parametrize("how", ["fails", "hangs"])
-async def test_a_caller_that_cannot_give_back_still_releases_everything(
+async def test_a_caller_whose_lease_release_fails_still_frees_its_resources(
     world: World, cluster: Cluster, how: str
 ) -> None:
     ports = await world.ports(cluster, "stubborn")
@@ -252,7 +252,7 @@ async def test_a_caller_that_cannot_give_back_still_releases_everything(
     assert not cores[0].channels
 
 
-async def test_the_others_know_that_a_node_drains_while_its_leader_still_ends(world: World) -> None:
+async def test_other_nodes_see_a_drain_while_its_leader_function_is_still_stopping(world: World) -> None:
     leads, may_end = asyncio.Event(), asyncio.Event()
 
     @world.app.leader("boss")
@@ -274,7 +274,7 @@ async def test_the_others_know_that_a_node_drains_while_its_leader_still_ends(wo
         assert await draining == 0
 
 
-async def test_a_name_is_taken_once(world: World, cluster: Cluster) -> None:
+async def test_a_duplicate_node_name_is_refused(world: World, cluster: Cluster) -> None:
     ports = await world.ports(cluster, "double")
     config = NodeConfig(name="world-2", listen="memory:0", http="off")
     with pytest.raises(AlreadyExists, match="'world-2' runs already"):
@@ -282,7 +282,7 @@ async def test_a_name_is_taken_once(world: World, cluster: Cluster) -> None:
     assert await world.where.here()
 
 
-async def test_a_dead_double_is_replaced_at_once(world: World, cluster: Cluster) -> None:
+async def test_a_dead_node_with_the_same_name_is_replaced_immediately(world: World, cluster: Cluster) -> None:
     await cluster.kill(1)
     ports = await world.ports(cluster, "again")
     again = Node(world.app, NodeConfig(name="world-2", listen="memory:0", http="off"), ports=ports)
@@ -300,7 +300,9 @@ async def test_an_app_that_needs_more_than_the_engine_gives_does_not_start() -> 
             pass
 
 
-async def test_nobody_to_call_is_said(world: World, cluster: Cluster) -> None:
+async def test_calling_a_service_that_no_node_offers_raises_unavailable(
+    world: World, cluster: Cluster
+) -> None:
     class Elsewhere:
         async def anything(self) -> None: ...
 

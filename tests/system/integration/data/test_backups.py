@@ -77,7 +77,7 @@ async def run(beginning: str, server: lab.Cluster, folder: Path, tool: lab.Binar
     await asyncio.to_thread(subprocess.run, ["sh", "-c", command], cwd=folder, env=env, check=True)
 
 
-async def test_sqlite(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_sqlite_backup_can_be_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     async with transferring("sqlite:///shop.db") as before:
         with closing(sqlite3.connect("shop.db", check_same_thread=False)) as database:
@@ -87,7 +87,7 @@ async def test_sqlite(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.servers("postgres")
-async def test_postgres(tmp_path: Path) -> None:
+async def test_a_postgres_backup_can_be_restored(tmp_path: Path) -> None:
     async with lab.start("postgres") as old, transferring(old.url) as before:
         await run("pg_dump", old, tmp_path)
     async with lab.start("postgres") as new:
@@ -97,7 +97,7 @@ async def test_postgres(tmp_path: Path) -> None:
 
 
 @pytest.mark.servers("redis")
-async def test_redis(tmp_path: Path) -> None:
+async def test_a_redis_backup_can_be_restored(tmp_path: Path) -> None:
     async with lab.start("redis") as old, transferring(old.url) as before:
         await run("redis-cli", old, tmp_path)
     async with lab.start("redis", settings={"appendonly": "no"}) as new:
@@ -111,7 +111,7 @@ async def test_redis(tmp_path: Path) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.servers("etcd")
-async def test_etcd(tmp_path: Path) -> None:
+async def test_an_etcd_backup_can_be_restored(tmp_path: Path) -> None:
     """`etcdctl snapshot save` uses this request."""
     etcdutl = lab.find("etcdutl")
     if etcdutl.version == "3.5.1":
@@ -162,7 +162,7 @@ async def send(letter: int) -> list[int]:
 
 @pytest.mark.exhaustive
 @pytest.mark.servers("kafka")
-async def test_snapshots_of_brokers(tmp_path: Path) -> None:
+async def test_snapshots_of_brokers_can_be_restored(tmp_path: Path) -> None:
     """A copy of a frozen broker's files stands for a snapshot of its volume. Try COTERIE_BROKERS=3."""
 
     async def keep_sending() -> None:

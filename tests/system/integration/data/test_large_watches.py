@@ -15,7 +15,7 @@ SIZE = 5000
 
 
 @pytest.mark.parametrize("engine", [None, "sqlite"])
-async def test_others_run_while_a_watch_tells_what_is_there(engine: str | None) -> None:
+async def test_other_tasks_run_while_a_watch_delivers_its_snapshot(engine: str | None) -> None:
     app = App("shop")
     items = app.map("items", int)
     told, counts = 0, {0, SIZE}

@@ -20,7 +20,7 @@ seats, blobs = app.map("seats", int), app.map("blobs", bytes)
 
 
 @pytest.mark.parametrize("engine", ["sqlite", "valkey", "postgres", "etcd"])
-async def test_the_features_work_after_a_move(engine: str, tmp_path: Path) -> None:
+async def test_map_features_work_after_a_migration(engine: str, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         before, url = f"sqlite:///{tmp_path}/before.db", f"sqlite:///{tmp_path}/after.db"
         if engine != "sqlite":

@@ -205,7 +205,7 @@ async def test_clients_serve_what_a_replica_has_that_was_behind() -> None:
     "server",
     [pytest.param(each, marks=pytest.mark.servers(each)) for each in ("postgres", "redis", "etcd")],
 )
-async def test_watches_and_schedules_go_back_with_the_server(server: str, tmp_path: Path) -> None:
+async def test_watches_and_schedules_follow_a_restored_server(server: str, tmp_path: Path) -> None:
     app = App("shop")
     prices = app.map("prices", int)
     shown: dict[str, int | None] = {}

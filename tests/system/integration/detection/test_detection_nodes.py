@@ -55,7 +55,7 @@ async def test_a_crashed_node_is_evicted_and_a_caller_forgets_it(tcp: bool) -> N
         assert {each.node for each in endpoints(connection.runtime)} == {n.id for n in place.nodes.values()}
 
 
-async def test_a_node_with_the_wrong_key_takes_nobody_for_crashed() -> None:
+async def test_a_node_with_the_wrong_key_declares_no_node_crashed() -> None:
     async with open_place(tcp=True) as place:
         a = await place.add("a", key="the-key-of-the-cluster")
         store = a.runtime.ports.store
@@ -67,7 +67,7 @@ async def test_a_node_with_the_wrong_key_takes_nobody_for_crashed() -> None:
 
 
 @wires()
-async def test_live_nodes_hear_each_other_and_suspect_nobody(tcp: bool) -> None:
+async def test_live_nodes_exchange_heartbeats_and_suspect_no_node(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place:
         detectors = [node.runtime.block(DetectionBlock).detector for node in place.nodes.values()]
         for detector in detectors:
@@ -78,7 +78,7 @@ async def test_live_nodes_hear_each_other_and_suspect_nobody(tcp: bool) -> None:
 
 
 @wires()
-async def test_a_caller_learns_from_the_nodes_whom_to_call_last(tcp: bool) -> None:
+async def test_a_caller_learns_from_the_nodes_which_nodes_are_suspected(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place, place.calling() as connection:
         assert {await place.where.here() for _ in range(60)} == {"a", "b", "c"}
         silent = await place.silence("b")
@@ -92,7 +92,7 @@ async def test_a_caller_learns_from_the_nodes_whom_to_call_last(tcp: bool) -> No
         assert chosen <= alive
 
 
-async def test_a_node_that_cannot_be_reached_is_heard_again_when_it_can() -> None:
+async def test_an_unreachable_node_is_alive_again_once_it_is_reachable() -> None:
     async with open_place("a", "b", "c", "d") as place:
         lost = place.nodes["b"]
         for other in "acd":
@@ -103,7 +103,7 @@ async def test_a_node_that_cannot_be_reached_is_heard_again_when_it_can() -> Non
         await eventually(lambda: not any(place.suspects(name) for name in "abcd"))
 
 
-async def test_who_leaves_is_not_suspected() -> None:
+async def test_a_node_that_leaves_is_not_suspected() -> None:
     async with open_place("a", "b", "c") as place:
         gone = place.nodes.pop("b")
         await gone.drain()
@@ -132,7 +132,7 @@ async def test_a_node_that_is_no_member_any_more_is_still_seen() -> None:
         await eventually(lambda: place.nodes["a"].facts().detection.strangers == expected)  # type: ignore[union-attr]
 
 
-async def test_it_can_be_turned_off() -> None:
+async def test_failure_detection_can_be_turned_off() -> None:
     async with open_place() as place:
         node = await place.add("quiet", gossip_s=0)
         assert node.facts().detection is None
@@ -140,7 +140,7 @@ async def test_it_can_be_turned_off() -> None:
             assert await place.where.here() == "quiet"
 
 
-async def test_status_and_metrics_show_it() -> None:
+async def test_status_and_metrics_show_failure_detection() -> None:
     async with open_place("a", "b", "c") as place:
         silent = await place.silence("c")
         await eventually(lambda: silent.id in place.suspects("a"))

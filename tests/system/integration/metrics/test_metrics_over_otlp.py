@@ -74,7 +74,9 @@ async def test_calls_continue_while_the_collector_hangs(
 
 
 @pytest.mark.parametrize("endpoint", ["http://127.0.0.1:1", "no url"])
-async def test_pushes_to_nowhere_are_counted(tmp_path: Path, monkeypatch: Any, endpoint: str) -> None:
+async def test_pushes_to_an_unreachable_collector_are_counted(
+    tmp_path: Path, monkeypatch: Any, endpoint: str
+) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_METRICS_ENDPOINT", endpoint)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "0.1")
     async with running(tmp_path) as node:

@@ -89,7 +89,9 @@ class Clinic(Cluster):
 
 
 @pytest.mark.parametrize(("query", "checks"), [("", []), ("?synchronous=normal", ["engine_without_sync"])])
-async def test_a_healthy_cluster_only_needs_sync(tmp_path: Path, query: str, checks: list[str]) -> None:
+async def test_a_healthy_cluster_has_no_finding_unless_sync_is_off(
+    tmp_path: Path, query: str, checks: list[str]
+) -> None:
     async with Clinic(App("a"), 2, f"sqlite:///{tmp_path}/a.db{query}") as clinic:
         leaving = clinic.nodes.pop()
         await leaving.drain()
@@ -97,7 +99,7 @@ async def test_a_healthy_cluster_only_needs_sync(tmp_path: Path, query: str, che
         assert await clinic.checks() == checks
 
 
-async def test_a_node_falls_silent_dies_returns_and_keeps_dying() -> None:
+async def test_the_doctor_reports_a_silent_a_dead_and_a_crash_looping_node() -> None:
     async with Clinic(App("a"), 2) as clinic:
         for deaths in range(3):
             dead = await clinic.kill(1)
@@ -119,7 +121,7 @@ async def test_one_broken_link_is_found_although_gossip_routes_around_it() -> No
         await clinic.recovers("partition")
 
 
-async def test_a_large_cluster_delays_its_pings_until_somebody_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_large_cluster_delays_its_pings_until_a_caller_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "_FEW_PEERS", 1)
     monkeypatch.setattr(health, "_SPREAD_S", 3600.0)
     async with Clinic(App("a"), 3) as clinic:
@@ -143,7 +145,7 @@ async def test_a_node_that_answers_calls_but_no_gossip_is_suspected() -> None:
         await clinic.finds("node_suspected", "a-2 answers")
 
 
-async def test_no_node_answers() -> None:
+async def test_the_doctor_reports_that_no_node_answers() -> None:
     async with Clinic(App("a")) as clinic:
         ports = msgspec.structs.replace(clinic.nodes[0].runtime.ports, wire=clinic.network.wire("laptop"))
         async with connect(clinic.app, config=NodeConfig(), ports=ports) as connection:
@@ -153,7 +155,7 @@ async def test_no_node_answers() -> None:
             await clinic.finds("no_nodes", runtime=connection.runtime)
 
 
-async def test_the_engine_goes_away() -> None:
+async def test_the_doctor_reports_an_unreachable_engine_as_the_root_cause() -> None:
     async with Clinic(App("a")) as clinic:
         await clinic.nodes[0].runtime.ports.engines[0].close()
         await clinic.finds("engine_unreachable", "a-1 cannot reach")
@@ -163,7 +165,7 @@ async def test_the_engine_goes_away() -> None:
         assert {"unchecked", "node_not_ready"} <= {each.check for each in cause.symptoms}
 
 
-async def test_clocks_apart() -> None:
+async def test_the_doctor_reports_clock_skew() -> None:
     async with Clinic(App("a")) as clinic:
         clinic._clock = fast = Shifted()
         await clinic.add()
@@ -204,7 +206,7 @@ async def test_locks() -> None:
         await cancel_and_wait(tasks)
 
 
-async def test_work_that_has_stopped(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_doctor_reports_stalled_work(caplog: pytest.LogCaptureFixture) -> None:
     app, go = App("a"), asyncio.Event()
     orders = Topic(app, "orders", int, partitions=1)
 
@@ -241,7 +243,7 @@ async def test_work_that_has_stopped(caplog: pytest.LogCaptureFixture) -> None:
     assert [each.exc_info[0] for each in caplog.records if each.exc_info].count(ZeroDivisionError) == 1
 
 
-async def test_calls_that_fail() -> None:
+async def test_the_doctor_reports_failing_calls() -> None:
     provider, app, healthy = App("a"), App("a"), asyncio.Event()
 
     @service(provider, limit=1, queue=QueueConfig(length=0))

@@ -78,7 +78,9 @@ async def call(method: str) -> None:
 
 @pytest.mark.parametrize("method", ["plain", "keyed", "nested", "stream", "cancelled", "declared"])
 @pytest.mark.parametrize("way", ["local", "remote", "mounted"])
-async def test_whoever_calls(way: str, method: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_error_is_logged_once_however_the_method_is_called(
+    way: str, method: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async with Cluster(app, nodes=1, lease_s=60) as cluster:
         if way == "local":
             await call(method)
@@ -97,7 +99,9 @@ async def test_whoever_calls(way: str, method: str, caplog: pytest.LogCaptureFix
 @pytest.mark.parametrize("through_service", [False, True])
 @pytest.mark.parametrize("way", ["handler", "step", "job", "leader"])
 @pytest.mark.usefixtures("spans")
-async def test_background_work(way: str, through_service: bool, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_error_of_background_work_is_logged_once(
+    way: str, through_service: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     own, twice = App("background"), Retry(attempts=2, base_s=0.001)
 
     @service(own)
@@ -133,7 +137,7 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
     assert all(trace in {"", line} for trace, line in zip(traces, logged, strict=True))
 
 
-async def test_a_handler_that_runs_for_the_owner_of_a_partition(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_error_of_a_handler_on_an_assistant_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     own = App("assisted")
     events, sent = Topic(own, "events", int, partitions=1), 0
 
@@ -167,7 +171,7 @@ async def test_errors_are_grouped_across_nodes() -> None:
         assert not (await errors(cluster.nodes[0].runtime, since_s=1e-9)).groups
 
 
-async def test_a_changed_level_ends_by_itself_and_with_its_node() -> None:
+async def test_a_changed_log_level_expires_by_itself_and_with_its_node() -> None:
     logger = logging.getLogger("shop.levels")
     async with Cluster(app, nodes=2, lease_s=60) as cluster:
         runtime = cluster.nodes[0].runtime

@@ -409,7 +409,7 @@ class Shop:
 
 
 @virtual
-async def test_what_was_stored_before_the_codec_stays_readable() -> None:
+async def test_data_stored_before_the_codec_was_added_stays_readable() -> None:
     old, new = Shop(None), Shop(Encrypting())
     async with Cluster(old.app, nodes=1) as cluster:
         await old.fill()

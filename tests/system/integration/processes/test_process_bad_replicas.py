@@ -102,7 +102,7 @@ def test_a_clock_a_year_off_is_reported_and_blocks_no_write(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path) -> None:
+def test_nodes_cope_with_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path) -> None:
     site.run("a")
     node = site.run("b")
     site.call("b", "join", who="ada")

@@ -46,7 +46,7 @@ def test_a_stream_comes_line_by_line(shared: Any) -> None:
         ("Work.fail", "remote_error", "unknown", "error: ZeroDivisionError: a mistake\n"),
     ],
 )
-def test_an_error_of_the_program_is_told(
+def test_the_call_command_reports_an_application_error(
     shared: Any, method: str, code: str, outcome: str, text: str
 ) -> None:
     done = call(shared, method)
@@ -113,7 +113,7 @@ def test_a_call_ends_with_ctrl_c(shared: Any) -> None:
     )
 
 
-def test_a_reader_that_leaves_is_no_error(shared: Any) -> None:
+def test_a_closed_output_pipe_is_not_an_error(shared: Any) -> None:
     process = subprocess.Popen(
         (*COTERIE, "services", "call", TARGET, "Work.numbers", '{"to": 1000000}'),
         cwd=shared.folder, env=clean_environment(shared.folder),
@@ -129,7 +129,7 @@ def test_a_reader_that_leaves_is_no_error(shared: Any) -> None:
         assert "coterie.audit" in line
 
 
-def test_a_name_runs_once(shared: Any) -> None:
+def test_a_second_node_with_the_same_name_is_refused(shared: Any) -> None:
     done = command(
         "run", TARGET, "--name", "sample-1", "--http", "off", "--json", folder=shared.folder
     )  # fmt: skip
@@ -170,7 +170,7 @@ def test_the_command_line_beats_the_environment_beats_the_file(
     assert not (tmp_path / "from-file").exists()
 
 
-def test_python_finds_the_command_as_well(tmp_path: Path) -> None:
+def test_the_command_also_runs_as_a_python_module(tmp_path: Path) -> None:
     done = subprocess.run(
         (Path(sys.executable).with_name("coterie"), "--version"), capture_output=True, text=True, check=True
     )

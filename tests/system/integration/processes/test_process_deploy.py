@@ -197,5 +197,5 @@ async def test_a_rolling_restart_behind_haproxy_fails_no_request(start_node: Sta
 
 
 @pytest.mark.usefixtures("host")
-async def test_without_the_delay_requests_fail(start_node: Start) -> None:
+async def test_without_the_shutdown_delay_a_rolling_restart_fails_requests(start_node: Start) -> None:
     assert set(await rolling_restart(start_node, 1, "--shutdown-delay-s", "0")) > {200}

@@ -16,7 +16,7 @@ from coterie._core.cli.main import EXIT_CODES
 
 ROOT = Path(__file__).parents[4]
 PAGE = (ROOT / "docs/cli.md").read_text()
-MOVING = (ROOT / "docs/moving-data.md").read_text()
+ENGINES = (ROOT / "docs/engines.md").read_text()
 # What differs from run to run. Everything else must be as printed.
 VARYING = (
     (r"127\.0\.0\.1:\d+", "127.0.0.1:PORT"),
@@ -80,8 +80,8 @@ def check(process: subprocess.Popen[str], printed: list[str]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [PAGE, MOVING], ids=["cli", "moving-data"])
-def test_the_page(folder: Path, page: str) -> None:
+@pytest.mark.parametrize("page", [PAGE, ENGINES], ids=["cli", "engines"])
+def test_the_commands_of_the_cli_page_run_as_shown(folder: Path, page: str) -> None:
     background: list[subprocess.Popen[str]] = []
     count = 0
     try:
@@ -131,6 +131,6 @@ def test_a_wrong_page_would_be_noticed() -> None:
         assert plain(same) != plain(other)
 
 
-def test_the_page_has_every_exit_code() -> None:
+def test_the_cli_page_lists_every_exit_code() -> None:
     rows = dict(re.findall(r"^\| (\d+) \| (.*) \|$", PAGE, re.MULTILINE))
     assert rows == {str(code): text for code, text in EXIT_CODES.items()}

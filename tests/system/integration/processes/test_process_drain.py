@@ -89,7 +89,7 @@ async def test_no_call_between_nodes_is_dropped_and_none_is_done_twice(
     assert set(answers[-50:]) == {nodes[1].pid}
 
 
-async def test_a_second_signal_hurries(start_node: StartNode, tmp_path: Path) -> None:
+async def test_a_second_signal_cuts_the_drain_short(start_node: StartNode, tmp_path: Path) -> None:
     node = start_node("--drain-s", "600")
     async with httpx.AsyncClient(timeout=PATIENCE_S) as http:
         request = hold(http, node)
@@ -105,7 +105,7 @@ async def test_a_second_signal_hurries(start_node: StartNode, tmp_path: Path) ->
     assert (reply.status_code, reply.json()["outcome"]) == (502, "unknown")
 
 
-async def test_what_does_not_end_is_cut_off_after_the_drain(start_node: StartNode, tmp_path: Path) -> None:
+async def test_unfinished_work_is_cut_off_after_the_drain(start_node: StartNode, tmp_path: Path) -> None:
     node = start_node("--drain-s", "0.3")
     async with httpx.AsyncClient(timeout=PATIENCE_S) as http:
         request = hold(http, node)

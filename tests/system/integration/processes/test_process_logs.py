@@ -40,7 +40,7 @@ def buy(url: str, request: str = "r-0") -> httpx.Response:
     return httpx.post(f"{url}/Shop/buy", json={"sku": "tea"}, headers=headers, timeout=PATIENCE_S)
 
 
-def test_from_a_500_to_its_traceback(start: Callable[..., Coterie], tmp_path: Path) -> None:
+def test_a_500_can_be_traced_to_its_traceback(start: Callable[..., Coterie], tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     (tmp_path / "coterie.toml").write_text('telemetry.log_format = "json"\nnode.lease_s = 60')
     up = start("up", "shop.py", "--nodes", "1", *ANY_PORT)
@@ -66,7 +66,7 @@ def test_from_a_500_to_its_traceback(start: Callable[..., Coterie], tmp_path: Pa
     assert f"coterie logs errors shop.py {line['error_id']}" in sick.stdout
 
 
-def test_a_node_whose_log_nobody_reads_answers_says_so_and_exits(tmp_path: Path) -> None:
+def test_a_node_with_an_unread_log_still_answers_reports_it_and_exits(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     words, pipe = (*COTERIE, "run", "shop.py", "--json", "--lease-s", "60", *ANY_PORT), subprocess.PIPE
     with subprocess.Popen(
@@ -89,7 +89,7 @@ def test_a_node_whose_log_nobody_reads_answers_says_so_and_exits(tmp_path: Path)
             node.kill()
 
 
-def test_the_programs_own_configuration_wins(start: Callable[..., Coterie], tmp_path: Path) -> None:
+def test_the_applications_logging_configuration_wins(start: Callable[..., Coterie], tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM + "logging.basicConfig(level=10, format='own %(message)s')")
     node = start("run", "shop.py", "--json", *ANY_PORT)
     buy(node.wait_event("ready")["http"])

@@ -58,7 +58,7 @@ def client(app: Any) -> httpx.AsyncClient:
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
 
 
-async def test_mounted_in_fastapi_with_its_lifespan() -> None:
+async def test_a_node_runs_mounted_in_fastapi_with_its_lifespan() -> None:
     program = Program()
     node = program.app.asgi()
     api = FastAPI(lifespan=node.lifespan)
@@ -100,7 +100,7 @@ async def test_handles_work_in_the_frameworks_own_endpoints(lazily: bool) -> Non
     assert program.lives[-1] == "out"
 
 
-async def test_without_the_middleware_an_endpoint_is_told() -> None:
+async def test_without_the_middleware_an_endpoint_gets_not_running() -> None:
     program = Program()
     api = FastAPI()
 
@@ -114,7 +114,7 @@ async def test_without_the_middleware_an_endpoint_is_told() -> None:
 
 
 @pytest.mark.slow
-async def test_mounted_within_a_lifespan_of_the_programs_own() -> None:
+async def test_a_node_runs_mounted_within_a_custom_lifespan() -> None:
     program = Program()
     node = program.app.asgi()
 
@@ -182,7 +182,7 @@ async def test_a_mounted_node_is_a_member_like_any_other() -> None:
         assert status.member.http == ""
 
 
-async def test_a_node_that_cannot_start_is_told_to_the_server() -> None:
+async def test_a_failed_node_start_is_reported_to_the_asgi_server() -> None:
     Path(".coterie").mkdir()
     Path(".coterie/mounted.db").write_bytes(b"no database" * 1000)
     sent = []
@@ -199,7 +199,7 @@ async def test_a_node_that_cannot_start_is_told_to_the_server() -> None:
 
 
 @pytest.mark.slow
-def test_an_asgi_server_runs_it_by_itself(tmp_path: Path) -> None:
+def test_an_asgi_server_runs_the_app_standalone(tmp_path: Path) -> None:
     # In a process of its own, since uvicorn takes the signals of the one that it is in.
     script = f"""
 import asyncio, signal, os, sys
@@ -254,7 +254,7 @@ def test_a_script_calls_nodes_that_run(shared: Any) -> None:
     assert (done.stdout, done.stderr, done.returncode) == ("True [0, 1, 2]\n", "", 0)
 
 
-async def test_without_a_node_a_script_is_told(tmp_path: Path) -> None:
+async def test_without_a_node_a_call_from_a_script_raises_unavailable(tmp_path: Path) -> None:
     program = Program()
     async with program.app.connect():
         with pytest.raises(Unavailable, match="no live node offers the service Work"):
@@ -264,7 +264,7 @@ async def test_without_a_node_a_script_is_told(tmp_path: Path) -> None:
         await program.counts.get("k")
 
 
-async def test_an_engine_may_be_named(tmp_path: Path) -> None:
+async def test_connect_accepts_an_engine_url(tmp_path: Path) -> None:
     program = Program()
     async with program.app.connect(f"sqlite:///{tmp_path}/other.db"):
         await program.counts.put("k", 7)

@@ -106,14 +106,14 @@ class Reader:
 
 
 @pytest.mark.slow
-def test_from_the_first_task_to_the_mended_bug(tmp_path: Path) -> None:
+def test_the_tutorial_runs_from_the_first_task_to_the_fixed_bug(tmp_path: Path) -> None:
     assert len(list(commands(DEVELOPMENT))) == DEVELOPMENT.count("\n$ ") > 15
     Reader(tmp_path).follow(DEVELOPMENT)
 
 
 @pytest.mark.slow
 @pytest.mark.servers("postgres")
-async def test_production(tmp_path: Path) -> None:
+async def test_the_production_part_of_the_tutorial_runs(tmp_path: Path) -> None:
     assert len(list(commands(PRODUCTION))) == PRODUCTION.count("\n$ ") > 5
     only_files = DEVELOPMENT.replace("```console", "```text")
     async with lab.start("postgres") as server:

@@ -57,7 +57,7 @@ def test_a_node_that_dies_is_started_again(start: Start) -> None:
     assert not any(alive(event["pid"]) for event in (again, nodes["sample-2"]))
 
 
-def test_a_node_that_keeps_dying_is_given_up(start: Start) -> None:
+def test_a_node_that_keeps_dying_is_not_restarted_again(start: Start) -> None:
     up = start(*UP, "--nodes", "1")
     for death in range(5):
         node = ready(up, 1)["sample-1"]
@@ -71,7 +71,7 @@ def test_a_node_that_keeps_dying_is_given_up(start: Start) -> None:
     assert sum(event.get("event") == "starting" for event in up.events) == 5
 
 
-def test_without_restart_one_death_is_enough(start: Start) -> None:
+def test_without_restart_a_dead_node_is_not_started_again(start: Start) -> None:
     up = start(*UP, "--nodes", "2", "--no-restart")
     nodes = ready(up, 2)
     os.kill(nodes["sample-1"]["pid"], signal.SIGKILL)
@@ -81,7 +81,7 @@ def test_without_restart_one_death_is_enough(start: Start) -> None:
     assert up.wait() == 1
 
 
-def test_what_is_wrong_from_the_start_is_not_tried_again(start: Start) -> None:
+def test_a_node_that_is_misconfigured_from_the_start_is_not_restarted(start: Start) -> None:
     with two_ports() as (free, taken):
         up = start("up", str(SAMPLE), "--nodes", "2", "--http", f"127.0.0.1:{free}", "--json")
         error = up.wait_event("error")
@@ -100,7 +100,7 @@ def two_ports() -> Iterator[tuple[int, int]]:
         yield port, port + 1
 
 
-def test_a_second_signal_goes_on_to_the_nodes(start: Start, tmp_path: Path) -> None:
+def test_a_second_signal_is_forwarded_to_the_nodes(start: Start, tmp_path: Path) -> None:
     up = start(*UP, "--nodes", "2", "--drain-s", "600")
     nodes = ready(up, 2)
     held = [
@@ -132,7 +132,7 @@ def test_the_nodes_end_when_up_is_killed(start: Start) -> None:
     eventually(lambda: not any(map(alive, pids)), "the nodes ended")
 
 
-def test_the_nodes_end_when_nobody_reads_what_up_prints(tmp_path: Path) -> None:
+def test_the_nodes_stop_when_the_output_of_up_is_closed(tmp_path: Path) -> None:
     with subprocess.Popen(
         (*COTERIE, *UP, "--nodes", "2"),
         cwd=tmp_path, env=clean_environment(tmp_path), stdout=subprocess.PIPE, text=True,
@@ -148,7 +148,7 @@ def test_the_nodes_end_when_nobody_reads_what_up_prints(tmp_path: Path) -> None:
         assert not any(map(alive, pids))
 
 
-def test_what_the_program_prints_is_passed_on(start: Start) -> None:
+def test_up_forwards_the_output_of_the_program(start: Start) -> None:
     up = start(*UP, "--nodes", "1")
     node = ready(up, 1)["sample-1"]
     for text in ("hello", '{"event": "ready", "level": "info"}', "x" * 100_000, "[bold]"):
@@ -271,5 +271,5 @@ def test_with_reload_the_nodes_follow_the_source_and_errors_are_waited_out(
     assert up.wait() == 0
 
 
-def test_with_reload_a_wrong_command_still_ends_it(start: Start) -> None:
+def test_with_reload_a_wrong_command_still_ends_up(start: Start) -> None:
     assert start("up", "missing.py", "--reload").wait() == 2

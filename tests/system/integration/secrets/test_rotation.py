@@ -53,7 +53,7 @@ async def running(config: NodeConfig) -> AsyncIterator[Node]:
 
 
 @pytest.mark.parametrize("tls", ["auto", "always"])
-async def test_processes_that_are_one_step_apart_accept_each_other(tls: str) -> None:
+async def test_processes_one_key_rotation_step_apart_accept_each_other(tls: str) -> None:
     configs = [from_file("cluster_key", lines, tls=tls) for lines in STEPS]
     for node, caller in (*pairwise(configs), *pairwise(reversed(configs))):
         async with running(node), app.connect(config=caller):

@@ -65,7 +65,7 @@ till, door = client(app, Till), client(app, Door)
 
 
 @pytest.mark.slow
-def test_maps_and_topics(cluster: Any) -> None:
+def test_the_sync_api_supports_maps_and_topics(cluster: Any) -> None:
     stock.sync.put_many({"tea": 2, "rum": 5})
     sold.sync.publish("tea")
     cluster.run_until_idle()
@@ -74,20 +74,20 @@ def test_maps_and_topics(cluster: Any) -> None:
     assert count.sync.lag() == 0
 
 
-def test_clients(cluster: Any) -> None:
+def test_the_sync_api_supports_service_and_actor_clients(cluster: Any) -> None:
     assert till.sync.total(1) == app.sync(till.total)(1) == till.plain(1) == till.sync.plain(1) == 1
     assert list(till.sync.lines()) == [0, 1, 2]
     assert door.for_key("a").sync.enter() + door.sync.for_key("a").enter() == 3
 
 
-def test_causal_maps(cluster: BlockingCluster) -> None:
+def test_the_sync_api_supports_causal_maps(cluster: BlockingCluster) -> None:
     token = likes.sync.update("tea", lambda likes: likes.add(2)).token
     with cluster.on(cluster.nodes[1]):
         assert likes.sync.get("tea", after=token).value.value == 2
         assert next(likes.sync.watch()).key == next(likes.sync.scan()).key == "tea"
 
 
-def test_rate_limits(cluster: BlockingCluster) -> None:
+def test_the_sync_api_supports_rate_limits(cluster: BlockingCluster) -> None:
     api.sync.acquire()
     with pytest.raises(RateLimited):
         api.sync.acquire()

@@ -39,13 +39,13 @@ RULES: dict[str, tuple[Block, list[str]]] = {
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_each_rule_holds(rule: str) -> None:
+def test_each_replay_rule_holds(rule: str) -> None:
     body, story = RULES[rule]
     check(Case(Program(body, ("locked",) if rule == "locks" else ()), "call"), *story)
 
 
 @pytest.mark.parametrize(("rule", "verdict"), [("recorded reads", "NEEDLESS"), ("digests", "WRONG")])
-def test_a_missing_rule_is_found(rule: str, verdict: str) -> None:
+def test_a_disabled_replay_rule_is_detected(rule: str, verdict: str) -> None:
     body, story = RULES[rule]
     with without(f"executions: {rule}"):
         assert verdict in {finding.verdict for finding in provoke(Case(Program(body, ()), "call"), *story)}
@@ -78,7 +78,9 @@ def test_a_caller_is_not_told_that_a_lock_was_lost(kind: str) -> None:
         pytest.param((Gather((PUT_A, PUT_A), (GET_B,)),), ["outage"], id="a branch that goes on"),
     ],
 )
-def test_a_section_goes_on_if_nobody_else_has_held_its_lock(body: Block, story: list[str]) -> None:
+def test_a_critical_section_resumes_if_no_other_holder_has_had_its_lock(
+    body: Block, story: list[str]
+) -> None:
     check(Case(Program((Locked(body),)), "call"), *story)
 
 
@@ -132,7 +134,7 @@ def test_an_error_on_its_way_out_of_a_nested_gather_is_no_divergence() -> None:
 
 
 @pytest.mark.slow
-def test_a_stalled_attempt_that_asks_for_the_lock_is_no_other_holder() -> None:
+def test_a_stalled_attempt_that_requests_the_lock_is_not_another_holder() -> None:
     check(Case(Program((Locked((PUT_A, DEPOSIT, PUT_B)),)), "reminder", layout="two nodes"), "stall", "stall")
 
 
@@ -147,5 +149,5 @@ def test_a_branch_has_no_effect_once_its_message_has_failed(
 
 
 @pytest.mark.slow
-def test_a_section_goes_on_if_a_branch_beside_it_has_stored_its_beginning() -> None:
+def test_a_critical_section_resumes_if_a_sibling_branch_has_stored_its_start() -> None:
     check(Case(Program((Gather((Locked((GET_A, GET_A)),), (PUT_B,)),)), "message"), "outage")

@@ -134,7 +134,7 @@ def own(cluster: FaultyCluster) -> dict[str, object]:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", KINDS)
-def test_work_goes_on_within_half_a_second_of_a_crash_and_counts_once(kind: str, seed: int) -> None:
+def test_work_resumes_within_half_a_second_of_a_crash_and_counts_once(kind: str, seed: int) -> None:
     assert wait_after_crash_s(kind, seed) < 0.5
 
 
@@ -198,13 +198,13 @@ def call_a_frozen_node(method: str, *, pause_s: float, lease_s: float = LEASE_S)
 
 
 @pytest.mark.slow
-def test_a_call_that_is_safe_to_repeat_leaves_a_node_as_soon_as_that_is_suspected() -> None:
+def test_a_retryable_call_leaves_a_node_as_soon_as_the_node_is_suspected() -> None:
     answer, took_s = call_a_frozen_node("look", pause_s=60)
     assert (answer, took_s < 4) == (places[1], True)
     assert call_a_frozen_node("once", pause_s=60, lease_s=3)[0] is None
 
 
-def test_any_other_call_stays_with_its_node() -> None:
+def test_a_non_retryable_call_stays_with_its_suspected_node() -> None:
     assert call_a_frozen_node("plain", pause_s=4)[0] is None
     assert len(places) == 1
 
@@ -239,5 +239,5 @@ def scans_for_orphans(nodes: int) -> float:
 
 
 @pytest.mark.slow
-def test_the_search_for_orphans_costs_a_node_no_more_among_many() -> None:
+def test_the_cost_of_finding_orphans_does_not_grow_with_the_cluster() -> None:
     assert scans_for_orphans(16) < 1.5 * scans_for_orphans(4)

@@ -15,7 +15,9 @@ from coterie.errors import Unavailable
 @pytest.mark.parametrize("after_s", [0, 2], ids=["at its start", "when it is due"])
 @pytest.mark.parametrize("idle_s", [1, 101])
 @virtual
-async def test_it_begins_within_a_second_and_only_once(idle_s: int, after_s: int) -> None:
+async def test_a_run_whose_claim_is_lost_begins_within_a_second_and_only_once(
+    idle_s: int, after_s: int
+) -> None:
     app, ran = App("claims"), []
 
     @app.task

@@ -72,7 +72,7 @@ def host(request: pytest.FixtureRequest) -> Host:
 
 @pytest.mark.parametrize("kind", ["message", "handler"])
 @virtual
-async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str) -> None:
+async def test_external_values_recorded_by_encrypted_work_are_not_readable(kind: str) -> None:
     app = App("secrets", payload_codec=Encrypting())
 
     async def code() -> None:
@@ -119,7 +119,7 @@ async def test_a_step_returns_the_type_of_its_method() -> None:
 
 
 @virtual
-async def test_a_body_that_now_steps_to_another_actor_is_parked() -> None:
+async def test_a_body_whose_step_targets_another_actor_in_a_replay_is_parked() -> None:
     app = App("targets")
     names = ["a"]
 

@@ -86,7 +86,7 @@ async def test_the_journal_of_an_encrypted_event_is_encrypted() -> None:
 
 @pytest.mark.parametrize("how", ["actor", "actor that calls", "eventual"])
 @virtual
-async def test_a_write_that_does_no_harm_twice_makes_earlier_reads_final(how: str) -> None:
+async def test_an_idempotent_write_makes_earlier_reads_final(how: str) -> None:
     app, fail = App("bonus"), failing_once()
     numbers, seen = app.map("numbers", int), EventualMap(app, "seen", PNCounter)
 

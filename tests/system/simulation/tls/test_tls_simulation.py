@@ -22,7 +22,7 @@ from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore
         ("a_replica_outlives_its_certificate", 1),
     ],
 )
-def test_rotation(scenario: str, universes: int) -> None:
+def test_certificate_rotation_scenarios_pass_in_every_universe(scenario: str, universes: int) -> None:
     target = Target(f"{Path(__file__).with_name('tls_scenarios.py')}:{scenario}", None, tuple(sys.path))
     for result in explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(universes)], jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"

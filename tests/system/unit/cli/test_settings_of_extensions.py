@@ -42,6 +42,6 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, values: dict[st
         assert {name: found[name] for name in values} == values
 
 
-def test_commands_that_run_no_node_take_those_that_say_where_the_cluster_is() -> None:
+def test_client_commands_take_the_settings_that_locate_the_cluster() -> None:
     options = all_options(installed_extensions()).values()
     assert {each.name for each in options if each.for_clients} == CLUSTER | {"rows", "tls_peers", "edge"}

@@ -104,7 +104,7 @@ async def test_keys_appear_in_no_log_line_status_or_error(
         assert secret not in shown + logged
 
 
-def test_settings_from_files(tmp_path: Path) -> None:
+def test_secret_settings_can_be_read_from_files(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(f"{WORD}1\n# the old one\n{WORD}2\n")
     (tmp_path / "url").write_text(f"redis://:{WORD}@db\n")
     (tmp_path / "short").write_text(f"{WORD}\nshort")

@@ -55,7 +55,7 @@ def test_a_server_has_its_settings_and_ends_with_the_block() -> None:
 
 
 @needs_postgres
-async def test_an_async_test_runs_a_cluster_on_it() -> None:
+async def test_an_async_test_runs_a_cluster_on_a_temporary_postgres() -> None:
     app = App("counting")
     counts = app.map("counts", int)
     with temporary_postgres() as url:

@@ -35,7 +35,7 @@ MAX_UNIVERSES = 500
 
 @dataclass(frozen=True)
 class Classic:
-    """What the docstring of a program says: `Title: what goes wrong`, and its last paragraph, the repair."""
+    """What the docstring of a program says: `Title: what goes wrong`, and the repair's first sentence."""
 
     name: str
     title: str
@@ -55,7 +55,7 @@ class Found:
 def _classic(path: Path) -> Classic:
     text = ast.get_docstring(ast.parse(path.read_text())) or ""
     title = " ".join(text.partition("\n\n")[0].split())
-    repair = " ".join(text.partition("\nRepair: ")[2].split())
+    repair = re.split(r"(?<=\.) ", " ".join(text.partition("\nRepair: ")[2].split()))[0]
     return Classic(path.stem, title, repair[:1].upper() + repair[1:])
 
 

@@ -5,8 +5,8 @@ database remembers what it has done. The broker delivers again, and nobody knows
 
 Textbook: at-least-once delivery with time-bounded deduplication (Amazon SQS FIFO: five minutes).
 
-Repair: no window of time. Messages are numbered, and the database keeps up to which number all are done,
-and the few done beyond it: that is small, and never forgets (a cumulative acknowledgement, as in TCP).
+Repair: a cumulative acknowledgement, as in TCP. Messages are numbered, and the database keeps up to which
+number all are done, and the few done beyond it. That record is small, and needs no window of time.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ IN_CI = {"ack_before_sync", "charged_twice", "lost_update", "stale_replica", "zo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name if name in IN_CI else exhaustive(name) for name in NAMES])
-def test_the_bug_is_found_and_made_small(name: str) -> None:
+def test_each_classic_bug_is_found_and_shrunk(name: str) -> None:
     found = hunt(name)
     smallest = found.shrunk.result
     print(
@@ -45,7 +45,7 @@ def test_the_bug_is_found_and_made_small(name: str) -> None:
 @pytest.mark.timeout(60 + UNIVERSES // 2)
 @few_or_all("count", 10, UNIVERSES)
 @pytest.mark.parametrize("name", NAMES)
-def test_the_repaired_twin_is_not_blamed(name: str, count: int) -> None:
+def test_the_fixed_version_of_each_bug_passes(name: str, count: int) -> None:
     ran = fired = 0
     for result in universes(name, "repaired", count, jobs=2):
         ran += 1
@@ -56,14 +56,14 @@ def test_the_repaired_twin_is_not_blamed(name: str, count: int) -> None:
     assert fired > ran  # What happened is worth the name of a test.
 
 
-def test_every_classic_is_there() -> None:
+def test_every_classic_bug_has_a_program() -> None:
     assert len(CLASSICS) == 11
     for classic in CLASSICS:
         assert ": " in classic.title, classic
         assert classic.repair, classic
 
 
-def test_the_documentation_says_what_the_programs_say() -> None:
+def test_the_documentation_of_the_bugs_matches_the_programs() -> None:
     """The recipes are those of one run; the rest is held against the docstrings."""
     rows = [line for line in PAGE.read_text().splitlines() if line.startswith("| [`")]
     without_recipes = [[*line.split(" | ")[:2], line.split(" | ")[-1]] for line in rows]

@@ -81,7 +81,7 @@ def test_a_seed_repeats_under_contention_whatever_runs_beside_it(seeds: int) -> 
     assert len({(each.seed, each.digest) for each in results}) == seeds
 
 
-def test_what_is_not_simulated_is_refused_with_its_place() -> None:
+def test_an_unsimulated_feature_is_refused_with_its_location() -> None:
     names = (
         "nothing_like_it",
         "'now'",

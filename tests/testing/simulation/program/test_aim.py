@@ -47,7 +47,7 @@ def test_a_commit_arrives_after_its_caller_has_given_up_and_no_other_fault_is_le
         ("rare", "a commit that writes boxes in move"),
     ],
 )
-def test_a_fault_meets_the_operation_that_cannot_bear_one(app: str, site: str) -> None:
+def test_a_fault_is_aimed_at_the_vulnerable_operation(app: str, site: str) -> None:
     failing = explored(app, 20, faults=("aimed",), duration_s=10, nodes=1).failing
     assert failing is not None
     assert failing.verdict is Verdict.VIOLATED
@@ -55,7 +55,7 @@ def test_a_fault_meets_the_operation_that_cannot_bear_one(app: str, site: str) -
     assert any(site in fired.what for fired in failing.fired)
 
 
-def test_clients_that_seldom_come_collide_without_any_fault() -> None:
+def test_infrequent_clients_collide_without_any_fault() -> None:
     failing = explored("race", 6, faults=(), duration_s=20, nodes=1).failing
     assert failing is not None
     assert (failing.promise, failing.fired) == ("workload enters", ())

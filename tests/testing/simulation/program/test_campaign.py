@@ -97,7 +97,7 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
 
 
 @pytest.mark.slow
-def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
+def test_a_shop_that_charges_twice_is_found_and_shrunk() -> None:
     finding = found("charges_again:app", 30, budget=40, faults=("kill", "crash"))
     result = finding.result
     assert result.verdict is Verdict.VIOLATED
@@ -127,14 +127,14 @@ def test_a_weak_engine_is_found_without_any_test_code(weak: str, faults: set[int
 
 
 @pytest.mark.slow
-def test_what_is_right_passes() -> None:
+def test_a_correct_program_passes() -> None:
     progress = explored("counters:right", 6, duration_s=20).progress
     assert progress.verdicts == {Verdict.OK: 6}
     assert progress.looks > 0
 
 
 @pytest.mark.slow
-def test_a_look_at_the_end_counts() -> None:
+def test_a_final_check_counts_as_progress() -> None:
     assert explored("counters:hopeful", 2, duration_s=5).progress.looks == 2
 
 
@@ -164,7 +164,7 @@ def test_a_workload_without_end_passes_if_it_gets_answers() -> None:
 
 
 @pytest.mark.slow
-def test_a_bug_of_a_workload_is_told_with_its_own_traceback() -> None:
+def test_a_bug_in_a_workload_is_reported_with_its_own_traceback() -> None:
     result = found("counters:faulty", 1, duration_s=5).result
     assert result.promise == "workload divides"
     assert "the client divides-1 met with ZeroDivisionError" in result.message

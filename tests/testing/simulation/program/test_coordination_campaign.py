@@ -11,7 +11,7 @@ from .test_campaign import explored, found
 
 @pytest.mark.slow
 @pytest.mark.parametrize("app", ["locked", "ticking"])
-def test_what_coordinates_keeps_its_promises(app: str) -> None:
+def test_coordination_primitives_keep_their_promises(app: str) -> None:
     progress = explored(f"coordinated:{app}", 5, duration_s=20.0).progress
     assert progress.verdicts == {Verdict.OK: 5}
     assert progress.idle() == []

@@ -87,7 +87,7 @@ RESULT = Result(
 )
 
 
-def test_the_page_stands_by_itself() -> None:
+def test_the_diagram_page_is_self_contained() -> None:
     text = render(RESULT, title="shop <1>", replay="coterie sim shop.py --replay 7")
     page = Page(text)
     assert not {"script", "link", "img", "iframe"} & {tag for tag, _ in page.elements}
@@ -123,13 +123,13 @@ def test_hosts_faults_operations_and_the_witness_are_drawn() -> None:
 
 
 @pytest.mark.parametrize("witness", [True, False])
-def test_who_only_looks_is_drawn_as_a_witness_alone(witness: bool) -> None:
+def test_an_observer_is_drawn_only_if_it_is_a_witness(witness: bool) -> None:
     record = (*RESULT.record, operation(9.5, "observer", "get", result="1 (write 1)", witness=witness))
     page = Page(render(Result(**{**_fields(RESULT), "record": record}), title="shop"))
     assert ("observer" in page.texts) is witness
 
 
-def test_the_close_look_is_bounded_and_keeps_the_witness() -> None:
+def test_the_zoomed_view_is_bounded_and_keeps_the_witness() -> None:
     many = [operation(10 + number, "node-2", "get", result="1") for number in range(500)]
     scene = compose(Result(**{**_fields(RESULT), "record": (*RESULT.record, *many)}))
     close = focus(scene, most=30)
@@ -143,7 +143,7 @@ def _fields(result: Result) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("record", [(), RESULT.record[:1]])
-def test_little_or_nothing_can_be_drawn_too(record: tuple[TraceEvent, ...]) -> None:
+def test_an_empty_or_tiny_record_can_be_drawn(record: tuple[TraceEvent, ...]) -> None:
     Page(render(Result(seed=1, edits=Edits(), verdict=Verdict.OK, record=record), title="empty"))
 
 

@@ -13,7 +13,7 @@ from .test_sim_command import PROGRAMS, run
 
 
 @pytest.mark.slow
-def test_a_race_is_left_with_two_runs_no_fault_and_its_writes(tmp_path: Path) -> None:
+def test_a_race_shrinks_to_two_runs_and_their_writes_without_a_fault(tmp_path: Path) -> None:
     source = Path(shutil.copy(PROGRAMS / "crowded.py", tmp_path)).read_text().splitlines()
     options = (
         "--time",

@@ -48,7 +48,9 @@ class Book(Notebook):
         ((b"a",), "it ended after 1 items and was not sent to its end"),
     ],
 )
-def test_items_are_those_that_were_sent(came: tuple[bytes, ...], wrong: str | None) -> None:
+def test_received_stream_items_must_be_those_that_were_sent(
+    came: tuple[bytes, ...], wrong: str | None
+) -> None:
     book = Book()
     streamed = book.streaming(b"a", b"b")
     streamed.sent_all = True
@@ -74,7 +76,7 @@ def test_two_handlers_of_one_stream_are_found() -> None:
     assert "reached its handler twice: on node-1, node-1" in str(book.sentence())
 
 
-def test_what_was_left_early_or_broke_off_is_right() -> None:
+def test_an_abandoned_or_broken_stream_is_not_a_violation() -> None:
     book = Book()
     book.streaming(b"a", b"b").got(b"a")
     broken_off = book.streaming(b"a")

@@ -18,7 +18,7 @@ AIMED: dict[str, Any] = {"faults": ("aimed",), "duration_s": 15.0}
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", ["pays_outside", "fake_mailer"])
-def test_a_program_that_is_right_bears_the_faults_of_outside_systems(program: str) -> None:
+def test_a_correct_program_tolerates_faults_of_external_systems(program: str) -> None:
     progress = explored(f"{program}:app", 2, **AIMED).progress
     assert progress.verdicts == {Verdict.OK: 2}
     assert progress.faults["aimed"]
@@ -44,7 +44,9 @@ def test_a_program_that_is_right_bears_the_faults_of_outside_systems(program: st
         ("fake_mailer", "key", "nobody_is_welcomed_twice"),
     ],
 )
-def test_a_mistake_is_found(program: str, bug: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bug_in_the_use_of_an_external_system_is_found(
+    program: str, bug: str, said: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OUTSIDE_BUG", bug)
     result = found(f"{program}:app", 12, budget=0, **AIMED).result  # It repeats the universe, too.
     assert said in result.message

@@ -45,7 +45,7 @@ async def customer() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["store.users", "store/users.py:app"])
-def test_a_program_of_several_files(target: str, tmp_path: Path) -> None:
+def test_a_program_of_several_files_can_be_simulated(target: str, tmp_path: Path) -> None:
     for name, text in PROGRAM.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)

@@ -83,14 +83,14 @@ def run(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_what_holds_passes_with_hypothesis_and_fixtures_too(project: Path) -> None:
+def test_a_correct_test_passes_with_hypothesis_and_fixtures_too(project: Path) -> None:
     done = run(project, "--deselect", "test_echo.py::test_fails")
     assert done.returncode == 0, done.stdout
     assert "4 passed, 1 deselected" in done.stdout
 
 
 @pytest.mark.slow
-def test_a_failure_tells_all_and_its_seed_is_tried_first_the_next_time(project: Path) -> None:
+def test_a_failure_is_fully_reported_and_its_seed_is_tried_first_next_time(project: Path) -> None:
     done = run(project, "test_echo.py::test_fails", "--universe-jobs", "2")
     assert done.returncode == 1
     found = re.search(r"universe (\d+): ", done.stdout)

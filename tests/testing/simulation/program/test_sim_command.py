@@ -72,7 +72,7 @@ def beginning(line: str) -> str:
 
 
 @pytest.mark.exhaustive
-def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
+def test_the_documented_sim_commands_work_as_shown(folder: Path) -> None:
     """In one folder, one after the other, since some use what others leave."""
     commands = shown()
     assert len(commands) >= 4
@@ -89,7 +89,7 @@ def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_failure_is_told_to_people(folder: Path) -> None:
+def test_sim_reports_a_failure_as_text(folder: Path) -> None:
     done = run(
         "sim", "counters.py:torn", "--time", "20s", "--faults", "none", "--universes", "10", cwd=folder
     )
@@ -108,7 +108,7 @@ def test_a_failure_is_told_to_people(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_failure_is_told_to_machines(folder: Path) -> None:
+def test_sim_reports_a_failure_as_json(folder: Path) -> None:
     done = run("sim", "counters.py:faulty", "--time", "5s", "--universes", "3", "--json", cwd=folder)
     assert (done.returncode, done.stderr) == (1, "")
     facts = json.loads(done.stdout)
@@ -124,7 +124,7 @@ def test_a_failure_is_told_to_machines(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_right_is_told_with_its_coverage(folder: Path) -> None:
+def test_sim_reports_a_pass_with_its_coverage(folder: Path) -> None:
     words = (
         "sim",
         "counters.py:right",
@@ -146,7 +146,7 @@ def test_what_is_right_is_told_with_its_coverage(folder: Path) -> None:
     assert not (folder / ".coterie").exists()
 
 
-def test_what_could_not_be_judged_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sim_reports_an_inconclusive_result(capsys: pytest.CaptureFixture[str]) -> None:
     trial = Trial(app="shop:app")
     campaign = Campaign(trial, path=(), seeds=range(9))
     campaign.progress.not_judged.update({"rate limit api": 2, "rate limit web": 1})
@@ -174,7 +174,7 @@ def test_what_could_not_be_judged_is_told(capsys: pytest.CaptureFixture[str]) ->
         (("missing.py",), "there is no file missing.py"),
     ],
 )
-def test_what_is_wrong_is_told(folder: Path, words: tuple[str, ...], message: str) -> None:
+def test_sim_explains_wrong_usage(folder: Path, words: tuple[str, ...], message: str) -> None:
     done = run("sim", *words, cwd=folder)
     assert (done.returncode, done.stdout) == (2, "")
     assert message in done.stderr
@@ -210,7 +210,7 @@ def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
 
 
 @pytest.mark.slow
-def test_its_universes_end_with_it_also_when_it_is_killed(folder: Path) -> None:
+def test_universes_stop_with_the_sim_command_even_when_it_is_killed(folder: Path) -> None:
     with started(folder) as process:
         below = psutil.Process(process.pid).children(recursive=True)
         assert below

@@ -64,7 +64,7 @@ def test_calls_and_ticks_in_flight_are_finished_by_either_version(universes: int
     assert progress.idle() == []
 
 
-def test_workflows_under_way_go_on_beside_a_new_version() -> None:
+def test_workflows_in_progress_continue_beside_a_new_version() -> None:
     with old_program(str(SOUND / "travel.py"), "travel", str(SOUND / "travel_v1.py")) as old:
         progress = upgraded("travel", SOUND, old, 6).progress
     assert progress.verdicts == {Verdict.OK: 6}

@@ -66,7 +66,7 @@ def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", ["declared", "handled"])
-def test_what_the_program_expects_is_no_failure(error: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_expected_exception_is_not_a_failure(error: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", "method,actor,hook,step,task,handler,leader,kept task,callback")
     monkeypatch.setenv("ERROR", error)
     result = universe()
@@ -95,7 +95,7 @@ def test_a_fault_excuses_only_what_it_can_cause(
 
 
 @pytest.mark.slow
-def test_a_job_of_a_pool_may_fail_if_somebody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pool_job_may_fail_if_its_result_is_retrieved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", "seen job")
     result = universe()
     assert result.verdict is Verdict.OK, result.detail
@@ -103,7 +103,7 @@ def test_a_job_of_a_pool_may_fail_if_somebody_asks(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("part", "error"), [("worker", "no .sync"), ("workload", ".sync on the loop")])
-def test_a_mistake_with_sync_is_a_bug(part: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_misuse_of_sync_is_reported_as_a_bug(part: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", part)
     monkeypatch.setenv("ERROR", error)
     result = universe()
@@ -113,7 +113,7 @@ def test_a_mistake_with_sync_is_a_bug(part: str, error: str, monkeypatch: pytest
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["coroutine", "generator"])
-def test_a_promise_is_not_kept_by_what_was_never_evaluated(
+def test_a_promise_that_was_never_evaluated_does_not_count_as_kept(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RETURNS", kind)

@@ -75,7 +75,9 @@ def generator() -> Any:
         ("eventually", plain, {"within_s": -1}, "within_s of .* between 0 and 3600 seconds, not -1"),
     ],
 )
-def test_what_cannot_be_one_is_refused(kind: str, function: Any, options: Any, problem: str) -> None:
+def test_an_invalid_simulation_declaration_is_refused(
+    kind: str, function: Any, options: Any, problem: str
+) -> None:
     declare = getattr(Simulation(App("shop")), kind)
     with pytest.raises(InvalidConfiguration, match=problem):
         declare(**options)(function) if options else declare(function)

@@ -59,7 +59,7 @@ class New:
         yield 1
 
 
-def test_methods_and_parameters() -> None:
+def test_compare_judges_changes_of_methods_and_parameters() -> None:
     assert verdicts(serving(Old), serving(Old)) == {}
     assert verdicts(serving(Old), serving(New)) == {
         "Shop.plain(b)": "two steps",
@@ -160,7 +160,7 @@ TYPES: dict[Any, list[Any]] = {
 
 
 @pytest.mark.parametrize("old", TYPES, ids=str)
-def test_what_is_called_readable_can_be_read(old: Any) -> None:
+def test_types_judged_compatible_can_really_be_decoded(old: Any) -> None:
     for new in TYPES:
         verdict = verdicts(app_of(old), app_of(new)).get("the map 'values'", "compatible")
         if verdict == "breaks":
@@ -187,7 +187,7 @@ def test_what_is_called_readable_can_be_read(old: Any) -> None:
         (Tree, Tree, None),
     ],
 )
-def test_types(old: Any, new: Any, verdict: str | None) -> None:
+def test_compare_judges_changes_of_types(old: Any, new: Any, verdict: str | None) -> None:
     assert verdicts(app_of(old), app_of(new)).get("the map 'values'") == verdict
     readable = True
     for value in TYPES[old]:
@@ -217,7 +217,7 @@ def coordinating(*, seconds: float, grace_s: float, places: int, name: str) -> A
     return app
 
 
-def test_schedules_leaders_and_locks() -> None:
+def test_compare_judges_changes_of_schedules_leaders_and_locks() -> None:
     old = coordinating(seconds=60, grace_s=9, places=2, name="old")
     assert verdicts(old, coordinating(seconds=60, grace_s=9, places=2, name="old")) == {}
     changes = compare(old, coordinating(seconds=30, grace_s=5, places=3, name="new"))
@@ -250,7 +250,7 @@ async def two_arguments(sku: str, count: int = 1) -> None: ...
 async def another_argument(count: int) -> None: ...
 
 
-def test_workflows() -> None:
+def test_compare_judges_changes_of_workflows() -> None:
     old = working(same=one_argument, wider=one_argument, other=one_argument, gone=one_argument)
     new = working(same=one_argument, wider=two_arguments, other=another_argument, added=one_argument)
     assert verdicts(old, new) == {
@@ -262,7 +262,7 @@ def test_workflows() -> None:
     assert verdicts(new, old)["the workflow 'wider'"] == "breaks"
 
 
-def test_versions_and_patches_of_workflows() -> None:
+def test_compare_judges_versions_and_patches_of_workflows() -> None:
 
     def program(**options: Any) -> App:
         app = App("shop")
@@ -280,7 +280,7 @@ def test_versions_and_patches_of_workflows() -> None:
     assert verdicts(program(patches=("gift",)), program()) == {what: "two steps"}
 
 
-def test_signals_queries_and_queues() -> None:
+def test_compare_judges_changes_of_signals_queries_and_queues() -> None:
     def program(tp: Any, places: int, name: str) -> App:
         app = App("shop")
         app.signal("approved", tp)
@@ -376,14 +376,16 @@ def publishing(tp: Any = int, group: Any = None, **options: Any) -> App:
         ({"group": {"start": "latest"}}, "compatible", "does not move"),
     ],
 )
-def test_changes_of_topics_and_groups(changed: dict[str, Any], verdict: str, reason: str) -> None:
+def test_compare_judges_changes_of_topics_and_groups(
+    changed: dict[str, Any], verdict: str, reason: str
+) -> None:
     worst = compare(publishing(), publishing(**changed))[0]
     assert worst.verdict == verdict
     assert reason in worst.reason
     assert not compare(publishing(**changed), publishing(**changed))
 
 
-def test_a_task_is_called_a_task() -> None:
+def test_compare_describes_a_task_as_a_task() -> None:
     old, new = App("shop"), App("shop")
 
     @old.task(name="welcome")

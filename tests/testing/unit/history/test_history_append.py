@@ -101,13 +101,13 @@ def test_no_list_has_an_append_without_the_earlier_ones_of_its_transaction(seen:
     assert decide(recorded, "append", isolation="read-committed").anomaly == "reordered-appends"
 
 
-def test_the_sentence_walks_along_the_cycle() -> None:
+def test_the_explanation_follows_the_cycle() -> None:
     verdict = check(ANOMALIES["G2"][1], "append")
     assert 'T1 did not see in "x" what was appended by T2 (rw)' in verdict.sentence
     assert 'T2 did not see in "y" what was appended by T1 (rw)' in verdict.sentence
 
 
-def test_the_sentence_tells_the_edges_that_make_the_anomaly_and_no_others() -> None:
+def test_the_explanation_names_only_the_edges_of_the_anomaly() -> None:
     skew = sequence([a("x", 1), r("y")], [a("y", 1), r("x")], [r("x", 1), r("y", 1)])
     verdict = check(skew, "append")
     assert verdict.anomaly == "G2"
@@ -115,12 +115,12 @@ def test_the_sentence_tells_the_edges_that_make_the_anomaly_and_no_others() -> N
     assert verdict.sentence.count("(rw)") == 2
 
 
-def test_real_time_counts_for_each_of_several_that_ended_before() -> None:
+def test_real_time_order_applies_to_every_transaction_that_ended_earlier() -> None:
     overlapping = concurrent([a("x", 1)], [a("y", 1)], after=([r("x")], [r("x", 1), r("y", 1)]))
     assert check(overlapping, "append").anomaly == "G-single-realtime"
 
 
-def test_an_append_that_nobody_saw_comes_after_what_readers_saw() -> None:
+def test_an_unobserved_append_is_ordered_after_the_observed_ones() -> None:
     lost = sequence([a("x", 1)], [a("x", 2)], [r("x", 1)])
     assert check(lost, "append", isolation="serializable").ok
     assert check(lost, "append").anomaly == "G-single-realtime"
@@ -138,7 +138,7 @@ def test_unknown_transactions_count_only_if_they_were_seen() -> None:
 
 
 @pytest.mark.parametrize("value", [3, [["append", "x"]], [["push", "x", 1]], [["r", "x", 5]], "abc"])
-def test_what_is_no_transaction_is_refused(value: Any) -> None:
+def test_an_operation_that_is_not_a_transaction_is_refused(value: Any) -> None:
     with pytest.raises(InvalidArgument, match="record 1"):
         check(history((0, "invoke", "txn", None, value), (0, "ok", "txn", None, value)), "append")
 
@@ -148,7 +148,7 @@ def test_repeated_elements_are_inconclusive() -> None:
     assert check(sequence([a("x", 1), a("x", 1)]), "append").status == "inconclusive"
 
 
-def test_levels_are_named() -> None:
+def test_an_unknown_isolation_level_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="expected one of read-committed"):
         check([], "append", isolation="acid")
 

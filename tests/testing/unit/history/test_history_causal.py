@@ -53,7 +53,7 @@ def test_each_guarantee_is_named_with_the_chain_that_shows_it(guarantee: str) ->
 
 
 @pytest.mark.parametrize("guarantee", BROKEN)
-def test_without_any_one_operation_of_the_witness_nothing_is_wrong(guarantee: str) -> None:
+def test_a_causal_witness_is_minimal(guarantee: str) -> None:
     witness = decide(BROKEN[guarantee], "causal").witness
     for left_out in witness:
         if left_out.f == W and any(op.result == 1 and op.key == left_out.key for op in witness):
@@ -93,14 +93,14 @@ def test_an_unknown_write_need_not_be_seen_by_its_own_session() -> None:
     assert decide(history(*rows, *reads(0, 1, None)), "causal").anomaly == "monotonic-reads"
 
 
-def test_causes_that_go_round_are_seen() -> None:
+def test_a_causality_cycle_is_detected() -> None:
     rows = done((0, R, "x", None, 1), (0, W, "y", 1, None), (1, R, "y", None, 1), (1, W, "x", 1, None))
     verdict = decide(rows, "causal")
     assert verdict.anomaly == "causality-cycle"
     assert len(verdict.witness) == 4
 
 
-def test_values_out_of_thin_air_and_repeated_ones() -> None:
+def test_unwritten_values_are_anomalies_and_repeated_values_are_inconclusive() -> None:
     assert decide(done((0, R, "x", None, 5)), "causal").anomaly == "unwritten-value"
     failed = [
         (0, "invoke", W, "x", 5),
@@ -114,7 +114,7 @@ def test_values_out_of_thin_air_and_repeated_ones() -> None:
 
 
 @pytest.mark.parametrize("guarantees", ["causal", ["causality"]])
-def test_guarantees_are_named(guarantees: Any) -> None:
+def test_an_unknown_session_guarantee_is_refused(guarantees: Any) -> None:
     with pytest.raises(InvalidArgument, match="read-your-writes"):
         decide(History([]), "causal", guarantees=guarantees)
 
@@ -209,7 +209,7 @@ def naive(recorded: History) -> bool:
 
 @settings(max_examples=200, deadline=None)
 @given(st.integers(0, 2**32), st.booleans(), st.booleans())
-def test_agrees_with_the_definition(seed: int, causal: bool, sticky: bool) -> None:
+def test_the_causal_checker_agrees_with_the_definition(seed: int, causal: bool, sticky: bool) -> None:
     recorded = run(Random(seed), causal=causal, sticky=sticky, operations=14)
     verdict = decide(recorded, "causal")
     assert verdict.ok == naive(recorded), str(verdict)
@@ -226,7 +226,9 @@ def test_agrees_with_the_definition(seed: int, causal: bool, sticky: bool) -> No
         (False, True, {"monotonic-writes", "writes-follow-reads"}),
     ],
 )
-def test_replicas_break_just_what_their_sort_breaks(causal: bool, sticky: bool, broken: set[str]) -> None:
+def test_each_kind_of_replica_breaks_only_the_expected_guarantees(
+    causal: bool, sticky: bool, broken: set[str]
+) -> None:
     found = [
         decide(run(Random(seed), causal=causal, sticky=sticky, operations=300), "causal", guarantees=[name])
         for seed in range(10)

@@ -1,4 +1,4 @@
-"""The examples of docs/history.md run."""
+"""The examples about histories in docs/simulator-reference.md run."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from pathlib import Path
 
 from coterie.testing.history import MODELS, check, decode_history
 
-TEXT = (Path(__file__).parents[4] / "docs" / "history.md").read_text(encoding="utf-8")
+PAGE = Path(__file__).parents[4] / "docs" / "simulator-reference.md"
+TEXT = PAGE.read_text(encoding="utf-8").partition("\n## Check a history\n")[2]
 
 
 def test_the_python_example_runs() -> None:
     (example,) = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
-    exec(compile(example, "docs/history.md", "exec"), {})
+    exec(compile(example, str(PAGE), "exec"), {})
 
 
 def test_the_records_are_a_history() -> None:

@@ -55,7 +55,7 @@ def test_without_a_read_or_without_a_change_nothing_is_decided(model: str) -> No
         assert check(history(*failed, *reads), model).status == "inconclusive"
 
 
-def test_reads_that_see_an_unknown_write_show_something() -> None:
+def test_reads_that_see_an_unknown_write_count_as_evidence() -> None:
     begun = [
         (0, "invoke", "write", "x", 1),
         (0, "info", "write", "x", None),
@@ -74,13 +74,13 @@ def test_reads_that_see_an_unknown_write_show_something() -> None:
         ("register", (0, "cas", "x", [1, 2], 17)),
     ],
 )
-def test_an_answer_that_may_mean_no_is_refused(model: str, row: tuple[Any, ...]) -> None:
+def test_a_result_that_may_mean_failure_is_refused(model: str, row: tuple[Any, ...]) -> None:
     with pytest.raises(InvalidArgument, match="record 1"):
         check(done(row), model)
 
 
 @pytest.mark.parametrize("repeated", [False, True])
-def test_a_compare_and_set_that_is_answered_with_false(repeated: bool) -> None:
+def test_a_compare_and_set_that_returns_false_counts_as_not_applied(repeated: bool) -> None:
     def then(expected: int, read: int) -> History:
         rows = [(0, "write", "x", 1, None)] * (1 + repeated)
         return done(*rows, (1, "cas", "x", [expected, 6], False), (2, "read", "x", None, read))
@@ -91,7 +91,7 @@ def test_a_compare_and_set_that_is_answered_with_false(repeated: bool) -> None:
     assert check(then(1, 1), "register").anomaly == "not-linearizable", "it found the value that it expected"
 
 
-def test_a_refused_compare_and_set_may_have_met_a_write_that_nobody_saw() -> None:
+def test_a_refused_compare_and_set_may_have_met_an_unobserved_write() -> None:
     rows = [
         (0, "invoke", "write", "x", 1),
         (0, "ok", "write", "x", None),

@@ -107,7 +107,7 @@ def test_values_that_are_not_json_are_refused() -> None:
         encode_history([HistoryRecord(process=0, type="invoke", f="write", value=object())])
 
 
-def test_merging_sorts_by_time_and_lets_what_touches_overlap() -> None:
+def test_merging_sorts_by_time_and_treats_touching_operations_as_concurrent() -> None:
     first = [
         HistoryRecord(process=0, type="invoke", f="write", value=1, time=0),
         HistoryRecord(process=0, type="ok", f="write", time=5),
@@ -150,7 +150,7 @@ def test_the_recorder_records_outcomes() -> None:
     assert intervals[2].error == "NotFound: no"
 
 
-def test_the_recorder_refuses_what_is_no_history() -> None:
+def test_the_recorder_refuses_an_invalid_history() -> None:
     recorder = ticking()
     with pytest.raises(InvalidArgument, match="completes an operation that it did not invoke"):
         recorder.ok(0)
@@ -180,7 +180,7 @@ def test_unknown_models_and_options_are_refused() -> None:
         check([], "register", inital=0)
 
 
-def test_a_verdict_is_no_truth_value() -> None:
+def test_a_verdict_cannot_be_used_as_a_bool() -> None:
     with pytest.raises(TypeError, match=r"verdict\.ok"):
         bool(check([], "register"))
 

@@ -64,7 +64,7 @@ def test_tokens_must_rise() -> None:
     assert check(taken(1, 9, 9), "mutex").anomaly == "repeated-token"
 
 
-def test_a_release_by_another_is_seen() -> None:
+def test_a_release_by_a_non_holder_is_detected() -> None:
     rows = done((0, "acquire", None, None, None), (1, "release", None, None, None))
     assert check(rows, "mutex").anomaly == "unheld-release"
 
@@ -72,12 +72,12 @@ def test_a_release_by_another_is_seen() -> None:
 @pytest.mark.parametrize(
     "row", [(0, "acquire", None, None, "t"), (0, "write", None, "t", None), (0, "lock", None, None, None)]
 )
-def test_what_is_no_lock_is_refused(row: tuple[Any, ...]) -> None:
+def test_an_invalid_lock_history_is_refused(row: tuple[Any, ...]) -> None:
     with pytest.raises(InvalidArgument, match="record 1"):
         check(done(row), "mutex")
 
 
-def test_modes_are_named() -> None:
+def test_an_unknown_lock_mode_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="expected lock, lease or fenced"):
         check([], "mutex", mode="soft")
 
@@ -140,7 +140,7 @@ def test_a_broken_bank_is_caught(fault: str, anomaly: str) -> None:
     assert found.count(anomaly) >= 15
 
 
-def test_bank_anomalies_by_hand() -> None:
+def test_hand_written_bank_anomalies_are_detected() -> None:
     start = (0, "read", None, None, {"a": 5, "b": 5})
     move = (0, "transfer", None, {"from": "a", "to": "b", "amount": 7}, None)
     assert check(done(start, (1, "read", None, None, {"a": 5, "b": 6})), "bank").anomaly == "wrong-total"

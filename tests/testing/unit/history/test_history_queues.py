@@ -46,7 +46,7 @@ def test_each_anomaly_of_a_queue_is_named(anomaly: str) -> None:
     assert 1 <= len(verdict.witness) <= 4
 
 
-def test_what_is_still_inside_is_not_lost() -> None:
+def test_elements_still_in_the_queue_are_not_lost() -> None:
     assert check(rows_of((0, E, 1, None), (0, E, 2, None), (1, D, None, 1)), "queue").ok
     overtaken = rows_of((0, E, 1, None), (0, E, 2, None), (1, D, None, 2))
     assert check(overtaken, "queue").anomaly == "lost-element"
@@ -59,7 +59,7 @@ def test_options_allow_disorder_and_repetition() -> None:
     assert check(QUEUES["lost-element"], "queue", ordered=False, at_least_once=True).anomaly == "lost-element"
 
 
-def test_several_elements_together_can_hide() -> None:
+def test_an_empty_dequeue_while_several_elements_overlap_is_an_anomaly() -> None:
     recorded = history(
         (0, "invoke", E, None, 1),
         (0, "ok", E, None, None),
@@ -218,7 +218,7 @@ def test_a_record_that_another_reader_saw_must_not_be_passed_over() -> None:
     assert check([*unknown, *later[:2], *later[4:]], "log").ok, "nobody saw that it happened"
 
 
-def test_readers_go_on_from_where_they_were() -> None:
+def test_log_readers_continue_from_their_positions() -> None:
     appended = [(0, A, "a", 0), (0, A, "b", 1), (0, A, "c", 2)]
     assert check(rows_of(*appended, (1, R, None, [[0, "a"]]), (1, R, None, [[1, "b"], [2, "c"]])), "log").ok
     gap = rows_of(*appended, (1, R, None, [[0, "a"]]), (1, R, None, [[2, "c"]]))

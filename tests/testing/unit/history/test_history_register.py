@@ -97,7 +97,7 @@ def test_each_anomaly_is_named_and_its_witness_is_minimal(anomaly: str) -> None:
     assert 1 <= len(verdict.witness) <= 5
 
 
-def test_the_witness_leaves_out_what_does_not_matter() -> None:
+def test_the_witness_omits_irrelevant_operations() -> None:
     noise = [(p, W, None, 100 + i, None) for i, p in enumerate([3, 4, 5])]
     verdict = check(
         done(
@@ -148,7 +148,7 @@ def test_the_witness_keeps_the_read_that_shows_that_an_unknown_swap_happened() -
     assert not brute_force(verdict.witness, None, register_step)
 
 
-def test_swaps_that_go_round_are_wrong() -> None:
+def test_a_cycle_of_swaps_is_a_violation() -> None:
     verdict = check(done((0, CAS, None, [1, 2], None), (1, CAS, None, [2, 1], None)), "register")
     assert verdict.anomaly == "unwritten-value"
     assert len(verdict.witness) == 2
@@ -172,7 +172,7 @@ def test_the_witness_keeps_a_read_that_is_neither_first_nor_last() -> None:
     assert not brute_force(verdict.witness, None, register_step)
 
 
-def test_the_search_remembers_where_it_has_been() -> None:
+def test_the_search_memoizes_visited_states() -> None:
     rows: list[Any] = [("z", "invoke", W, None, 1), ("z", "ok", W, None, None)]
     rows += [(p, "invoke", W, None, p) for p in range(9)]
     rows += [(p, "ok", W, None, None) for p in range(9)]
@@ -196,7 +196,7 @@ def test_keys_are_independent_and_the_initial_value_can_be_given() -> None:
     assert decide(done((0, R, None, None, 0)), "register").status == "violated"
 
 
-def test_a_map_deletes() -> None:
+def test_the_map_model_supports_deletes() -> None:
     rows = [(0, "put", "x", 1, None), (0, "delete", "x", None, None), (1, "get", "x", None, None)]
     assert check(done(*rows), "map").ok
     assert check(done(*rows[:2], (1, "get", "x", None, 1)), "map").status == "violated"
@@ -243,7 +243,7 @@ def test_operations_that_do_not_fit_the_model_are_refused() -> None:
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(seeds, st.booleans(), st.booleans())
-def test_what_an_atomic_register_does_is_linearizable(seed: int, distinct: bool, swaps: bool) -> None:
+def test_histories_of_an_atomic_register_are_linearizable(seed: int, distinct: bool, swaps: bool) -> None:
     right = simulate(
         Random(seed),
         draws(distinct=distinct, swaps=swaps),
@@ -272,7 +272,7 @@ def test_agrees_with_trying_every_order(seed: int, distinct: bool, swaps: bool) 
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(seeds, st.booleans())
-def test_sorting_and_searching_agree(seed: int, swaps: bool) -> None:
+def test_the_sorting_and_searching_checkers_agree(seed: int, swaps: bool) -> None:
     random = Random(seed)
     changed = with_another_answer(random, random_history(random, distinct=True, swaps=swaps, operations=25))
     assert decide(changed, "register").ok == searched(changed.intervals)
@@ -287,7 +287,7 @@ def searched(intervals: tuple[Interval, ...]) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_removing_any_read_or_value_of_a_witness_mends_it(seed: int) -> None:
+def test_removing_any_read_or_value_of_a_witness_makes_it_valid(seed: int) -> None:
     random = Random(seed)
     for _ in range(30):
         distinct = random.random() < 0.5

@@ -39,11 +39,11 @@ def verdict(handled: str, f: str = "drain", **options: bool) -> str:
         ("abcdx", "phantom"),
     ],
 )
-def test_each_event_once_and_in_order(handled: str, expected: str) -> None:
+def test_a_topic_must_deliver_each_event_once_and_in_order(handled: str, expected: str) -> None:
     assert verdict(handled) == expected
 
 
-def test_weaker_promises() -> None:
+def test_weaker_topic_promises_allow_duplicates_or_disorder_but_no_loss() -> None:
     assert verdict("abcabd", at_least_once=True) == verdict("dcba", ordered=False) == "ok"
     assert verdict("aabc", at_least_once=True, ordered=False) == "lost"
 

@@ -51,7 +51,9 @@ def test_a_run_completes_or_is_undone(result: str, did: list[str], calls: list[l
         ("it is parked", [], [], "stuck"),
     ],
 )
-def test_anything_else_is_found(result: str, did: list[str], calls: list[list[str]], anomaly: str) -> None:
+def test_a_run_that_is_neither_completed_nor_undone_is_detected(
+    result: str, did: list[str], calls: list[list[str]], anomaly: str
+) -> None:
     assert story(did, calls, result) == anomaly
 
 
@@ -61,6 +63,6 @@ def test_a_run_has_one_result() -> None:
     assert check(done(*both), "workflow").anomaly == "two-results"
 
 
-def test_a_run_whose_end_nobody_has_seen_decides_nothing() -> None:
+def test_a_run_whose_end_was_not_observed_is_inconclusive() -> None:
     read = (1, "read", "x", None, {"did": STEPS, "calls": PAID})
     assert check(done(read, (0, "run", "x", STEPS, "done")), "workflow").status == "inconclusive"

@@ -105,7 +105,7 @@ def test_the_django_example_has_no_findings(tmp_path: Path) -> None:
     assert "the task tell_warehouse may repeat send_mail" in answers(ran.stdout)["repeat"][1]
 
 
-def test_only_a_comment_with_the_rule_and_a_reason_silences(check: Check) -> None:
+def test_only_a_comment_with_the_rule_and_a_reason_silences_a_finding(check: Check) -> None:
     source = (PROGRAMS / "circle_mistakes.py").read_text()
 
     def with_comment(comment: str, *options: str) -> tuple[int, str]:
@@ -123,7 +123,7 @@ def test_only_a_comment_with_the_rule_and_a_reason_silences(check: Check) -> Non
 
 
 @pytest.mark.usefixtures("spans")
-def test_the_answers_have_their_evidence(check: Check) -> None:
+def test_the_answers_of_check_include_their_evidence(check: Check) -> None:
     code, printed = check(PROGRAMS / "answered.py", "--json")
     said = answers(printed)
     assert code == 0
@@ -147,7 +147,7 @@ def test_the_answers_have_their_evidence(check: Check) -> None:
 
 
 @pytest.mark.usefixtures("spans")
-def test_the_answers_follow_the_settings(check: Check) -> None:
+def test_the_answers_of_check_follow_the_settings(check: Check) -> None:
     Path("coterie.toml").write_text('gateway.http = "off"\n')
     source = (PROGRAMS / "answered.py").read_text()
     Path("quicker.py").write_text(source.replace("timeout_s=30", "timeout_s=1"))
@@ -155,7 +155,7 @@ def test_the_answers_follow_the_settings(check: Check) -> None:
     assert (said["on"][0], said["fit"][0]) == ("no", "cannot tell")
 
 
-def test_there_is_no_good_news_about_a_part_without_source(check: Check) -> None:
+def test_check_gives_no_positive_answer_about_code_without_source(check: Check) -> None:
     Path("made_up.py").write_text(
         "from coterie import App\napp = App('made-up')\nexec('async def job() -> None: ...')\napp.task(job)\n"
     )
@@ -167,7 +167,7 @@ def test_there_is_no_good_news_about_a_part_without_source(check: Check) -> None
     )
 
 
-def test_an_engine_that_is_away_leaves_its_questions_open(check: Check) -> None:
+def test_check_cannot_answer_questions_about_an_unreachable_engine(check: Check) -> None:
     code, printed = check(
         PROGRAMS / "answered.py", "--engine", "postgresql://ann:hush@127.0.0.1:1/a", "--json"
     )

@@ -128,7 +128,7 @@ async def test_tables_maps_and_the_record_of_a_step_are_one_transaction(own: Sho
         assert await own.counts() == (3, 1)
 
 
-async def test_who_loses_a_race_leaves_no_row(own: Shop) -> None:
+async def test_a_transaction_that_conflicts_leaves_no_row(own: Shop) -> None:
     async with own.cluster(nodes=2) as cluster:
 
         async def on(node: int) -> int:
@@ -184,7 +184,7 @@ async def test_a_fence_guards_the_table_too(own: Shop) -> None:
         assert await own.counts() == (1, 0)
 
 
-async def test_imported_data_and_a_mere_caller(own: Shop) -> None:
+async def test_a_one_phase_commit_works_after_an_import_and_without_a_node(own: Shop) -> None:
     async with app.connect(own.url) as connection:
         await write_move(connection.runtime.ports.store, app.name, Move(1000, done=True))
     async with app.connect(own.url):
@@ -252,7 +252,7 @@ class Wire:
 
 
 @pytest.mark.parametrize("fault", ["is lost", "gets no answer", "comes late"])
-async def test_the_caller_is_told_the_truth_about_a_commit_that(
+async def test_the_caller_gets_the_true_outcome_of_a_faulty_commit(
     own: Shop, monkeypatch: pytest.MonkeyPatch, fault: Fault
 ) -> None:
     async with Wire(own.url, fault).open(monkeypatch) as wire, own.cluster():
@@ -268,7 +268,7 @@ async def test_the_caller_is_told_the_truth_about_a_commit_that(
 
 @pytest.mark.parametrize("fault", get_args(Fault))
 @pytest.mark.parametrize(("workflow", "counts"), [(checkout, (1, 1)), (checkout_in_the_table, (1, 0))])
-async def test_a_step_takes_effect_once_if_its_commit(
+async def test_a_step_takes_effect_once_despite_a_faulty_commit(
     own: Shop, monkeypatch: pytest.MonkeyPatch, fault: Fault, workflow: Any, counts: tuple[int, int]
 ) -> None:
     async with Wire(own.url, fault).open(monkeypatch) as wire, own.cluster() as cluster:
@@ -282,7 +282,7 @@ async def test_a_step_takes_effect_once_if_its_commit(
         assert await own.counts() == counts
 
 
-async def test_a_node_that_hears_nothing_keeps_nobody_waiting(
+async def test_a_node_that_awaits_a_commit_response_blocks_no_other_transaction(
     own: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Wire(own.url, "is not heard of").open(monkeypatch) as wire, own.cluster():
@@ -293,7 +293,7 @@ async def test_a_node_that_hears_nothing_keeps_nobody_waiting(
         assert (await selling, await own.counts()) == (1, (2, 2))
 
 
-async def test_killed_connections_and_callers_who_leave_never_leave_a_half(own: Shop) -> None:
+async def test_killed_connections_and_cancelled_callers_never_leave_a_partial_commit(own: Shop) -> None:
     kill = """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE datname = current_database() AND pid <> pg_backend_pid()"""
     async with own.cluster():
@@ -313,7 +313,7 @@ async def test_killed_connections_and_callers_who_leave_never_leave_a_half(own: 
 # Which database is the engine's own, and what the program may do to its connection.
 
 
-async def test_another_user_with_a_role_and_a_search_path_of_its_own(
+async def test_a_one_phase_commit_works_with_another_user_role_and_search_path(
     own: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await own.sql.execute("""
@@ -354,7 +354,7 @@ async def test_the_commit_is_on_the_disk_even_if_it_writes_no_map(own: Shop, set
             assert await own.sql.fetchval("SELECT pg_current_wal_flush_lsn()") >= written[-1]
 
 
-async def test_a_copy_of_the_database_is_another_one(
+async def test_a_copy_of_the_database_counts_as_another_database(
     own: Shop, server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with own.cluster():
@@ -385,7 +385,9 @@ async def test_only_a_second_database_that_writes_needs_two_phases(own: Shop) ->
 
 
 @pytest.mark.servers("pgbouncer")
-async def test_both_may_be_behind_a_pooler(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_engine_and_the_database_may_be_behind_a_pooler(
+    server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await execute(server, "CREATE TABLE sales (number int)")
     async with Pooler(Address("127.0.0.1", urlsplit(server).port or 0)) as pooler:
         url = f"postgresql://postgres@{pooler.address}/coterie?prepared=off"

@@ -36,7 +36,7 @@ def moments() -> Iterator[tuple[int, bool]]:
 
 
 @pytest.mark.parametrize("fault", get_args(Fault))
-async def test_money_is_neither_lost_nor_made_whenever_the_node(outside: Accounts, fault: Fault) -> None:
+async def test_money_is_conserved_whenever_the_node_fails(outside: Accounts, fault: Fault) -> None:
     for number, before in moments():
         wrong = await trial(outside, number, fault, before=before)
         assert not wrong, f"{'before' if before else 'after'} moment {number}: {wrong}"

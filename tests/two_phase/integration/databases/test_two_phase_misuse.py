@@ -84,7 +84,7 @@ async def test_an_error_in_one_database_undoes_all(outside: Accounts) -> None:
         assert not await outside.prepared()
 
 
-async def test_who_loses_a_race_in_either_place_runs_again(outside: Accounts) -> None:
+async def test_a_conflict_in_the_store_or_the_database_retries_the_transaction(outside: Accounts) -> None:
     async with Cluster(app, nodes=1):
         await outside.reset()
         attempts = 0
@@ -146,7 +146,7 @@ async def test_a_pooler_may_give_each_transaction_another_connection(
             assert not await outside.prepared()
 
 
-async def test_a_caller_who_leaves_leaves_no_lock(outside: Accounts) -> None:
+async def test_a_cancelled_caller_leaves_no_lock(outside: Accounts) -> None:
     async with Cluster(app, nodes=1) as cluster:
         await outside.reset()
         for steps in range(0, 60, 3):
@@ -177,7 +177,7 @@ def ended_by_hand(outside: Accounts, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PostgresParticipant, "end", late)
 
 
-async def test_what_somebody_has_ended_by_hand_parks_the_run(
+async def test_a_manually_resolved_prepared_transaction_parks_the_run(
     outside: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(app, nodes=1) as cluster:
@@ -236,7 +236,7 @@ async def test_a_database_that_dies_after_the_decision_commits_when_it_is_back(
                 assert await after.cents() == [10, 10]
 
 
-async def test_a_server_that_cannot_prepare_and_one_that_is_not_there(
+async def test_a_server_that_cannot_prepare_or_is_unreachable_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     other = App("other")

@@ -60,7 +60,7 @@ async def test_money_is_conserved_though_nodes_are_killed(outside: Accounts, tmp
 
 
 @pytest.mark.slow
-async def test_a_command_shows_what_is_in_doubt(
+async def test_a_command_lists_in_doubt_transactions(
     outside: Accounts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = f"sqlite:///{tmp_path}/money.db"

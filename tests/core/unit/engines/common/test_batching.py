@@ -49,7 +49,7 @@ async def errors_of(*futures: asyncio.Future[int]) -> list[CoterieError]:
     return errors  # type: ignore[return-value]
 
 
-async def test_requests_that_come_during_a_batch_share_the_next_in_their_order() -> None:
+async def test_requests_that_arrive_during_a_batch_share_the_next_batch_in_order() -> None:
     server = Server()
     first = [server.batcher.ask(number) for number in (1, 2)]
     await asyncio.sleep(0)
@@ -69,7 +69,7 @@ async def test_there_is_no_task_without_requests_and_a_new_request_starts_one() 
         assert asyncio.all_tasks() == before
 
 
-async def test_a_batch_holds_no_more_than_it_may_and_a_light_request_does_not_overtake() -> None:
+async def test_a_batch_respects_its_size_limit_and_a_small_request_does_not_overtake() -> None:
     server = Server(max_batch=4)
     asked = [server.batcher.ask(number) for number in range(6)]
     asked += [
@@ -80,7 +80,7 @@ async def test_a_batch_holds_no_more_than_it_may_and_a_light_request_does_not_ov
     assert server.batches == [[0, 1, 2, 3], [4, 5, 6], [7], [8], [9]]
 
 
-async def test_no_more_batches_are_under_way_than_may_be() -> None:
+async def test_the_number_of_batches_in_flight_is_limited() -> None:
     server = Server(max_batch=1, max_under_way=2)
     asked = [server.batcher.ask(number) for number in range(4)]
     for _ in range(10):
@@ -101,7 +101,7 @@ async def test_one_request_too_many_is_refused_until_others_were_sent() -> None:
     assert await server.batcher.ask(3) == 6
 
 
-async def test_a_request_whose_caller_left_is_not_sent_and_one_that_was_sent_hinders_nobody() -> None:
+async def test_a_cancelled_request_is_not_sent_and_if_already_sent_affects_no_other() -> None:
     server = Server()
     sent, other = server.batcher.ask(1), server.batcher.ask(2)
     await asyncio.sleep(0)
@@ -113,7 +113,7 @@ async def test_a_request_whose_caller_left_is_not_sent_and_one_that_was_sent_hin
     assert server.batches == [[1, 2], [4]]
 
 
-async def test_one_request_is_refused_alone() -> None:
+async def test_a_refused_request_does_not_fail_the_rest_of_its_batch() -> None:
     server = Server()
     server.answers[2] = Conflict("2 was taken")
     asked = [server.batcher.ask(number) for number in (1, 2, 3)]
@@ -131,7 +131,7 @@ async def test_one_request_is_refused_alone() -> None:
         (asyncio.CancelledError(), "the request was cancelled"),
     ],
 )
-async def test_an_error_of_the_batch_reaches_each_as_its_own_and_the_next_batch_is_sent(
+async def test_each_request_gets_its_own_copy_of_a_batch_error_and_batching_continues(
     error: BaseException, text: str
 ) -> None:
     server = Server()
@@ -146,7 +146,7 @@ async def test_an_error_of_the_batch_reaches_each_as_its_own_and_the_next_batch_
     assert await server.batcher.ask(3) == 6
 
 
-async def test_too_few_results_leave_nobody_waiting() -> None:
+async def test_a_batch_with_too_few_results_leaves_no_request_waiting() -> None:
     async def send(numbers: list[int], _deadline: float) -> list[int | Exception]:
         return [*numbers[1:]]
 
@@ -162,7 +162,7 @@ async def test_a_request_that_waited_for_too_long_is_not_sent() -> None:
     assert server.batches == []
 
 
-async def test_equal_reads_share_a_result_unless_one_is_under_way() -> None:
+async def test_equal_reads_share_a_result_unless_one_is_in_flight() -> None:
     server = Server(Config(max_waiting=2), merge_equal=True)
     first = server.batcher.ask(1)
     await asyncio.sleep(0)
@@ -173,7 +173,7 @@ async def test_equal_reads_share_a_result_unless_one_is_under_way() -> None:
     assert server.batches == [[1], [1, 2]]
 
 
-async def test_a_drained_batcher_answers_what_it_took_and_takes_no_more() -> None:
+async def test_a_drained_batcher_answers_accepted_requests_and_refuses_new_ones() -> None:
     server = Server(max_batch=1)
     asked = [server.batcher.ask(1), server.batcher.ask(2)]
     server.let(1)

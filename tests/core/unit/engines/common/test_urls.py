@@ -14,7 +14,7 @@ from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 
 
-def test_options_are_read_and_unknown_ones_refused() -> None:
+def test_url_options_are_parsed_and_unknown_ones_refused() -> None:
     parts = urlsplit("redis://host?prefix=a%20shop&ca_file=")
     assert options_of(parts, {"prefix", "ca_file"}) == {"prefix": "a shop", "ca_file": ""}
     with pytest.raises(InvalidConfiguration, match="unknown option: prefix") as refused:
@@ -41,13 +41,13 @@ async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: 
         "memory://ann:hunter2@host/a?b",
     ],
 )
-async def test_what_cannot_be_parsed_is_not_quoted(url: str) -> None:
+async def test_an_unparsable_url_is_not_quoted_in_the_error(url: str) -> None:
     with pytest.raises(InvalidConfiguration) as refused:
         await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
     assert "hunter2" not in str(refused.value)
 
 
-def test_the_parts_of_a_url() -> None:
+def test_a_url_is_split_into_its_parts() -> None:
     assert split_url("etcd://ann:p%2Fw@a:1,b:2?user=a@b").netloc == "ann:p%2Fw@a:1,b:2"
     with pytest.raises(InvalidConfiguration, match="port"):
         split_url("postgresql://a:5432,b:99999/db")

@@ -7,7 +7,7 @@ import asyncio
 from coterie._core.engines.common.waiters import Waiters
 
 
-async def test_news_of_a_key_wakes_those_who_wait_for_it() -> None:
+async def test_notifying_a_key_wakes_its_waiters() -> None:
     waiters: Waiters[str] = Waiters()
     first, second, other = waiters.add("a"), waiters.add("a"), waiters.add("b")
     waiters.wake(["a", "nothing"])
@@ -16,7 +16,7 @@ async def test_news_of_a_key_wakes_those_who_wait_for_it() -> None:
     assert other.done()
 
 
-async def test_nothing_is_kept_of_those_who_left() -> None:
+async def test_no_state_is_retained_for_waiters_that_left() -> None:
     waiters: Waiters[str] = Waiters()
     left, woken = waiters.add("a"), waiters.add("b")
     left.cancel()

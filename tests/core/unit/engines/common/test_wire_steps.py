@@ -1,4 +1,4 @@
-"""A coroutine started by `Steps` behaves as in a task of its own, from its first step on."""
+"""A coroutine started by `EagerStarter` behaves as in a task of its own, from its first step on."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.engines.common.steps import Steps
+from coterie._core.engines.common.steps import EagerStarter
 
 Start = Callable[[Coroutine[Any, Any, Any]], Any]
 VARIABLE: ContextVar[str] = ContextVar("variable", default="outside")
@@ -23,7 +23,7 @@ ways = ["by hand", "eagerly"] if sys.version_info >= (3, 12) else ["by hand"]
 async def start(request: pytest.FixtureRequest) -> AsyncIterator[Start]:
     """Start as a transport's callback does: outside of any task."""
     loop = asyncio.get_running_loop()
-    steps = Steps(loop)
+    steps = EagerStarter(loop)
     yield steps.start_by_hand if request.param == "by hand" else steps.start_eagerly
     await steps.close()
 
@@ -43,14 +43,14 @@ async def called_back(function: Callable[[], Any]) -> Any:
     return await future
 
 
-async def test_what_does_not_wait_gives_its_result_at_once(start: Start) -> None:
+async def test_an_eager_coroutine_that_never_suspends_returns_immediately(start: Start) -> None:
     async def work() -> str:
         return "done"
 
     assert await called_back(lambda: start(work())) == "done"
 
 
-async def test_what_does_not_wait_raises_at_once(start: Start) -> None:
+async def test_an_eager_coroutine_that_never_suspends_raises_immediately(start: Start) -> None:
     async def work() -> None:
         raise LookupError("no")
 
@@ -58,7 +58,7 @@ async def test_what_does_not_wait_raises_at_once(start: Start) -> None:
         await called_back(lambda: start(work()))
 
 
-async def test_what_waits_becomes_a_task(start: Start) -> None:
+async def test_an_eager_coroutine_that_suspends_becomes_a_task(start: Start) -> None:
     gate = asyncio.Event()
     steps: list[str] = []
 
@@ -76,7 +76,7 @@ async def test_what_waits_becomes_a_task(start: Start) -> None:
     assert await task == "done"
 
 
-async def test_an_error_after_the_first_step_is_the_tasks(start: Start) -> None:
+async def test_an_error_after_the_first_suspension_is_raised_by_the_task(start: Start) -> None:
     async def work() -> None:
         await asyncio.sleep(0)
         raise LookupError("no")
@@ -97,7 +97,7 @@ async def test_the_current_task_is_the_same_in_every_step(start: Start) -> None:
     assert await task == [task, task]
 
 
-async def test_no_task_is_current_afterwards(start: Start) -> None:
+async def test_no_task_is_current_after_an_eager_start(start: Start) -> None:
     async def work() -> None:
         pass
 
@@ -117,7 +117,7 @@ async def test_no_task_is_current_afterwards(start: Start) -> None:
     assert await called_back(both) is None
 
 
-async def test_started_from_within_a_task_it_gives_the_task_back(start: Start) -> None:
+async def test_an_eager_start_within_a_task_restores_the_current_task(start: Start) -> None:
     async def inner() -> asyncio.Task[Any] | None:
         return asyncio.current_task()
 
@@ -134,7 +134,7 @@ async def test_started_from_within_a_task_it_gives_the_task_back(start: Start) -
     assert asyncio.current_task() is mine
 
 
-async def test_each_has_a_context_of_its_own(start: Start) -> None:
+async def test_each_eager_coroutine_has_its_own_context(start: Start) -> None:
     async def work(name: str, wait: bool) -> str:
         assert VARIABLE.get() == "outside"
         VARIABLE.set(name)
@@ -149,7 +149,7 @@ async def test_each_has_a_context_of_its_own(start: Start) -> None:
     assert (a, await b, c, outside) == ("a", "b", "c", "outside")
 
 
-async def test_a_timeout_in_the_first_step(start: Start) -> None:
+async def test_a_timeout_entered_before_the_first_suspension_fires(start: Start) -> None:
     async def work() -> str:
         try:
             async with asyncio.timeout(0.01):
@@ -161,7 +161,7 @@ async def test_a_timeout_in_the_first_step(start: Start) -> None:
     assert await (await called_back(lambda: start(work()))) == "timeout"
 
 
-async def test_a_timeout_that_is_over_at_once(start: Start) -> None:
+async def test_a_zero_timeout_fires_in_an_eager_coroutine(start: Start) -> None:
     async def work() -> str:
         try:
             async with asyncio.timeout(0):
@@ -173,7 +173,7 @@ async def test_a_timeout_that_is_over_at_once(start: Start) -> None:
     assert await (await called_back(lambda: start(work()))) == "timeout"
 
 
-async def test_a_task_group_in_the_first_step(start: Start) -> None:
+async def test_a_task_group_entered_before_the_first_suspension_works(start: Start) -> None:
     async def child(value: int) -> int:
         await asyncio.sleep(0)
         return value
@@ -216,7 +216,7 @@ async def test_cancelled_before_its_task_had_a_step(start: Start) -> None:
     assert seen == ["cancelled"]
 
 
-async def test_cancelled_once_the_spare_task_stood_ready(start: Start) -> None:
+async def test_an_eager_coroutine_can_be_cancelled_when_it_uses_the_spare_task(start: Start) -> None:
     async def nothing() -> None:
         pass
 
@@ -225,7 +225,7 @@ async def test_cancelled_once_the_spare_task_stood_ready(start: Start) -> None:
     await test_cancelled_before_its_task_had_a_step(start)
 
 
-async def test_cancelled_later_it_may_clean_up_and_go_on(start: Start) -> None:
+async def test_a_cancelled_eager_coroutine_may_clean_up_and_continue(start: Start) -> None:
     async def work() -> str:
         try:
             await asyncio.Event().wait()
@@ -240,7 +240,7 @@ async def test_cancelled_later_it_may_clean_up_and_go_on(start: Start) -> None:
     assert await task == "cleaned up"
 
 
-async def test_cancelling_reaches_the_task_that_it_waits_for(start: Start) -> None:
+async def test_cancelling_an_eager_coroutine_cancels_the_task_that_it_awaits(start: Start) -> None:
     inner_ended = asyncio.Event()
 
     async def inner() -> None:
@@ -264,7 +264,7 @@ async def test_cancelling_reaches_the_task_that_it_waits_for(start: Start) -> No
     assert inner_ended.is_set()
 
 
-async def test_several_may_wait_for_one_future(start: Start) -> None:
+async def test_several_eager_coroutines_may_await_one_future(start: Start) -> None:
     future = asyncio.get_running_loop().create_future()
 
     async def work() -> Any:
@@ -275,7 +275,7 @@ async def test_several_may_wait_for_one_future(start: Start) -> None:
     assert await asyncio.gather(*tasks) == ["shared"] * 3
 
 
-async def test_a_future_that_is_done_before_the_task_looks(start: Start) -> None:
+async def test_a_future_that_completes_before_the_task_starts_delivers_its_result(start: Start) -> None:
     async def work(future: asyncio.Future[str]) -> str:
         return await future
 
@@ -288,7 +288,7 @@ async def test_a_future_that_is_done_before_the_task_looks(start: Start) -> None
     assert await (await called_back(start_and_answer)) == "early"
 
 
-async def test_one_that_cancels_itself_does_not_cancel_the_next(start: Start) -> None:
+async def test_a_coroutine_that_cancels_itself_does_not_cancel_the_next(start: Start) -> None:
     async def cancels_itself() -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -308,7 +308,7 @@ async def test_one_that_cancels_itself_does_not_cancel_the_next(start: Start) ->
     await asyncio.sleep(0)
 
 
-async def test_one_that_cancels_itself_and_waits_is_cancelled(start: Start) -> None:
+async def test_a_coroutine_that_cancels_itself_and_suspends_is_cancelled(start: Start) -> None:
     async def work() -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -319,7 +319,7 @@ async def test_one_that_cancels_itself_and_waits_is_cancelled(start: Start) -> N
         await (await called_back(lambda: start(work())))
 
 
-async def test_awaiting_what_cannot_be_awaited_is_told(start: Start) -> None:
+async def test_an_awaitable_that_yields_a_non_future_raises_runtime_error(start: Start) -> None:
     class Odd:
         def __await__(self) -> Any:
             yield 42
@@ -332,7 +332,7 @@ async def test_awaiting_what_cannot_be_awaited_is_told(start: Start) -> None:
 
 
 async def test_the_spare_task_is_used_again() -> None:
-    steps = Steps(asyncio.get_running_loop())
+    steps = EagerStarter(asyncio.get_running_loop())
     tasks: list[asyncio.Task[Any] | None] = []
 
     async def work() -> None:

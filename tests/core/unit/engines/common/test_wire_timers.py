@@ -78,7 +78,7 @@ class Calls:
 
 
 @pytest.mark.parametrize("early", [0.0, 0.0009])
-def test_expires_at_its_time_or_a_tick_later(early: float) -> None:
+def test_a_deadline_expires_on_time_or_one_tick_later(early: float) -> None:
     calls = Calls(early)
     calls.begin("half", 0.5)
     calls.begin("soon", 0.003)
@@ -98,7 +98,7 @@ def test_a_later_deadline_set_first_does_not_delay_an_earlier_one() -> None:
     assert list(calls.expired) == ["early", "late"]
 
 
-def test_what_has_ended_does_not_expire() -> None:
+def test_a_finished_call_does_not_expire() -> None:
     calls = Calls()
     calls.begin("answered", 0.1)
     calls.begin("forgotten", 0.1)
@@ -107,7 +107,7 @@ def test_what_has_ended_does_not_expire() -> None:
     assert list(calls.expired) == ["forgotten"]
 
 
-def test_a_steady_flow_of_calls_costs_one_sweep_in_their_time() -> None:
+def test_a_steady_flow_of_calls_costs_one_sweep_per_timeout_period() -> None:
     calls = Calls()
     for number in range(3000):
         calls.begin(f"{number}", 5.0)
@@ -117,7 +117,7 @@ def test_a_steady_flow_of_calls_costs_one_sweep_in_their_time() -> None:
     assert calls.sweeps <= 6
 
 
-def test_no_more_than_one_sweep_a_tick() -> None:
+def test_deadlines_are_swept_at_most_once_per_tick() -> None:
     calls = Calls()
     for number in range(1000):
         calls.begin(f"{number}", 0.02 + number / 10_000)
@@ -126,7 +126,7 @@ def test_no_more_than_one_sweep_a_tick() -> None:
     assert calls.sweeps <= 0.1 / TICK_S + 2
 
 
-def test_only_one_timer_is_set_and_none_when_nothing_is_under_way() -> None:
+def test_only_one_timer_is_set_and_none_without_calls_in_flight() -> None:
     calls = Calls()
     for number in range(100):
         calls.begin(f"{number}", 10 - number / 20)
@@ -137,7 +137,7 @@ def test_only_one_timer_is_set_and_none_when_nothing_is_under_way() -> None:
     assert calls.deadlines.next == inf
 
 
-def test_expiry_may_set_the_next_deadline() -> None:
+def test_a_sweep_may_set_the_next_deadline() -> None:
     loop = TurnedLoop()
     swept: list[float] = []
 
@@ -153,7 +153,7 @@ def test_expiry_may_set_the_next_deadline() -> None:
     assert [round(at - 1000, 2) for at in swept] == pytest.approx([0.1, 0.2, 0.5], abs=0.011)
 
 
-def test_close_forgets_all() -> None:
+def test_closing_discards_all_deadlines() -> None:
     calls = Calls()
     calls.begin("x", 0.1)
     calls.deadlines.close()
@@ -164,7 +164,7 @@ def test_close_forgets_all() -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.floats(0.0001, 3), st.booleans()), max_size=30))
-def test_each_expires_in_its_tick(plan: list[tuple[float, float, bool]]) -> None:
+def test_each_deadline_expires_within_its_tick(plan: list[tuple[float, float, bool]]) -> None:
     calls = Calls()
     expected = {}
     for number, (pause, seconds, answered) in enumerate(plan):

@@ -28,7 +28,7 @@ async def test_a_url_opens_an_empty_engine(url: str) -> None:
 @pytest.mark.parametrize(
     "url", ["memory:shop", "memory:///shop", "memory://shop/1", "memory://?a=1", "memory:#x", "sqlite:", ""]
 )
-async def test_any_other_url_is_refused(url: str) -> None:
+async def test_an_invalid_memory_url_is_refused(url: str) -> None:
     with pytest.raises(InvalidConfiguration, match="memory://name"):
         await opened(url)
 
@@ -51,7 +51,7 @@ async def test_closing_the_engine_closes_both_ports() -> None:
         await engine.log.topics()
 
 
-async def test_statistics_count_what_is_there() -> None:
+async def test_memory_engine_statistics_count_its_contents() -> None:
     engine = await opened()
     lease = await engine.store.grant(60)
     await engine.store.commit(Commit((Put("a", b""), Put("b", b"", lease))))
@@ -72,7 +72,7 @@ async def test_statistics_count_what_is_there() -> None:
     await engine.close()
 
 
-async def test_the_guarantees_are_those_of_one_process() -> None:
+async def test_the_memory_engine_has_single_process_guarantees() -> None:
     engine = await opened()
     given = engine.store.guarantees
     assert given.consistency is Consistency.LINEARIZABLE

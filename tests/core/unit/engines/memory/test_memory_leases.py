@@ -17,7 +17,7 @@ def test_a_lease_is_due_at_its_time_and_not_before() -> None:
     assert leases.due(200.0) == [second, first], "the oldest first"
 
 
-def test_renewing_gives_the_full_time_from_now() -> None:
+def test_renewing_a_lease_restarts_its_full_ttl() -> None:
     leases = Leases()
     lease = leases.grant(10, 100.0)
     leases.renew(lease, 107.0)
@@ -41,7 +41,7 @@ def test_the_next_expiry_is_never_too_late() -> None:
     assert leases.next_expiry == math.inf
 
 
-def test_an_ended_lease_gives_its_keys_once() -> None:
+def test_an_expired_lease_returns_its_keys_once() -> None:
     leases = Leases()
     lease = leases.grant(10, 0.0)
     for key in ("a", "b", "c", "a"):
@@ -55,7 +55,7 @@ def test_an_ended_lease_gives_its_keys_once() -> None:
         leases.renew(lease, 1.0)
 
 
-def test_ids_are_never_used_again() -> None:
+def test_lease_ids_are_never_reused() -> None:
     leases = Leases()
     ids = []
     for _ in range(5):

@@ -38,7 +38,7 @@ async def store(clock: ManualClock) -> AsyncIterator[MemoryStore]:
     await store.close()
 
 
-async def test_nothing_is_seen_after_its_lease_however_late_the_timer(
+async def test_an_entry_is_invisible_after_its_lease_expires_even_if_the_timer_is_late(
     store: MemoryStore, clock: ManualClock
 ) -> None:
     lease = await store.grant(5)
@@ -63,7 +63,9 @@ async def test_a_commit_that_waits_past_its_lease_is_refused(store: MemoryStore,
         await commit
 
 
-async def test_leases_that_end_together_are_a_commit_each(store: MemoryStore, clock: ManualClock) -> None:
+async def test_leases_that_expire_together_get_one_commit_each(
+    store: MemoryStore, clock: ManualClock
+) -> None:
     first, second, empty = await store.grant(5), await store.grant(4), await store.grant(3)
     await store.commit(Commit((Put("a", b"", first), Put("b", b"", second), Put("c", b"", first))))
     async with store.watch("") as watch:

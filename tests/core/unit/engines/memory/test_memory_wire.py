@@ -68,7 +68,7 @@ async def test_a_cut_loses_the_calls_of_that_link_only(network: MemoryNetwork) -
     kept.cancel()
 
 
-async def test_nothing_passes_a_cut_until_it_is_mended(network: MemoryNetwork) -> None:
+async def test_nothing_crosses_a_cut_link_until_it_is_healed(network: MemoryNetwork) -> None:
     echo = Echo()
     a, b = network.wire("a"), network.wire("b")
     channel = a.connect((await b.listen("memory:b", echo.handlers)).address)
@@ -108,7 +108,7 @@ async def test_a_killed_node_is_gone_both_ways_and_may_come_back(network: Memory
     network.kill("nobody")
 
 
-async def test_a_call_whose_time_ends_before_its_handler_starts_is_not_applied(
+async def test_a_call_that_times_out_before_its_handler_starts_is_not_applied(
     network: MemoryNetwork,
 ) -> None:
     echo = Echo()
@@ -122,7 +122,7 @@ async def test_a_call_whose_time_ends_before_its_handler_starts_is_not_applied(
     assert echo.started == 0
 
 
-async def test_names_and_addresses(network: MemoryNetwork) -> None:
+async def test_duplicate_wire_names_and_bad_addresses_are_refused(network: MemoryNetwork) -> None:
     echo = Echo()
     a = network.wire("a")
     with pytest.raises(InvalidConfiguration, match="open wire called 'a'"):
@@ -140,7 +140,7 @@ async def test_names_and_addresses(network: MemoryNetwork) -> None:
     assert network.wire("a").node == "a"
 
 
-async def test_a_peer_is_known_by_where_it_listens(network: MemoryNetwork) -> None:
+async def test_a_peer_is_identified_by_its_listen_address(network: MemoryNetwork) -> None:
     echo = Echo()
     a, b = network.wire("a"), network.wire("b")
     await b.listen("memory:b", echo.handlers)

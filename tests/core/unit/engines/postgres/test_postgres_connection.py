@@ -37,13 +37,13 @@ def over(broken: BrokenOff) -> PostgresDatabase:
     return database
 
 
-async def test_what_was_broken_off_has_an_unknown_outcome() -> None:
+async def test_an_interrupted_statement_has_an_unknown_outcome() -> None:
     with pytest.raises(Unavailable) as told:
         await over(BrokenOff(closed=True)).fetch("SELECT 1", idempotent=False)
     assert told.value.outcome is Outcome.UNKNOWN
 
 
 @pytest.mark.slow
-async def test_a_mistake_of_ours_stays_one() -> None:
+async def test_an_internal_error_is_not_masked_as_a_connection_failure() -> None:
     with pytest.raises(AttributeError):
         await over(BrokenOff(closed=False)).fetch("SELECT 1", idempotent=False)

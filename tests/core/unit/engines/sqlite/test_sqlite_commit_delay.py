@@ -32,7 +32,7 @@ def waits_in_vain(delay: CommitDelay, answers: int) -> int:
     return waits
 
 
-def test_who_was_answered_is_awaited_until_he_comes() -> None:
+def test_an_answered_session_is_expected_until_it_submits_again() -> None:
     delay = CommitDelay()
     delay.answered({"a", "b"})
     assert delay.expected == {"a", "b"}
@@ -41,12 +41,12 @@ def test_who_was_answered_is_awaited_until_he_comes() -> None:
     assert delay.expected == {"b"}
 
 
-def test_who_does_not_come_back_is_waited_for_ever_less_often() -> None:
+def test_a_session_that_does_not_submit_again_is_awaited_less_and_less() -> None:
     delay = CommitDelay()
     assert waits_in_vain(delay, 1000) <= 7 + 1000 / 64
 
 
-def test_who_comes_back_again_is_trusted_again() -> None:
+def test_a_session_that_submits_promptly_again_is_awaited_again() -> None:
     delay = CommitDelay()
     waits_in_vain(delay, 1000)
     for _ in range(1000):
@@ -61,7 +61,7 @@ def test_who_comes_back_again_is_trusted_again() -> None:
     assert delay.expected == {OTHER}, "one lapse costs one turn"
 
 
-def test_who_has_gone_is_forgotten() -> None:
+def test_a_closed_session_is_discarded() -> None:
     delay = CommitDelay()
     waits_in_vain(delay, 5)
     delay.answered({"a"})
@@ -107,7 +107,7 @@ def ask(writer: Writer, told: Told, tag: str, *, number: int = 0) -> asyncio.Fut
     return future
 
 
-async def test_another_process_that_comes_back_at_once_is_in_the_next_transaction(tmp_path: Path) -> None:
+async def test_a_process_that_submits_again_immediately_joins_the_next_transaction(tmp_path: Path) -> None:
     async with opened(tmp_path) as writer:
         told = Told()
         await asyncio.gather(ask(writer, told, "own 1"), ask(writer, told, "other 1", number=1))
@@ -119,7 +119,7 @@ async def test_another_process_that_comes_back_at_once_is_in_the_next_transactio
         assert writer.batches == 2
 
 
-async def test_another_process_that_does_not_come_back_holds_nobody_up(tmp_path: Path) -> None:
+async def test_a_process_that_does_not_submit_again_delays_no_commit(tmp_path: Path) -> None:
     async with opened(tmp_path) as writer:
         told = Told()
         await asyncio.gather(ask(writer, told, "own 1"), ask(writer, told, "other 1", number=1))
@@ -127,7 +127,7 @@ async def test_another_process_that_does_not_come_back_holds_nobody_up(tmp_path:
             assert [await ask(writer, told, f"own {turn}") for turn in range(2, 5)] == [3, 4, 5]
 
 
-async def test_closing_writes_what_waits_for_a_moment(tmp_path: Path) -> None:
+async def test_closing_the_writer_flushes_delayed_commits(tmp_path: Path) -> None:
     async with opened(tmp_path) as writer:
         told = Told()
         await asyncio.gather(ask(writer, told, "own 1"), ask(writer, told, "other 1", number=1))
@@ -138,7 +138,7 @@ async def test_closing_writes_what_waits_for_a_moment(tmp_path: Path) -> None:
         assert own.result() == 3
 
 
-async def test_the_answers_to_another_process_are_stored_in_whichever_batch_they_are(tmp_path: Path) -> None:
+async def test_results_for_another_process_are_stored_whichever_batch_they_are_in(tmp_path: Path) -> None:
     """Of those gathered, the other's stand behind what one transaction takes, then alone."""
     async with opened(tmp_path, max_batch=2) as writer:
         told = Told()

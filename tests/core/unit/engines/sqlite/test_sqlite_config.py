@@ -51,7 +51,7 @@ def test_a_url_names_a_file(url: str, path: str, synchronous: str) -> None:
         ("sqlite:///a.db?synchronous=off", "synchronous must be full or normal, not 'off'"),
     ],
 )
-async def test_a_wrong_url_says_what_a_right_one_is(url: str, said: str) -> None:
+async def test_a_wrong_sqlite_url_is_refused_with_the_correct_form(url: str, said: str) -> None:
     with pytest.raises(InvalidConfiguration) as caught:
         await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
     assert said in str(caught.value)
@@ -65,11 +65,11 @@ async def refusal(path: Path) -> str:
     return str(caught.value)
 
 
-async def test_a_folder_is_no_file(tmp_path: Path) -> None:
+async def test_a_folder_as_the_database_path_is_refused(tmp_path: Path) -> None:
     assert "is a folder, not a file" in await refusal(tmp_path)
 
 
-async def test_a_file_is_no_folder(tmp_path: Path) -> None:
+async def test_a_file_as_the_parent_folder_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert "is a file, not a folder" in await refusal(tmp_path / "file" / "a.db")
     assert "is a file, not a folder" in await refusal(tmp_path / "file" / "deeper" / "a.db")
@@ -88,7 +88,7 @@ def unprivileged() -> Iterator[None]:
         os.seteuid(0)
 
 
-async def test_a_folder_that_may_not_be_written() -> None:
+async def test_an_unwritable_folder_is_explained() -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o555)
@@ -98,7 +98,7 @@ async def test_a_folder_that_may_not_be_written() -> None:
         folder.chmod(0o755)
 
 
-async def test_a_file_that_may_not_be_read() -> None:
+async def test_an_unreadable_database_file_is_explained() -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
         async with opened(folder / "a.db") as engine:
@@ -145,7 +145,7 @@ asyncio.run(main(sys.argv[1]))
 
 
 @pytest.mark.slow
-def test_writes_fail_while_there_is_no_room_and_succeed_after(tmp_path: Path) -> None:
+def test_writes_fail_while_the_disk_is_full_and_succeed_afterwards(tmp_path: Path) -> None:
     assert resource.getrlimit(resource.RLIMIT_FSIZE)[1] == resource.RLIM_INFINITY
     done = subprocess.run(
         [sys.executable, "-c", FULL, tmp_path / "a.db"],

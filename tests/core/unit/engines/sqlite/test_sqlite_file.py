@@ -61,7 +61,7 @@ async def good(tmp_path: Path) -> bytes:
         "unmarked",
     ],
 )
-async def test_a_file_that_cannot_be_ours_is_left_as_it_is(
+async def test_a_foreign_file_is_left_untouched(
     tmp_path: Path, good: bytes, spoil: Callable[[bytes], bytes], error: type[CoterieError], said: str
 ) -> None:
     path = tmp_path / "a.db"
@@ -83,7 +83,7 @@ async def test_a_file_that_cannot_be_ours_is_left_as_it_is(
         "DROP TABLE topics",
     ],
 )
-async def test_a_file_of_ours_that_makes_no_sense_is_refused(tmp_path: Path, good: bytes, spoil: str) -> None:
+async def test_an_inconsistent_database_file_is_refused(tmp_path: Path, good: bytes, spoil: str) -> None:
     path = tmp_path / "good.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(spoil)
@@ -93,7 +93,7 @@ async def test_a_file_of_ours_that_makes_no_sense_is_refused(tmp_path: Path, goo
             pass
 
 
-async def test_damage_that_is_met_later_is_an_error_of_that_read(tmp_path: Path) -> None:
+async def test_corruption_found_later_fails_the_read_that_meets_it(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as engine:
         await asyncio.gather(*(put(engine, f"key-{number:04}", bytes(1000)) for number in range(2000)))
@@ -113,14 +113,14 @@ async def test_damage_that_is_met_later_is_an_error_of_that_read(tmp_path: Path)
         assert await engine.log.topics() == {"t": 1}
 
 
-async def test_an_empty_file_is_a_new_one(tmp_path: Path) -> None:
+async def test_an_empty_file_is_treated_as_a_new_database(tmp_path: Path) -> None:
     (tmp_path / "a.db").touch()
     async with opened(tmp_path / "a.db") as engine:
         assert await put(engine, "key") == 1
 
 
 @pytest.mark.parametrize("statements", [1, 2], ids=["before", "after"])
-async def test_a_crash_while_the_file_is_made(tmp_path: Path, statements: int) -> None:
+async def test_a_database_opens_after_a_crash_during_its_creation(tmp_path: Path, statements: int) -> None:
     """What SIGKILL leaves right before or after the tables are committed: nothing has left the log yet."""
     prepare(SqliteConfig(path=tmp_path / "other.db"))
     with closing(sqlite3.connect(tmp_path / "other.db")) as other:
@@ -148,7 +148,7 @@ MARKS = ("application_id", "user_version")
 
 
 @pytest.mark.skipif(not Path("/proc/locks").exists(), reason="the kernel does not say who holds which lock")
-def test_looking_at_the_file_keeps_the_locks_on_it(tmp_path: Path) -> None:
+def test_inspecting_the_database_file_keeps_its_posix_locks(tmp_path: Path) -> None:
     config = SqliteConfig(path=tmp_path / "a.db")
 
     def locks() -> list[list[str]]:
@@ -166,7 +166,7 @@ def test_looking_at_the_file_keeps_the_locks_on_it(tmp_path: Path) -> None:
         assert locks() == held
 
 
-async def test_a_full_file_keeps_what_was_acknowledged(tmp_path: Path) -> None:
+async def test_a_full_database_keeps_acknowledged_writes(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as leader, opened(path) as follower:
         await configure_writer(leader, "max_page_count = 60")
@@ -216,7 +216,9 @@ async def test_the_doctor_finds_a_full_file_that_still_takes_small_writes(tmp_pa
         assert len(await files.get("film", b"")) == 500_000
 
 
-async def test_a_checkpoint_under_way_is_not_taken_for_a_replaced_file(good: bytes, tmp_path: Path) -> None:
+async def test_a_checkpoint_in_progress_is_not_mistaken_for_a_replaced_file(
+    good: bytes, tmp_path: Path
+) -> None:
     path = tmp_path / "good.db"
     (tmp_path / "good.db-wal").touch()
     file, before = OpenFile(path), path.stat().st_ctime_ns

@@ -23,7 +23,7 @@ async def opened(path: Path) -> SqliteEngine:
     return engine
 
 
-async def test_a_watch_that_begins_as_the_writer_goes(
+async def test_a_watch_that_starts_while_the_writer_closes_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer, other = await opened(tmp_path / "a.db"), await opened(tmp_path / "a.db")
@@ -66,7 +66,7 @@ async def count_up(engine: SqliteEngine, times: int) -> None:
 
 
 @pytest.mark.parametrize("removed", ["a.db-writer", "a.db-writer.sock"])
-async def test_somebody_removes_the_lock_or_the_socket(tmp_path: Path, removed: str) -> None:
+async def test_deleting_the_lock_file_or_socket_loses_no_write(tmp_path: Path, removed: str) -> None:
     engines = [await opened(tmp_path / "a.db"), await opened(tmp_path / "a.db")]
     (tmp_path / removed).unlink()
     engines.append(await opened(tmp_path / "a.db"))

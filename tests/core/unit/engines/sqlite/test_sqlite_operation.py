@@ -160,7 +160,7 @@ async def test_a_file_that_was_removed_or_replaced_is_noticed(
                 assert refused.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_a_checkpoint_by_another_program_is_no_replacement(tmp_path: Path) -> None:
+async def test_a_checkpoint_by_another_program_is_not_mistaken_for_a_replaced_file(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as leader, opened(path) as follower:
         for _ in range(3):
@@ -173,7 +173,7 @@ async def test_a_checkpoint_by_another_program_is_no_replacement(tmp_path: Path)
             assert await follower.store.get("key")
 
 
-async def test_a_database_that_was_put_back_is_noticed(tmp_path: Path) -> None:
+async def test_a_restored_database_is_noticed(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as engine:
         await put(engine, "key", b"old")
@@ -207,7 +207,9 @@ async def test_only_a_database_that_is_gone_is_worth_a_warning(
 
 
 @pytest.mark.slow
-async def test_space_is_given_back_after_deletions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_space_is_reclaimed_after_deletions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(space, "_PAUSE_S", 0.01)
     async with opened(tmp_path / "a.db") as engine:
         keys = [f"{number:03}" for number in range(200)]
@@ -223,7 +225,7 @@ async def test_space_is_given_back_after_deletions(tmp_path: Path, monkeypatch: 
         await until(is_small)
 
 
-async def test_others_have_their_turn_during_a_scan_and_a_snapshot(tmp_path: Path) -> None:
+async def test_other_tasks_run_during_a_scan_and_a_snapshot(tmp_path: Path) -> None:
     turns = 0
 
     async def count() -> None:

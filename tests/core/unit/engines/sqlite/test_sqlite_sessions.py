@@ -55,7 +55,7 @@ class Asker:
             await self.writer.wait_closed()
 
 
-async def test_what_is_asked_twice_is_done_once(tmp_path: Path) -> None:
+async def test_a_request_submitted_twice_is_applied_once(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as engine:
         await engine.log.create("t", 1)
@@ -81,7 +81,7 @@ async def test_what_is_asked_twice_is_done_once(tmp_path: Path) -> None:
             await one.leave()
 
 
-async def test_a_connection_that_was_left_is_not_listened_to(tmp_path: Path) -> None:
+async def test_requests_on_a_superseded_connection_are_ignored(tmp_path: Path) -> None:
     """What lay in it may have been sent again, heard and forgotten by the time that it is read."""
     path = tmp_path / "a.db"
     async with opened(path) as engine:
@@ -102,7 +102,7 @@ async def test_a_connection_that_was_left_is_not_listened_to(tmp_path: Path) -> 
         await asker.leave()
 
 
-async def test_the_next_writer_knows_what_the_last_one_did(tmp_path: Path) -> None:
+async def test_the_next_writer_knows_the_results_of_the_previous_writer(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as engine:
         await engine.log.create("t", 1)
@@ -129,7 +129,7 @@ def stored(path: Path) -> dict[str, list[int]]:
     return {id_: sorted(msgspec.msgpack.decode(blob, type=dict[int, Result])) for id_, blob in rows}
 
 
-async def test_what_was_heard_is_not_kept(tmp_path: Path) -> None:
+async def test_acknowledged_results_are_discarded(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as leader, opened(path) as follower:
         for number in range(50):
@@ -142,7 +142,7 @@ async def test_what_was_heard_is_not_kept(tmp_path: Path) -> None:
         assert kept == [1]
 
 
-async def test_a_writer_that_stays_forgets_the_followers_that_have_gone(tmp_path: Path) -> None:
+async def test_a_long_lived_writer_discards_the_sessions_of_departed_followers(tmp_path: Path) -> None:
     path, clock = tmp_path / "a.db", ManualClock(now=1000.0)
     async with opened(path, clock=clock):
         for _ in range(3):
@@ -152,7 +152,7 @@ async def test_a_writer_that_stays_forgets_the_followers_that_have_gone(tmp_path
         assert len(stored(path)) == 1
 
 
-async def test_sessions_are_forgotten_when_they_can_be_nobodys(
+async def test_sessions_are_discarded_after_their_timeout_or_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "a.db"

@@ -17,7 +17,7 @@ from coterie.errors import LeaseLost, Outcome, Overloaded, Unavailable
 EDGES = ["\x01", "a", "\ud7ff", "\ue000", "\uffff", "\U00010000", "\U0010fffe", "\U0010ffff"]
 
 
-async def test_prefixes_at_the_edges_of_unicode(tmp_path: Path) -> None:
+async def test_prefix_scans_work_at_the_edges_of_unicode(tmp_path: Path) -> None:
     keys = ["".join(key) for length in (1, 2, 3) for key in product(EDGES, repeat=length)]
     async with opened(tmp_path / "a.db") as engine:
         for start in range(0, len(keys), 100):
@@ -32,7 +32,7 @@ async def test_prefixes_at_the_edges_of_unicode(tmp_path: Path) -> None:
             assert first.more == (len([key for key in keys if key.startswith(prefix)]) > 1)
 
 
-async def test_a_lease_outlives_a_reboot_by_its_full_time(
+async def test_a_lease_gets_its_full_ttl_after_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "a.db"
@@ -63,7 +63,7 @@ async def test_a_lease_outlives_a_reboot_by_its_full_time(
 
 
 @pytest.mark.slow
-async def test_a_lease_ends_though_the_first_try_to_end_it_failed(tmp_path: Path) -> None:
+async def test_a_lease_expires_although_the_first_attempt_to_expire_it_failed(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as engine, engine.store.watch("key") as watch:
         await put(engine, "key", lease=await engine.store.grant(0.3))
@@ -99,7 +99,7 @@ async def test_a_watch_that_falls_behind_gets_a_new_snapshot(tmp_path: Path, rol
             assert (batch.snapshot, batch.changes) == (False, (Change("key", b"after", version),))
 
 
-async def test_more_operations_than_may_wait_are_refused_at_once(tmp_path: Path) -> None:
+async def test_operations_beyond_the_queue_limit_are_refused_immediately(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path, max_queue=3) as leader, opened(path, max_queue=5) as follower:
         with blocked(path):
@@ -116,7 +116,7 @@ async def test_more_operations_than_may_wait_are_refused_at_once(tmp_path: Path)
         assert await put(follower, "after") == len(results) - len(refused) + 1
 
 
-async def test_a_follower_bounds_what_it_asks(tmp_path: Path) -> None:
+async def test_a_follower_limits_its_queued_and_in_flight_requests(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path), opened(path, max_queue=5, max_unanswered=2) as follower:
         with blocked(path):
@@ -128,7 +128,7 @@ async def test_a_follower_bounds_what_it_asks(tmp_path: Path) -> None:
         assert not follower.member._in_flight
 
 
-async def test_a_writer_that_is_held_up_leaves_followers_with_the_truth(tmp_path: Path) -> None:
+async def test_followers_get_accurate_outcomes_while_the_writer_is_blocked(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as leader, opened(path, max_unanswered=1) as follower:
         with blocked(path):
@@ -146,7 +146,7 @@ async def test_a_writer_that_is_held_up_leaves_followers_with_the_truth(tmp_path
         assert not follower.member._in_flight
 
 
-async def test_statistics_say_what_there_is(tmp_path: Path) -> None:
+async def test_sqlite_statistics_describe_the_database(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as leader, opened(path) as follower:
         await put(follower, "key")
@@ -159,7 +159,7 @@ async def test_statistics_say_what_there_is(tmp_path: Path) -> None:
     assert leader.statistics()["file_bytes"] == 0
 
 
-async def test_whoever_stops_waiting_leaves_the_others_their_results(tmp_path: Path) -> None:
+async def test_a_cancelled_caller_does_not_affect_the_results_of_others(tmp_path: Path) -> None:
     async with opened(tmp_path / "a.db") as engine:
         first, gone, last = (put(engine, key) for key in "abc")
         await asyncio.sleep(0)

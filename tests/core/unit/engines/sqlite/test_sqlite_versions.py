@@ -67,7 +67,7 @@ def test_a_check_sees_the_put_before_it_in_the_same_batch(applier: Applier) -> N
     assert isinstance(stale, FailedOperation)
 
 
-def test_what_was_rolled_back_has_its_old_version(applier: Applier, connection: sqlite3.Connection) -> None:
+def test_a_rolled_back_entry_keeps_its_old_version(applier: Applier, connection: sqlite3.Connection) -> None:
     apply(applier, put("a"), put("gone"))
     with pytest.raises(sqlite3.OperationalError):
         applier.apply([put("a"), put("new"), delete("gone")], fail)
@@ -90,7 +90,7 @@ def test_a_deleted_entry_is_absent_and_deleting_it_again_changes_nothing(
     assert in_file(connection) == {"a": 3}
 
 
-def test_only_what_a_commit_changed_is_told(applier: Applier) -> None:
+def test_only_real_changes_of_a_commit_are_notified(applier: Applier) -> None:
     applied = applier.apply([put("a"), delete("a", "b"), delete("b")], lambda _results: ())
     told = [
         [(change.key, change.value, change.version) for change in changes]
@@ -99,7 +99,7 @@ def test_only_what_a_commit_changed_is_told(applier: Applier) -> None:
     assert told == [[("a", b"value", 1)], [("a", None, 2)]]
 
 
-def test_versions_that_were_forgotten_are_read_again(
+def test_versions_evicted_from_the_cache_are_read_again(
     applier: Applier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_module, "_MAX_VERSIONS", 2)
@@ -114,7 +114,9 @@ def test_versions_that_were_forgotten_are_read_again(
         assert isinstance(right, int)
 
 
-def test_what_sqlite_refused_is_not_tried_again(applier: Applier, connection: sqlite3.Connection) -> None:
+def test_writes_that_sqlite_refused_do_not_leak_into_the_next_batch(
+    applier: Applier, connection: sqlite3.Connection
+) -> None:
     refused = DoCommit(Commit((Put("a", cast("bytes", None)),)))
     with pytest.raises(sqlite3.IntegrityError):
         apply(applier, put("b"), refused)
@@ -123,7 +125,7 @@ def test_what_sqlite_refused_is_not_tried_again(applier: Applier, connection: sq
 
 
 @pytest.mark.parametrize("count", [1, 7, 8, 9, 16, 21])
-def test_however_many_puts_share_a_statement_the_file_has_each(
+def test_every_put_of_a_shared_statement_is_stored(
     applier: Applier, connection: sqlite3.Connection, count: int
 ) -> None:
     puts = [DoCommit(Commit((Put(f"key {n}", b"value %d" % n),))) for n in range(count)]
@@ -134,7 +136,7 @@ def test_however_many_puts_share_a_statement_the_file_has_each(
     assert sorted(rows) == sorted(expected)
 
 
-def test_nobody_writes_between_the_look_at_the_file_and_the_transaction(
+def test_a_write_just_before_the_transaction_begins_is_seen_by_its_checks(
     applier: Applier, connection: sqlite3.Connection, tmp_path: Path
 ) -> None:
     apply(applier, put("a"))

@@ -7,7 +7,7 @@ from coterie._core.ports.system import SystemClock, SystemEntropy
 ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
-def test_an_identifier_begins_with_its_time() -> None:
+def test_an_identifier_begins_with_its_timestamp() -> None:
     before = int(time.time() * 1000)
     identifier = SystemEntropy().identifier()
     after = int(time.time() * 1000)
@@ -17,7 +17,7 @@ def test_an_identifier_begins_with_its_time() -> None:
     assert before <= milliseconds <= after
 
 
-def test_two_sources_draw_differently() -> None:
+def test_two_entropy_sources_give_different_values() -> None:
     first, second = SystemEntropy(), SystemEntropy()
     assert [first.random() for _ in range(4)] != [second.random() for _ in range(4)]
     assert first.identifier() != second.identifier()

@@ -19,7 +19,7 @@ def test_no_message_has_a_negative_id(id_: int) -> None:
 
 
 @given(st.text())
-def test_text_of_a_peer_is_shown_without_what_a_terminal_obeys(text: str) -> None:
+def test_strings_from_a_peer_are_shown_without_control_characters(text: str) -> None:
     shown = printable(text)
     assert shown.isprintable()
     assert shown == text or not text.isprintable() or len(text) > 500
@@ -35,5 +35,5 @@ def test_text_of_a_peer_is_shown_without_what_a_terminal_obeys(text: str) -> Non
         ("x" * 501, "x" * 500 + "..."),
     ],
 )
-def test_text_of_a_peer(text: str, shown: str) -> None:
+def test_strings_from_a_peer_are_escaped_as_expected(text: str, shown: str) -> None:
     assert printable(text) == shown

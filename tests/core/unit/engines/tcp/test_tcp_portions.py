@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from coterie._core.engines.common.calls import CallReply, CallRequest
-from coterie._core.engines.common.steps import Steps
+from coterie._core.engines.common.steps import EagerStarter
 from coterie._core.engines.tcp import TcpWire, WireConfig
 from coterie._core.engines.tcp.listener import AcceptedConnection, TcpListener
 from coterie._core.engines.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
@@ -73,7 +73,7 @@ class Answering:
 
     def __init__(self) -> None:
         self.asked: list[int] = []
-        self.steps = Steps(asyncio.get_running_loop())
+        self.steps = EagerStarter(asyncio.get_running_loop())
         handlers = Handlers(request=self.answer, stream=no_stream)  # type: ignore[arg-type]
         listener = TcpListener(WireConfig(), handlers, self.steps)
         self.line = Line()
@@ -104,7 +104,7 @@ async def turns(count: int) -> None:
         await asyncio.sleep(0)
 
 
-async def test_the_first_answers_leave_before_the_last_requests_are_taken() -> None:
+async def test_the_first_responses_are_sent_before_the_last_requests_are_processed() -> None:
     async with answering() as end:
         end.ask(*range(100))
         assert 0 < len(end.line.messages()) == len(end.asked) < 100
@@ -113,7 +113,7 @@ async def test_the_first_answers_leave_before_the_last_requests_are_taken() -> N
         assert [message.id for message in end.line.messages()] == list(range(100))
 
 
-async def test_what_comes_meanwhile_is_taken_in_order() -> None:
+async def test_requests_that_arrive_during_a_backlog_are_processed_in_order() -> None:
     async with answering() as end:
         end.ask(*range(100))
         end.ask(*range(100, 103))
@@ -121,7 +121,7 @@ async def test_what_comes_meanwhile_is_taken_in_order() -> None:
         assert end.asked == list(range(103))
 
 
-async def test_nothing_is_taken_from_a_peer_that_does_not_read() -> None:
+async def test_no_request_is_processed_for_a_peer_that_does_not_read() -> None:
     async with answering() as end:
         end.ask(*range(100))
         end.connection.pause_writing()
@@ -137,7 +137,7 @@ async def test_nothing_is_taken_from_a_peer_that_does_not_read() -> None:
         assert end.line.reading
 
 
-async def test_what_is_left_of_a_lost_connection_is_not_taken() -> None:
+async def test_buffered_requests_of_a_lost_connection_are_dropped() -> None:
     async with answering() as end:
         end.ask(*range(100))
         taken = len(end.asked)
@@ -154,7 +154,7 @@ async def test_many_answers_at_once_need_more_than_one_frame() -> None:
         assert [message.id for message in end.line.messages()] == list(range(3 * MAX_MESSAGES))
 
 
-async def test_answers_that_are_too_much_for_one_frame_leave_in_several() -> None:
+async def test_responses_too_large_for_one_frame_are_sent_in_several() -> None:
     async with answering() as end:
         body = b"x" * 16_000
         for number in range(1500):

@@ -19,7 +19,7 @@ def test_common_names_stay_as_they_are() -> None:
 
 
 @given(st.text(st.characters(codec="utf-8") | st.sampled_from("-x2D_."), max_size=20))
-def test_each_name_leads_back_to_its_topic(topic: str) -> None:
+def test_each_kafka_name_maps_back_to_its_topic(topic: str) -> None:
     name = kafka_name("coterie", topic)
     assert re.fullmatch(r"[A-Za-z0-9._-]+", name)
     assert log_name("coterie", name) == topic
@@ -31,7 +31,7 @@ def test_a_name_that_is_too_long_is_refused() -> None:
         kafka_name("coterie", "t" * 242)
 
 
-def test_a_url_is_read() -> None:
+def test_a_kafka_url_is_parsed() -> None:
     config = KafkaConfig.from_url(
         "kafkas://ann:a%2Fb@one,two:9093?replicas=5&sync=no&mechanism=SCRAM-SHA-512"
     )
@@ -53,6 +53,6 @@ def test_a_url_is_read() -> None:
         ("kafka://one?ca_file=ca.pem", "without TLS"),
     ],
 )
-def test_a_url_that_cannot_be_right_is_refused(url: str, complaint: str) -> None:
+def test_an_invalid_kafka_url_is_refused(url: str, complaint: str) -> None:
     with pytest.raises(InvalidConfiguration, match=complaint):
         KafkaConfig.from_url(url)

@@ -50,7 +50,7 @@ def test_mistakes_are_explained(url: str, message: str) -> None:
         "status shop --engine rabbitmqs://mq",
     ],
 )
-def test_it_is_no_log_and_the_error_says_what_is(
+def test_rabbitmq_is_refused_as_a_log_and_the_error_names_alternatives(
     words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -65,7 +65,7 @@ def test_it_is_no_log_and_the_error_says_what_is(
 
 
 @pytest.mark.slow
-def test_the_lab_does_not_verify_it_as_a_log() -> None:
+def test_the_lab_does_not_verify_rabbitmq_as_a_log() -> None:
     command = [sys.executable, "-m", "lab", "verify", "postgres+rabbitmq", "--json"]
     ran = subprocess.run(command, cwd=Path(__file__).parents[5], capture_output=True, check=False)
     assert ran.returncode == 2
