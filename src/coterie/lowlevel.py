@@ -30,7 +30,7 @@ from ._core.work.workflows.queues import run_queues_of
 from ._core.cli.output import DeclaredFailure
 from ._core.kernel.node_lease import NodeLease
 from ._core.errors import most_similar
-from ._core.gateway.extension import Extension, OpenEngines, Opened
+from ._core.gateway.extension import Extension, OpenEngines, OpenedEngines
 from ._core.kernel.authorization import Authorize, OBSERVER, OPERATOR, VIEWER
 from ._core.kernel.channels import Channels
 from ._core.kernel.clock import ClusterClock
@@ -40,7 +40,7 @@ from ._core.kernel.members import Announcement, MemberEvent, EventKind, Member, 
 from ._core.kernel.membership.block import MembershipBlock
 from ._core.kernel.membership.membership import Membership
 from ._core.kernel.operations import Operation, Operations
-from ._core.kernel.outcomes import COME_BACK, correct_outcome, withheld
+from ._core.kernel.outcomes import AUTO_RETRIED_STATUSES, correct_outcome, withheld
 from ._core.kernel.node_requests import NodeRequest, TIMEOUT_S
 from ._core.kernel.remote_methods import describe_with, remote_method
 from ._core.kernel.requirement import Requirement
@@ -57,7 +57,7 @@ from ._core.security.pki.credentials import NodeCredentials
 # Journals, leases, timers and other building blocks on the Store
 from ._core.kernel.maintenance import MaintenanceJob
 from ._core.kernel.claims import Claim, Lost
-from ._core.kernel.commits import EXECUTION_KEYS, erase, fitting, in_parts, joined, piece_bytes
+from ._core.kernel.commits import EXECUTION_KEYS, erase, items_per_commit, in_parts, joined, piece_bytes
 from ._core.kernel.contention import Attempts
 from ._core.kernel.executions.execution import Execution
 from ._core.kernel.executions.journal import Journal, Owner, PendingCommits, RAW, StepRecord, read_record
@@ -66,8 +66,8 @@ from ._core.kernel.executions.outages import (
     is_cancelled,
     is_outage,
     is_panic,
-    outage_pause_s,
-    patiently,
+    outage_backoff_s,
+    retry_during_outage,
 )
 from ._core.kernel.executions.pages import EFFECT, Tries
 from ._core.kernel.executions.records import Ask, RecordKind, digest_of
@@ -101,7 +101,7 @@ from ._core.kernel.timers import Timers, timer_key
 
 # Code that is not async
 from ._core.kernel.synchronous.blocking import Blocking, Synchronous, blocking, blocking_type
-from ._core.kernel.synchronous.misuse import on_a_loop
+from ._core.kernel.synchronous.misuse import require_event_loop
 from ._core.kernel.synchronous.plain import as_async, in_thread, is_plain
 from ._core.kernel.synchronous.portal import Portal, has_loop
 from ._core.kernel.synchronous.presence import Presence
@@ -139,9 +139,9 @@ from ._core.state.strong.binding import MapBinding, binding_of
 from ._core.state.strong.catalog import MapCatalog
 from ._core.state.strong.deadlines import deadline_of, without_deadline
 from ._core.state.strong.draft import Draft
-from ._core.state.strong.fencing import commit_fenced, unapplied
+from ._core.state.strong.fencing import commit_fenced, mark_not_applied
 from ._core.state.strong.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
-from ._core.state.strong.prefixes import declarations_prefix, entries_prefix, other_consistency
+from ._core.state.strong.prefixes import declarations_prefix, entries_prefix, wrong_map_kind_error
 from ._core.state.strong.staged import Destination, Serialized, Staged
 from ._core.state.strong.transactions import TransactionBinding, Transactional, no_effects
 from ._core.work.schedules.policy import ScheduleRecord, TickRecord, TickStatus
@@ -154,8 +154,8 @@ from ._core.work.tables.connector import (
     OwnSql,
     SqlResult,
     Sql,
-    Trouble,
-    trouble_of,
+    DriverErrorKind,
+    classify_error,
 )
 from ._core.work.tables.outbox import arguments_in, lane_of
 from ._core.work.tables.steps import SqlStep
@@ -174,10 +174,10 @@ from ._core.gateway.admin.maps import MapSummary, maps
 from ._core.gateway.admin.metrics import activities_by_node
 from ._core.gateway.admin.registry import Cli, Columns, action, find_declared, query
 from ._core.gateway.admin.text import counted, listed, moment, span
-from ._core.gateway.admin.values import Json, Limit, Listed, json_of, shown
+from ._core.gateway.admin.values import Json, Limit, CliLimit, json_of, shown
 
 # HTTP
-from ._core.gateway.accepted import Accepted, AcceptedConnections, too_many_connections
+from ._core.gateway.accepted import AcceptedClient, AcceptedConnections, too_many_connections
 from ._core.gateway.access import Access, unauthorized
 from ._core.gateway.app import Gateway, Route
 from ._core.gateway.config import GatewayConfig
@@ -200,7 +200,7 @@ from ._core.gateway.server import HttpListener
 from ._core.gateway.tracing import start_span
 
 # The codec
-from ._core.ports.codec.defaults import written_out
+from ._core.ports.codec.defaults import with_explicit_defaults
 from ._core.ports.codec.descriptions import (
     Choice,
     LISTS,
@@ -290,7 +290,7 @@ from ._core.ports.queue import ExternalQueue, QueueMessage
 from ._core.ports.ranges import (
     Count,
     DAY_S,
-    Form,
+    StringPattern,
     Range,
     Timeout,
     check_choice,
@@ -298,7 +298,7 @@ from ._core.ports.ranges import (
     check_known,
     field_rules,
 )
-from ._core.ports.repeats import Repeats
+from ._core.ports.repeats import LogRateLimiter
 from ._core.ports.rows import Row, Rows
 from ._core.ports.stepping import within
 from ._core.ports.store import (
@@ -321,7 +321,7 @@ from ._core.ports.store import (
 )
 from ._core.ports.system.clock import SystemClock
 from ._core.ports.system.entropy import SystemEntropy
-from ._core.ports.threads import STARTED, Started, Threads, aside
+from ._core.ports.threads import ATTEMPT_THREADS, AttemptThreads, Threads, run_in_own_thread
 from ._core.ports.tls import strict_tls
 from ._core.ports.usage import Usage, queues_of
 from ._core.ports.wire import Channel, Failure, Handlers, Link, Request
@@ -363,7 +363,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ABSENT",
-    "COME_BACK",
+    "ATTEMPT_THREADS",
+    "AUTO_RETRIED_STATUSES",
     "CURRENT",
     "DAY_S",
     "EFFECT",
@@ -387,7 +388,6 @@ __all__ = [
     "RAW",
     "RECENT_S",
     "RECONNECT_S",
-    "STARTED",
     "STATUSES",
     "SUSPECT",
     "THREADS",
@@ -398,7 +398,7 @@ __all__ = [
     "UNREADABLE",
     "VIEWER",
     "WORKERS",
-    "Accepted",
+    "AcceptedClient",
     "AcceptedConnections",
     "Access",
     "Again",
@@ -409,6 +409,7 @@ __all__ = [
     "ArgumentFault",
     "AsgiMessage",
     "Ask",
+    "AttemptThreads",
     "Attempts",
     "Attributes",
     "Authorize",
@@ -435,6 +436,7 @@ __all__ = [
     "Choice",
     "Claim",
     "Cli",
+    "CliLimit",
     "CliProgram",
     "Clock",
     "ClusterClock",
@@ -456,6 +458,7 @@ __all__ = [
     "DoctorChecks",
     "Done",
     "Draft",
+    "DriverErrorKind",
     "Engine",
     "EngineDescriptor",
     "Entropy",
@@ -481,7 +484,6 @@ __all__ = [
     "FinalStep",
     "Find",
     "Finding",
-    "Form",
     "Gateway",
     "GatewayConfig",
     "Generated",
@@ -505,9 +507,9 @@ __all__ = [
     "KeyRange",
     "Limit",
     "Link",
-    "Listed",
     "Log",
     "LogGuarantees",
+    "LogRateLimiter",
     "Lost",
     "MaintenanceJob",
     "Map",
@@ -530,7 +532,7 @@ __all__ = [
     "NodeLeases",
     "NodeRequest",
     "OpenEngines",
-    "Opened",
+    "OpenedEngines",
     "Operation",
     "Operations",
     "OutputRow",
@@ -555,7 +557,6 @@ __all__ = [
     "Record",
     "RecordKind",
     "RecordedStep",
-    "Repeats",
     "Request",
     "Requirement",
     "ResponseHeaders",
@@ -581,7 +582,6 @@ __all__ = [
     "SqlStep",
     "Staged",
     "Start",
-    "Started",
     "Status",
     "Step",
     "StepRecord",
@@ -590,6 +590,7 @@ __all__ = [
     "StoreLease",
     "Stored",
     "StreamFormat",
+    "StringPattern",
     "Synchronous",
     "SystemClock",
     "SystemEntropy",
@@ -606,7 +607,6 @@ __all__ = [
     "TransactionGroup",
     "Transactional",
     "Tries",
-    "Trouble",
     "UndecodablePayload",
     "Unit",
     "Update",
@@ -627,7 +627,6 @@ __all__ = [
     "as_fields",
     "as_json",
     "as_text",
-    "aside",
     "ask_node",
     "at_least",
     "backoff_s",
@@ -650,6 +649,7 @@ __all__ = [
     "checked_roles",
     "child_span",
     "clamp_offset",
+    "classify_error",
     "codec_for",
     "collect",
     "command",
@@ -693,7 +693,6 @@ __all__ = [
     "find_declared",
     "find_engine",
     "fingerprint",
-    "fitting",
     "follow",
     "gauge",
     "gauges",
@@ -715,6 +714,7 @@ __all__ = [
     "is_plain",
     "is_tracing",
     "is_worker_process",
+    "items_per_commit",
     "joined",
     "json_line",
     "json_of",
@@ -736,6 +736,7 @@ __all__ = [
     "maps_of",
     "mark_confidential",
     "mark_logged",
+    "mark_not_applied",
     "mask_url",
     "members_of",
     "moment",
@@ -745,15 +746,12 @@ __all__ = [
     "no_partition",
     "note",
     "of_start",
-    "on_a_loop",
     "on_terminal",
     "open_engine",
     "options_of",
-    "other_consistency",
-    "outage_pause_s",
+    "outage_backoff_s",
     "pages",
     "parts",
-    "patiently",
     "pick",
     "piece_bytes",
     "portable_type",
@@ -778,10 +776,13 @@ __all__ = [
     "refuse_loss",
     "remote_method",
     "request_id",
+    "require_event_loop",
     "result_codec",
     "resumed_span",
+    "retry_during_outage",
     "return_to_children",
     "run_async",
+    "run_in_own_thread",
     "run_queues_of",
     "running_step_key",
     "schedules",
@@ -798,10 +799,8 @@ __all__ = [
     "too_many_connections",
     "trace_ids",
     "trace_in",
-    "trouble_of",
     "type_name",
     "unaliased",
-    "unapplied",
     "unauthorized",
     "unexpected",
     "unquoted",
@@ -814,13 +813,14 @@ __all__ = [
     "view",
     "visible",
     "wait_at_most",
+    "with_explicit_defaults",
     "with_types",
     "withheld",
     "within",
     "within_scope",
     "without_deadline",
     "worker_step",
-    "written_out",
+    "wrong_map_kind_error",
 ]
 
 _COMMAND_MODULES = ("api_keys", "generator", "main", "options", "output")

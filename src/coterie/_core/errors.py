@@ -112,7 +112,7 @@ def outcome_of(error: BaseException) -> Outcome:
 
 
 class Unavailable(CoterieError):
-    """The system cannot give an answer that it knows to be correct right now, so it gives none."""
+    """The system is temporarily unavailable, or refuses to answer because its answer might be wrong."""
 
     code = "unavailable"
 

@@ -26,15 +26,15 @@ from coterie.errors import (
 )
 from coterie.lowlevel import (
     ABSENT,
+    ATTEMPT_THREADS,
     CURRENT,
     EFFECT,
-    STARTED,
+    AttemptThreads,
     Call,
     Entry,
     Failure,
     Metadata,
     Put,
-    Started,
     StepRecord,
     is_cancelled,
     is_outage,
@@ -480,12 +480,12 @@ def _join_chain(turn: Turn, here: Call) -> None:
 
 async def _outlasting(work: Awaitable[object]) -> object:
     """Return what `work` returns. If it fails or is cancelled, first wait for its threads."""
-    threads, outer = Started(), STARTED.get()
-    STARTED.set(threads)
+    threads, outer = AttemptThreads(), ATTEMPT_THREADS.get()
+    ATTEMPT_THREADS.set(threads)
     try:
         return await work
     except (Exception, asyncio.CancelledError):
-        await threads.outlast(_OUTLAST_S)
+        await threads.wait_for_threads(_OUTLAST_S)
         raise
     finally:
-        STARTED.set(outer)
+        ATTEMPT_THREADS.set(outer)

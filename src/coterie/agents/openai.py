@@ -297,10 +297,11 @@ async def _recorded(ask: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **how
 def _as_the_model_sees_it(result: object) -> object:
     """Return a tool's result as a JSON value. Any other object becomes its `str`, as the model sees it."""
     parts = result if isinstance(result, list) else [result]
-    if parts and all(
-        isinstance(each, ToolOutputText | ToolOutputImage | ToolOutputFileContent) for each in parts
-    ):
-        return [each.model_dump(exclude_none=True) for each in parts]
+    typed = [
+        each for each in parts if isinstance(each, ToolOutputText | ToolOutputImage | ToolOutputFileContent)
+    ]
+    if typed and len(typed) == len(parts):
+        return [each.model_dump(exclude_none=True) for each in typed]
     with suppress(TypeError, ValueError):
         if repr(json.loads(json.dumps(result))) == repr(result):
             return result

@@ -35,7 +35,7 @@ from . import requests
 from .execution import run_name
 from .messages import ORIGIN, CeleryMessage, revoked_by
 
-__all__ = ["COMMAND", "Broker", "CeleryTask", "Loop"]
+__all__ = ["COMMAND", "Broker", "CeleryTask", "NodeLoop"]
 
 _log = logging.getLogger("coterie.celery")
 
@@ -51,7 +51,7 @@ _REVOKE_TTL_S = 400 * DAY_S
 """How long a revocation is retained. It must outlast the `eta` of the revoked task."""
 
 
-class Loop:
+class NodeLoop:
     """Holds the event loop on which a node or a client connection runs."""
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ class Broker:
     def publish(self, message: CeleryMessage, headers: dict[str, Any]) -> None:
         """Send a message. If it retries or replaces the running task, hold it until that task finishes."""
         origin = ORIGIN.get()
-        if origin is not None and origin.is_succeeded_by(headers):
+        if origin is not None and origin.is_replaced_by(headers):
             origin.successors.append(message)
             return
         if origin and origin.is_transaction and not (origin.is_repeatable() or self.is_transactional):
@@ -146,7 +146,7 @@ class Broker:
         """Call `work` and return its result, blocking even on an event loop, as Celery's client does."""
         if not has_loop():
             return work()
-        running = [call.bindings.get(Loop) for call in self.app.presence.running]
+        running = [call.bindings.get(NodeLoop) for call in self.app.presence.running]
         if any(each and each.loop is asyncio.get_running_loop() for each in running):
             raise InvalidArgument(
                 "Celery's client would block the event loop that Coterie runs on",

@@ -17,14 +17,14 @@ from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.time import rate
 
 from coterie.errors import RateLimited, RemoteError
-from coterie.lowlevel import Job, Runtime, Workers, in_thread, patiently, step_here, worker_step
+from coterie.lowlevel import Job, Runtime, Workers, in_thread, retry_during_outage, step_here, worker_step
 
 from .broker import Broker
 from .execution import SOFT_LIMIT, CeleryDelivery, TaskOutcome, execute, needs_process, report, transaction_of
 from .messages import CeleryMessage, revocations_of
 from .requests import Limits
 
-__all__ = ["Active", "CeleryConsumer", "CeleryTaskError"]
+__all__ = ["ActiveTask", "CeleryConsumer", "CeleryTaskError"]
 
 _LONGEST_WAIT_S = 1.0
 """A task that must wait longer than this for its rate limit releases its slot and is rescheduled."""
@@ -35,7 +35,7 @@ class CeleryTaskError(Exception):
 
 
 @dataclass(eq=False)
-class Active:
+class ActiveTask:
     """A task that is in progress on this node. `began` is its start time, as a Unix timestamp."""
 
     delivery: CeleryDelivery
@@ -77,7 +77,7 @@ class CeleryConsumer:
         self._job = job
         self.hostname: str = f"celery@{runtime.name}"
         self.began: float = runtime.ports.clock.time()
-        self.active: list[Active] = []
+        self.active: list[ActiveTask] = []
         self.total: Counter[str] = Counter()
         """How many tasks this node has started, by task name."""
         self._free_at: dict[str, float] = {}
@@ -100,7 +100,7 @@ class CeleryConsumer:
                 await self._wait_for_rate(task)
             outcome = await self._execute(task, delivery)
         for successor in outcome.successors:
-            await patiently(partial(self.broker.starter(successor).start, successor), self._random)
+            await retry_during_outage(partial(self.broker.starter(successor).start, successor), self._random)
         if outcome.requeue:  # `RemoteError` is retried, whereas a declared error is not.
             raise RemoteError(outcome.error or "the task has rejected its message")
         if outcome.state == states.FAILURE:
@@ -131,7 +131,7 @@ class CeleryConsumer:
     async def _execute(self, task: Any, delivery: CeleryDelivery) -> TaskOutcome:
         workers = self.runtime.bindings[Workers]
         wants_process = delivery.message.has_time_limit or needs_process(task)
-        self.active.append(active := Active(delivery, self.runtime.ports.clock.time()))
+        self.active.append(active := ActiveTask(delivery, self.runtime.ports.clock.time()))
         self.total[task.name] += 1
         try:
             if wants_process and workers.size and workers.are_real:
@@ -140,7 +140,7 @@ class CeleryConsumer:
         finally:
             self.active.remove(active)
 
-    async def _execute_in_process(self, workers: Workers, task: Any, active: Active) -> TaskOutcome:
+    async def _execute_in_process(self, workers: Workers, task: Any, active: ActiveTask) -> TaskOutcome:
         declared, answer = self._job.declared, partial(self.broker.answer, active.start_limits)
         arguments = msgspec.msgpack.encode({"app": self.runtime.app.name, "delivery": active.delivery})
         try:

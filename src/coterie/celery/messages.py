@@ -77,7 +77,7 @@ class Origin:
     """The error that prevented a message from being sent. Celery's scheduler would only log it."""
     _sent: Counter[str] = field(default_factory=Counter)
 
-    def is_succeeded_by(self, headers: dict[str, Any]) -> bool:
+    def is_replaced_by(self, headers: dict[str, Any]) -> bool:
         """Return whether the message with these headers is a retry or replacement of the running task."""
         return self.request is not None and (
             headers["id"] == self.request.id

@@ -22,15 +22,15 @@ from coterie.lowlevel import (
     Extension,
     Job,
     Workers,
-    aside,
     current,
     in_thread,
     is_worker_process,
+    run_in_own_thread,
 )
 
 from . import requests
 from .beat import Beat, LastRun
-from .broker import COMMAND, Broker, CeleryTask, Loop
+from .broker import COMMAND, Broker, CeleryTask, NodeLoop
 from .consumer import CeleryConsumer, CeleryTaskError
 from .control import reply_to
 from .execution import CeleryDelivery, TaskOutcome, execute, needs_process
@@ -168,9 +168,9 @@ class CeleryBlock(Extension):
 
     async def open(self) -> None:
         runtime, worker = self.runtime, self.runtime.app.declared(CeleryWorker)["celery"]
-        runtime.bindings[Loop] = Loop()
+        runtime.bindings[NodeLoop] = NodeLoop()
         if runtime.node:
-            await aside(worker.load)
+            await run_in_own_thread(worker.load)
             runtime.bindings[CeleryConsumer] = CeleryConsumer(worker, worker.job, runtime)
 
     async def prepare(self) -> None:
@@ -198,4 +198,4 @@ class CeleryBlock(Extension):
 
     async def _send(self, signal: Any, **details: object) -> None:
         if self._consumer is not None and signal.receivers and not self._consumer.broker.is_under_test:
-            await aside(partial(signal.send, sender=self._consumer, **details))
+            await run_in_own_thread(partial(signal.send, sender=self._consumer, **details))

@@ -19,10 +19,10 @@ from django.db import DatabaseError, close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Background, SystemEntropy, Trouble, trouble_of
+from coterie.lowlevel import Background, DriverErrorKind, SystemEntropy, classify_error
 
 __all__ = [
-    "Shared",
+    "SharedTestConnections",
     "close_if_lost",
     "close_with_thread",
     "discard",
@@ -36,7 +36,7 @@ __all__ = [
 _CHECK_S = 0.5
 
 
-class Shared:
+class SharedTestConnections:
     """While a test runs a cluster, all threads share that test's connections."""
 
     turn: ClassVar[Callable[[], AbstractContextManager[None]] | None] = None
@@ -63,15 +63,15 @@ def in_transaction(connection: BaseDatabaseWrapper) -> bool:
 @contextmanager
 def managed() -> Generator[None, None, None]:
     """Manage the current thread's connections as Django does around a request."""
-    if Shared.turn is not None:
-        with Shared.turn():
+    if SharedTestConnections.turn is not None:
+        with SharedTestConnections.turn():
             yield
         return
     close_old_connections()
     try:
         yield
     except Exception as error:
-        if trouble_of(error) is Trouble.AWAY:
+        if classify_error(error) is DriverErrorKind.AWAY:
             for connection in connections.all(initialized_only=True):
                 discard(connection)
         raise
@@ -126,7 +126,7 @@ def close_if_lost(connection: BaseDatabaseWrapper) -> None:
 
 async def keep_async_connections() -> AsyncIterator[None]:
     """While a node runs, replace broken connections on the single thread that serves the async ORM."""
-    if is_testing() and Shared.turn is None:
+    if is_testing() and SharedTestConnections.turn is None:
         raise InvalidConfiguration(
             "this node would not see the test's database, and its worker processes would use the real one",
             hint="in place of Cluster or cluster_fixture, use coterie.django.testing.running_cluster()",

@@ -15,7 +15,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.lowlevel import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 
-from .connections import Shared, close_if_lost, close_with_thread, discard, in_test_case, in_transaction
+from .connections import (
+    SharedTestConnections,
+    close_if_lost,
+    close_with_thread,
+    discard,
+    in_test_case,
+    in_transaction,
+)
 
 __all__ = ["DjangoConnector"]
 
@@ -118,8 +125,8 @@ class DjangoConnector(Connector):
 
     @contextmanager
     def connect(self) -> Generator[OwnSql, None, None]:
-        if Shared.turn is not None:
-            with Shared.turn():
+        if SharedTestConnections.turn is not None:
+            with SharedTestConnections.turn():
                 yield _Connection(self._thread_connection())
             return
         connection = self._thread_connection()

@@ -23,7 +23,7 @@ from coterie.errors import InvalidConfiguration, NotRunning
 from coterie.lowlevel import Portal, Threads
 from coterie.testing import Cluster
 
-from .connections import Shared, in_transaction
+from .connections import SharedTestConnections, in_transaction
 from .project import app
 
 __all__ = ["running_cluster"]
@@ -49,13 +49,13 @@ def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, 
     run on threads, so that mocks apply to them. The default lease is long, so that a slow machine does not
     cause a task to run twice. A test that kills nodes should pass a shorter `lease_s`.
     """
-    if Shared.turn is not None:
+    if SharedTestConnections.turn is not None:
         raise InvalidConfiguration("this test has a cluster already")
     with ExitStack() as stack:
         turns = stack.enter_context(_Turns().shared())
         stack.callback((orm := _OrmThread(turns)).close)
         stack.enter_context(patch.object(SyncToAsync, "single_thread_executor", orm))
-        stack.enter_context(patch.object(Shared, "turn", turns.turn))
+        stack.enter_context(patch.object(SharedTestConnections, "turn", turns.turn))
         stack.enter_context(patch.object(Portal, "waiting", turns.waiting))
         # Use a separate context, so that the test and its views are not part of a node, as in production.
         context, cluster = Context(), Cluster(app, nodes=nodes, lease_s=lease_s, workers=0).sync

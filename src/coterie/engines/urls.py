@@ -9,7 +9,7 @@ from typing import Annotated, Any
 from urllib.parse import SplitResult, unquote
 
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Form, check_fields, strict_tls
+from coterie.lowlevel import StringPattern, check_fields, strict_tls
 
 __all__ = ["CERTIFICATES", "ClientConfig", "Prefix", "login_of", "servers_of"]
 
@@ -17,7 +17,7 @@ CERTIFICATES = ("ca_file", "cert_file", "key_file")
 """The options of a URL that name files for TLS."""
 
 
-Prefix = Annotated[str, Form(r"[A-Za-z0-9-]{1,32}", "up to 32 letters, digits and dashes")]
+Prefix = Annotated[str, StringPattern(r"[A-Za-z0-9-]{1,32}", "up to 32 letters, digits and dashes")]
 
 
 _SERVER = re.compile(r"(?:\[[0-9a-fA-F:.]+\]|[^\[\]:,/@\s]+)(:[1-9][0-9]{0,4})?")

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 
 from coterie.errors import InvalidArgument, NotFound, Unavailable
-from coterie.lowlevel import Cli, Listed, Runtime, action, find_declared, json_of, query, shown
+from coterie.lowlevel import Cli, CliLimit, Runtime, action, find_declared, json_of, query, shown
 
 from . import Topic
 from .dead_letter_format import CALL
@@ -23,8 +23,8 @@ from .facts import TopicFacts, facts_of, with_rates
 
 __all__ = [
     "MAX_COUNTED",
-    "Letter",
-    "Letters",
+    "DeadLetterPage",
+    "DeadLetterSummary",
     "TopicName",
     "TopicSummary",
     "dead_letters",
@@ -48,7 +48,7 @@ class TopicSummary(TopicFacts, frozen=True, kw_only=True):
     dead_letters: int
 
 
-class Letter(msgspec.Struct, frozen=True):
+class DeadLetterSummary(msgspec.Struct, frozen=True):
     """A dead letter: an event that a consumer group gave up on.
 
     `time` is when the group gave up, in seconds since 1970. `trace` is the traceback of the last attempt.
@@ -67,10 +67,10 @@ class Letter(msgspec.Struct, frozen=True):
     """The raw bytes of an event that cannot be decoded, in Base64."""
 
 
-class Letters(msgspec.Struct, frozen=True):
+class DeadLetterPage(msgspec.Struct, frozen=True):
     """A page of open dead letters, oldest first within each partition."""
 
-    dead_letters: list[Letter]
+    dead_letters: list[DeadLetterSummary]
     more: bool
 
 
@@ -139,7 +139,7 @@ async def _with_batches(letters: DeadLetters, ids: Collection[str], group: str) 
             yield letter
 
 
-def _decoded(found: Letters) -> dict[str, object]:
+def _decoded(found: DeadLetterPage) -> dict[str, object]:
     """Return dead letters for `--json`: times in ISO format, and events as values instead of strings."""
     letters = []
     for each in found.dead_letters:
@@ -151,18 +151,18 @@ def _decoded(found: Letters) -> dict[str, object]:
 
 @query("topics dead-letters show", data=True, json=lambda given: _decoded(given.result))
 async def dead_letters(
-    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", limit: Listed = 100
-) -> Letters:
+    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", limit: CliLimit = 100
+) -> DeadLetterPage:
     """List the open dead letters of TOPIC, or show the ones with the given IDs in full.
 
     Examples:
         coterie topics dead-letters show shop:app orders
         coterie topics dead-letters show shop:app orders 3:17     # the whole event, and the traceback
     """
-    topic, found = _find(runtime, name), list[Letter]()
+    topic, found = _find(runtime, name), list[DeadLetterSummary]()
     async for letter in _selected(DeadLetters(runtime, topic), ids, group):
         if len(found) == limit:
-            return Letters(found, more=True)
+            return DeadLetterPage(found, more=True)
         record = letter.stored.record
         headers, value, raw = dict(record.headers), None, None
         try:
@@ -173,8 +173,10 @@ async def dead_letters(
         except (InvalidArgument, Unavailable):
             raw = shown(runtime, b64encode(record.value).decode())
         failure = int(headers["attempts"]), headers["error"], headers["trace"]
-        found.append(Letter(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw))
-    return Letters(found, more=False)
+        found.append(
+            DeadLetterSummary(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw)
+        )
+    return DeadLetterPage(found, more=False)
 
 
 @action(

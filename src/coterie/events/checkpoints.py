@@ -35,8 +35,8 @@ from coterie.lowlevel import (
     StepRecord,
     Stored,
     in_parts,
-    outage_pause_s,
-    patiently,
+    outage_backoff_s,
+    retry_during_outage,
 )
 
 from .events import encode, journal_of
@@ -311,7 +311,7 @@ class ProgressCheckpoint:
                 if await self.resolve((event,), error):
                     return
             outages += 1
-            await asyncio.sleep(outage_pause_s(outages))
+            await asyncio.sleep(outage_backoff_s(outages))
 
     def expect(self, events: Sequence[Stored]) -> None:
         """Note that another node may have committed for `events`."""
@@ -333,6 +333,6 @@ class ProgressCheckpoint:
                 await self._owner.settle()
             return await self._store.get(key) is not None
 
-        if key in self.journal.keys and not await patiently(has_committed, self._random):
+        if key in self.journal.keys and not await retry_during_outage(has_committed, self._random):
             self.journal.keys.discard(key)
         return key in self.journal.keys

@@ -34,7 +34,15 @@ from coterie.lowlevel import (
 )
 
 from . import Event, Subscription, Topic, View
-from .admin import MAX_COUNTED, Letter, Letters, TopicName, TopicSummary, dead_letters, topics
+from .admin import (
+    MAX_COUNTED,
+    DeadLetterPage,
+    DeadLetterSummary,
+    TopicName,
+    TopicSummary,
+    dead_letters,
+    topics,
+)
 from .facts import GroupFacts, PartitionFacts
 from .positions import parse_start
 from .reading import Gap
@@ -232,7 +240,7 @@ def replay(
 
 
 @view(dead_letters)
-def dead_letters_(found: Letters, given: SimpleNamespace) -> None:
+def dead_letters_(found: DeadLetterPage, given: SimpleNamespace) -> None:
     """Print a table of dead letters, or the full details of those that were requested by id."""
     if not found.dead_letters:
         of_group = f" of the group {given.group!r}" if given.group else ""
@@ -252,7 +260,7 @@ def dead_letters_(found: Letters, given: SimpleNamespace) -> None:
         )
 
 
-def _fields(letter: Letter) -> dict[str, str]:
+def _fields(letter: DeadLetterSummary) -> dict[str, str]:
     texts = {field: str(value) for field, value in pick(letter, "id group time attempts error key").items()}
     event = f"base64: {letter.value_base64}" if letter.value is None else json_line(json.loads(letter.value))
     return texts | {"time": moment(letter.time), "event": event}

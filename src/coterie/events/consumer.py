@@ -22,19 +22,19 @@ from msgspec.structs import astuple, replace
 
 from coterie.errors import Conflict, Diverged, Overloaded, Parked, TooLarge
 from coterie.lowlevel import (
+    ATTEMPT_THREADS,
     OUTAGES,
-    STARTED,
     SUSPECT,
     Again,
+    AttemptThreads,
     Background,
     Commit,
     Failed,
     Ownership,
     Runtime,
-    Started,
     Tries,
     is_outage,
-    patiently,
+    retry_during_outage,
     unexpected,
 )
 
@@ -42,7 +42,7 @@ from .checkpoints import PARENT_POLL_S, EventExecution, ProgressCheckpoint, done
 from .delegation import AssistantDied, delegate, is_on_a_thread
 from .events import journal_of
 from .fetching import Fetcher
-from .handling import EventHandler, Shorter, Undecodable
+from .handling import EventHandler, SplitBatch, Undecodable
 from .progress import GroupProgress, KeyLane, events_of
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits
@@ -120,7 +120,7 @@ class Consumer:
 
 
 def _is_transient(error: BaseException) -> bool:
-    return is_outage(error) or type(error) in {Conflict, Shorter}
+    return is_outage(error) or type(error) in {Conflict, SplitBatch}
 
 
 class _Worker(msgspec.Struct, eq=False):
@@ -135,7 +135,7 @@ class _Worker(msgspec.Struct, eq=False):
     began: float = 0.0
     interrupted: Exception | None = None
     """Why the handler was cancelled."""
-    threads: Started = msgspec.field(default_factory=Started)
+    threads: AttemptThreads = msgspec.field(default_factory=AttemptThreads)
     """The threads of first attempts, which have no `Execution` yet."""
 
     @property
@@ -342,7 +342,7 @@ class _Dispatcher:
         return None
 
     async def _handle(self, worker: _Worker) -> None:
-        STARTED.set(threads := worker.threads)
+        ATTEMPT_THREADS.set(threads := worker.threads)
         try:
             if self._subscription.batches or worker.address:
                 await self._handle_once(worker)
@@ -350,7 +350,7 @@ class _Dispatcher:
                 await self._handle_each(worker)
         except (Exception, asyncio.CancelledError) as error:
             if threads.are_running and worker.scope is not None:
-                await worker.scope.open(new=True).outlast(threads, error)
+                await worker.scope.open(new=True).wait_for_threads(threads, error)
             raise
 
     async def _handle_each(self, worker: _Worker) -> None:
@@ -438,8 +438,8 @@ class _Dispatcher:
         new = not is_suspect and last.offset not in self.progress.begun
         execution = scope.open(new=new)
         worker.began = math.inf  # Its time does not run while it waits for other suspects.
-        scope.batch = await patiently(partial(checkpoint.resume, last), self._random)
-        await patiently(execution.load, self._random)
+        scope.batch = await retry_during_outage(partial(checkpoint.resume, last), self._random)
+        await retry_during_outage(execution.load, self._random)
         if scope.batch and not self._subscription.batches:
             raise Diverged("this event stands for a batch, and the handler takes single events now")
         if self._commits and execution.pages.have_effects:
@@ -486,7 +486,7 @@ class _Dispatcher:
         if lane is None or scope is None:
             raise error
         if scope.built is not None:
-            scope.built.has_left = True
+            scope.built.has_exited = True
         if worker.address and isinstance(worker.interrupted, TimeoutError):
             await self._outlast((worker,))
         lanes, events, rerun = worker.batch or {lane: 1}, scope.events, isinstance(error, Rerun)
@@ -525,16 +525,16 @@ class _Dispatcher:
     def _shorten(self, events: int, error: BaseException) -> bool:
         """Return whether a view gets fewer events instead. After an error it gets half, until one is left."""
         if events > 1 and self._subscription.gives == "stretch" and not _is_transient(error):
-            error = Shorter(events // 2, is_usual=type(error) is TooLarge)
-        if isinstance(error, Shorter):
+            error = SplitBatch(events // 2, is_usual=type(error) is TooLarge)
+        if isinstance(error, SplitBatch):
             self._most, self._fits = error.events, 0 if error.is_usual else _STEADY
-        return isinstance(error, Shorter)
+        return isinstance(error, SplitBatch)
 
     async def _dissolve(self, lanes: Iterable[KeyLane]) -> None:
         """Split a batch into single events again, since it has had no effect after all."""
         for lane in lanes:
             lane.batch = None
-        await patiently(partial(self._checkpoint.write, self.progress), self._random)
+        await retry_during_outage(partial(self._checkpoint.write, self.progress), self._random)
 
     async def _judge(self, lane: KeyLane, scope: EventExecution, error: BaseException) -> Again | Failed:
         if type(error) is Conflict and self._subscription.gives == "stretch":
@@ -583,13 +583,15 @@ class _Dispatcher:
         offset = journal_of(events[-1])
         journal = offset if batch or has_effects or offset != events[-1].offset else None
         if batch is not None:
-            await patiently(partial(self._checkpoint.parked(offset).keep_batch, events), self._random)
+            await retry_during_outage(
+                partial(self._checkpoint.parked(offset).keep_batch, events), self._random
+            )
         where, attempts = self._owner.partition, tries.failures + tries.deaths
         for event in events:
             self._handler.count("failed")
             commit = partial(self._checkpoint.commit_done, event, journal)
             give_up = partial(self._handler.give_up, where, event, attempts, error, commit, journal=journal)
-            await patiently(give_up, self._random)  # The dead letters may have no room for it.
+            await retry_during_outage(give_up, self._random)  # The dead letters may have no room for it.
         for lane, count in lanes.items():
             self.progress.fail(lane)
             for _ in range(count):

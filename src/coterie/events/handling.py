@@ -36,7 +36,7 @@ from .events import JOURNAL, event_of, time_of
 from .topic import Subscription
 from .tracing import processing
 
-__all__ = ["Delivery", "EventHandler", "EventRange", "Shorter", "Undecodable"]
+__all__ = ["Delivery", "EventHandler", "EventRange", "SplitBatch", "Undecodable"]
 
 _log = logging.getLogger("coterie.topics")
 
@@ -53,7 +53,7 @@ class EventRange(msgspec.Struct, frozen=True):
     values: Sequence[Any]
 
 
-class Shorter(Exception):
+class SplitBatch(Exception):
     """The handler of an `EventRange` asks for a batch of at most `events` events.
 
     This does not count as a failed attempt.

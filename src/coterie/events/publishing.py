@@ -39,8 +39,8 @@ from coterie.lowlevel import (
     begin_messages,
     commit_fenced,
     describe_error,
-    fitting,
-    unapplied,
+    items_per_commit,
+    mark_not_applied,
     validate_records,
 )
 
@@ -175,7 +175,7 @@ class Publisher:
             parts = chunks(records, size_of, _MAX_CHUNK_BYTES)
         else:
             parts = chunks(
-                records, size_of, MAX_APPEND_BYTES // 2, fitting(self._store, reserve=EXECUTION_KEYS)
+                records, size_of, MAX_APPEND_BYTES // 2, items_per_commit(self._store, reserve=EXECUTION_KEYS)
             )
         await _in_turn(self._publish(part, "", 0.0, list(islice(known_as, len(part)))) for part in parts)
 
@@ -250,10 +250,10 @@ class Publisher:
         """Put the records whose keys stay in the outbox behind those events, and return the others."""
         stuck = set[str]()
         for outbox in {lane} if self._external else {self._lane_of(key, layout.base) for key in keys}:
-            stuck |= await unapplied(self.outbox.stuck(outbox, keys))
+            stuck |= await mark_not_applied(self.outbox.stuck(outbox, keys))
         if diverted := [each for each in records if each.key in stuck]:
             with self.operations.begin("divert", self._topic.name, diverted):
-                parts = chunks(diverted, size_of, MAX_APPEND_BYTES, fitting(self._store))
+                parts = chunks(diverted, size_of, MAX_APPEND_BYTES, items_per_commit(self._store))
                 await _in_turn(self._commit(part, None, PLAIN) for part in parts)
         return [each for each in records if each.key not in stuck]
 
@@ -318,7 +318,7 @@ class Publisher:
             except LeaseLost:
                 self._ids.forget()
             except Conflict:
-                await step.saw(b"")
+                await step.record_read(b"")
                 return
             else:
                 self.wake(partition)

@@ -34,8 +34,8 @@ from coterie.lowlevel import (
     Runtime,
     SharingScope,
     as_text,
-    fitting,
-    outage_pause_s,
+    items_per_commit,
+    outage_backoff_s,
     read_all,
 )
 
@@ -150,7 +150,7 @@ class Inbox:
         for message in messages:
             if message not in too_large:
                 pending.setdefault(self._id_key(message), message)
-        most = fitting(self._store, each=3, reserve=1)  # The event, its id, and the check of that.
+        most = items_per_commit(self._store, each=3, reserve=1)  # The event, its id, and the check of that.
         async with self._busy:
             for part in chunks(pending.items(), lambda each: size_of(each[1].record), MAX_APPEND_BYTES, most):
                 await self._store_new(dict(part))
@@ -188,7 +188,7 @@ class Inbox:
                 _log.warning(
                     "%r cannot store the messages of its queue, and will retry: %s", self._topic, error
                 )
-                await asyncio.sleep(outage_pause_s(failures))
+                await asyncio.sleep(outage_backoff_s(failures))
 
     async def _commit(self, pending: Mapping[str, QueueMessage]) -> None:
         lease, stage = await self._ids.lease(), self._publisher.stage

@@ -33,8 +33,8 @@ from coterie.lowlevel import (
     Runtime,
     Stored,
     Timers,
-    fitting,
     in_parts,
+    items_per_commit,
     record_decoder,
     wait_at_most,
 )
@@ -99,7 +99,7 @@ class TopicRelay:
         self._outbox = keys.outbox(topic.name, owner.partition)
         self._later = Timers(self._store, self._cluster_clock, keys.later(topic.name, owner.partition))
         self._relay = keys.relay(topic.name, owner.partition)
-        self._most = fitting(self._store, reserve=2)
+        self._most = items_per_commit(self._store, reserve=2)
         """How many events are moved at once. The next commit deletes them, beside its plan and its check."""
         self._told = asyncio.Event()
         self._split_below = 0

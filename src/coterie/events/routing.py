@@ -34,9 +34,9 @@ from coterie.lowlevel import (
     Record,
     Runtime,
     Segment,
+    mark_not_applied,
     no_partition,
     record_decoder,
-    unapplied,
     version_of,
 )
 
@@ -108,13 +108,13 @@ class Routing:
     async def current(self) -> Layout:
         """Return the layout by which to route now. It creates the topic, if that is new."""
         if self._monotonic() - self.read_at > _COPY_S:
-            await unapplied(self._change(lambda layout: layout))
+            await mark_not_applied(self._change(lambda layout: layout))
         return self.layout
 
     async def with_outbox(self) -> Layout:
         """Return a layout that lets events go through the outbox. For that, any copy of it will do."""
         if not self._layout.has_outbox:
-            await unapplied(self._change(lambda layout: replace(layout, has_outbox=True)))
+            await mark_not_applied(self._change(lambda layout: replace(layout, has_outbox=True)))
         return self.layout
 
     async def create(self, *, grow: bool = False) -> None:

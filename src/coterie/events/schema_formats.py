@@ -16,7 +16,7 @@ from typing import Any, Self, TypeVar
 import msgspec
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import Codec, decodable, encode_hook, received_hook, type_name, written_out
+from coterie.lowlevel import Codec, decodable, encode_hook, received_hook, type_name, with_explicit_defaults
 
 from .formats import Format, Headers, when_ready
 from .registry import Registry, prefix_of, split_prefix, versions_path
@@ -85,7 +85,7 @@ class Avro(_SchemaFormat):
         """Return the id of the schema, followed by `event` in Avro."""
         (prefix, schema), out = self._writer(), BytesIO()
         plain = msgspec.to_builtins(
-            written_out(event), builtin_types=_AVRO_TYPES, str_keys=True, enc_hook=encode_hook
+            with_explicit_defaults(event), builtin_types=_AVRO_TYPES, str_keys=True, enc_hook=encode_hook
         )
         try:
             self._avro.validate(plain, schema)  # The writer would truncate a float to an int.

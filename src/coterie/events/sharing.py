@@ -26,7 +26,7 @@ from coterie.lowlevel import (
     backoff_s,
     current,
     no_effects,
-    outage_pause_s,
+    outage_backoff_s,
 )
 
 from .checkpoints import EventExecution, ProgressCheckpoint, done_step
@@ -198,7 +198,7 @@ class SharedCommits:
             else:
                 failures += 1
                 contention_s = backoff_s(failures, first_s=0.002, longest_s=0.25)
-                pause_s = outage_pause_s(failures) if isinstance(error, OUTAGES) else contention_s
+                pause_s = outage_backoff_s(failures) if isinstance(error, OUTAGES) else contention_s
                 await asyncio.sleep(pause_s * self._random())
             self._end(error)
 

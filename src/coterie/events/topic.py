@@ -70,7 +70,7 @@ __all__ = [
     "BaseTopic",
     "EventWrite",
     "GivenHeaders",
-    "Subscribing",
+    "SubscribeDecorator",
     "Subscription",
     "SubscriptionOptions",
     "Topics",
@@ -81,7 +81,7 @@ E_co = TypeVar("E_co", covariant=True)
 
 GivenHeaders: TypeAlias = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
 """Headers as a publisher passes them: a mapping, or a sequence of pairs in which names may repeat."""
-Gives: TypeAlias = Literal["value", "event", "batch", "stretch"]
+HandlerArgument: TypeAlias = Literal["value", "event", "batch", "stretch"]
 """The argument that a handler receives: a value, an `Event`, a list of values, or an `EventRange`."""
 
 _MAX_EVENTS = 1000
@@ -287,7 +287,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         ordered: bool = True,
         concurrency: int = 64,
         **options: Unpack[SubscriptionOptions[E]],
-    ) -> Subscribing[E]:
+    ) -> SubscribeDecorator[E]:
         """Return a decorator that makes a function, `async` or plain, the handler of consumer group `group`.
 
         Every group receives every event. The nodes share the partitions, and run up to `concurrency` handlers
@@ -313,7 +313,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         ordered: bool = True,
         concurrency: int = 64,
         **options: Unpack[SubscriptionOptions[E]],
-    ) -> Subscribing[Event[E]]:
+    ) -> SubscribeDecorator[Event[E]]:
         """Like `subscribe`, for a handler that gets the whole `Event`, with its key, time and attempt."""
         return self._subscribing("event", group=group, ordered=ordered, concurrency=concurrency, **options)
 
@@ -324,7 +324,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         most: int = 100,
         within_s: float = 0.05,
         **options: Unpack[SubscriptionOptions[E]],
-    ) -> Subscribing[Sequence[E]]:
+    ) -> SubscribeDecorator[Sequence[E]]:
         """Like `subscribe`, for a handler that receives a batch of up to `most` events from one partition.
 
         A batch waits up to `within_s` seconds to fill. If the handler fails, it is called again with each
@@ -334,14 +334,14 @@ class BaseTopic(TopicDefinition[E], Destination):
         """
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 
-    def _subscribing(self, gives: Any, **options: Any) -> Subscribing[Any]:
+    def _subscribing(self, gives: Any, **options: Any) -> SubscribeDecorator[Any]:
 
         def subscribe(handler: Any) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
             self._declare(subscription)
             return subscription
 
-        return cast("Subscribing[E]", subscribe)
+        return cast("SubscribeDecorator[E]", subscribe)
 
     def binding(self) -> Publisher:
         """Return this topic's `Publisher` on the current node."""
@@ -450,7 +450,7 @@ class SubscriptionOptions(TypedDict, Generic[E], total=False):
     """Whether to join Kafka's own consumer group of this name, sharing the events with other programs."""
 
 
-class Subscribing(Protocol[E_co]):
+class SubscribeDecorator(Protocol[E_co]):
     """The decorator that `subscribe` returns.
 
     If the handler takes a transaction, its writes and publishes are committed together.
@@ -471,7 +471,7 @@ class Subscription(Synchronous, Generic[E]):
         group: str,
         handler: Callable[..., Awaitable[None]],
         *,
-        gives: Gives,
+        gives: HandlerArgument,
         start: Start = "earliest",
         retry: Retry | None = None,
         repeatable: bool = False,
@@ -496,7 +496,7 @@ class Subscription(Synchronous, Generic[E]):
         of = f"of the subscription {self.name}"
         Range(1, _MAX_EVENTS, unit="events at once").whole(f"concurrency {of}", concurrency)
         self.start: Start = checked_start(start, topic)
-        self.gives: Gives = gives
+        self.gives: HandlerArgument = gives
         self.decodes: bool = decodes
         """Whether the `EventRange` that the handler receives includes decoded values."""
         self.batches: bool = gives in {"batch", "stretch"}

@@ -23,7 +23,7 @@ import msgspec
 
 from coterie import App, Query, step, step_key
 from coterie.errors import InvalidArgument, Outcome, RemoteError, Unavailable
-from coterie.lowlevel import Coro, SystemEntropy, mask_url, patiently, step_here
+from coterie.lowlevel import Coro, SystemEntropy, mask_url, retry_during_outage, step_here
 
 try:
     import httpx
@@ -137,7 +137,9 @@ class Yarn:
                 submitter.start([part.replace(_TAGS, tags) for part in command], self._environment)
             while True:
                 is_submitting = submitter.is_running()
-                job = await patiently(partial(self._only_job, known, submitter.tag), self._entropy.random)
+                job = await retry_during_outage(
+                    partial(self._only_job, known, submitter.tag), self._entropy.random
+                )
                 if job is not None and (news := job.described()) != known:
                     await progress.report(known := news)
                 if not is_submitting and (job is None or job.has_ended):

@@ -9,7 +9,7 @@ from typing import Any
 from coterie import Transaction
 from coterie.errors import CoterieError, InvalidConfiguration
 from coterie.events import Subscription, Topic
-from coterie.events.lowlevel import LEDGER_GROUP, EventRange, Shorter, given_id
+from coterie.events.lowlevel import LEDGER_GROUP, EventRange, SplitBatch, given_id
 from coterie.lowlevel import OUTAGES, Entropy, Stored, current
 
 from .receipts import EVENT, SALT_BYTES
@@ -106,4 +106,4 @@ def _check_size(events: Iterable[Stored]) -> None:
         id_ = given_id(event.record)
         size += len(event.record.value) + len(id_.encode(errors="replace")) + _MAX_ID_CHARACTERS
         if count and size > MAX_EVENT_BYTES:
-            raise Shorter(count, is_usual=True)
+            raise SplitBatch(count, is_usual=True)

@@ -40,7 +40,7 @@ from coterie.lowlevel import (
 from .binding import Send, ServiceBinding
 from .catalog import ServiceCatalog, services_of
 from .clients import ClientSpec
-from .contracts import ClientRoute as ClientRoute
+from .contracts import ClientRoute
 from .directory import OFFER, Offer, ServiceDirectory
 from .dispatch import CallDispatcher, Receiver
 from .doctor import CHECKS, TROUBLE, policy_findings

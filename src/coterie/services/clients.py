@@ -23,8 +23,8 @@ from coterie.lowlevel import (
     has_loop,
     is_plain,
     is_tracing,
-    on_a_loop,
     remote_method,
+    require_event_loop,
     signature_of,
 )
 
@@ -144,7 +144,7 @@ def make_client(
 
     plain = (name for name in spec.methods if is_plain(method_of(spec.cls, name)))
     declared = {name: _blocking_if_sync(methods[name], presence) for name in plain}
-    methods = {name: on_a_loop(method) for name, method in methods.items()} | declared
+    methods = {name: require_event_loop(method) for name, method in methods.items()} | declared
 
     @functools.lru_cache(maxsize=32)
     def of_quorum(wanted: Quorum) -> Any:

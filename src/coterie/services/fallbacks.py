@@ -47,7 +47,7 @@ from .resilience.events import Listener, PolicyEvent, PolicyEventKind
 from .resilience.guard import GUARDED
 from .statistics import CALLS
 
-__all__ = ["Fallbacks", "fallback", "falls_back", "last_good"]
+__all__ = ["Fallbacks", "fallback", "has_fallback", "last_good"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -121,7 +121,7 @@ def last_good(
     return replace(declared, max_age_s=max_age_s).call
 
 
-def falls_back(method: object) -> bool:
+def has_fallback(method: object) -> bool:
     """Return whether `method` was returned by `fallback` or `last_good`."""
     return isinstance(getattr(method, "__self__", None), _MethodFallback | _FunctionFallback)
 

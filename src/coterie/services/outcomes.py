@@ -115,7 +115,7 @@ def _status_of(error: BaseException) -> int:
     return status if isinstance(status, int) else 0
 
 
-def unreachable(name: str, error: BaseException) -> Unavailable:
+def unreachable(name: str, error: BaseException) -> CoterieError:
     """Return the outage that a network error stands for. Its text may name servers, so it is left out."""
     message = f"{name} cannot reach a server that it needs ({type(error).__name__})"
     return mark_confidential(Unavailable(message, outcome=Outcome.UNKNOWN), is_secret=False)

@@ -1,4 +1,4 @@
-"""A call from an execution: it is recorded before it is sent, and its reply afterwards (rule 4).
+"""A call from an execution: it is recorded before it is sent, and its reply afterwards.
 
 A stream and a call by a quorum have no single reply that a callee could keep. So they may only read.
 """
@@ -198,7 +198,7 @@ async def _next_item(
     except Exception as error:
         await _note_error(binding, step, error)
         raise
-    await step.saw(_encode(_Reply(None if item is _END else method.result.encode(item))))
+    await step.record_read(_encode(_Reply(None if item is _END else method.result.encode(item))))
     return item
 
 
@@ -218,7 +218,7 @@ async def _note_standby(step: RecordedStep, standby: Standby, *, by_nature: bool
             if not by_nature or step.is_effect or step.key in pages.changed:
                 raise standby.error
         step.withdraw()
-    await step.saw(_encode(_Reply(standby.last_good, is_standby=True)))
+    await step.record_read(_encode(_Reply(standby.last_good, is_standby=True)))
 
 
 async def _note_error(binding: ServiceBinding, step: RecordedStep, error: Exception) -> None:
@@ -233,7 +233,7 @@ async def _note_error(binding: ServiceBinding, step: RecordedStep, error: Except
         is_final = is_declared and not (
             isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
         )
-        await (step.replied(reply) if is_final else step.saw(reply))
+        await (step.replied(reply) if is_final else step.record_read(reply))
 
 
 def _replayed(binding: ServiceBinding, method: MethodSpec, reply: _Reply) -> Any:

@@ -63,8 +63,8 @@ from coterie.lowlevel import (
     Store,
     cancel_and_wait,
     current,
-    fitting,
     ignore_error,
+    items_per_commit,
     within,
 )
 
@@ -296,7 +296,9 @@ class Replies:
 
     async def _keep(self, claim: LeasedClaim, final: _KeyRecord, journal: Sequence[str] = ()) -> None:
         """Replace a claim by `final`, and delete its journal. Raises `Unavailable` if the claim is gone."""
-        steps = tuple(journal[: fitting(self._store, reserve=2)])  # The others vanish with their lease.
+        steps = tuple(
+            journal[: items_per_commit(self._store, reserve=2)]
+        )  # The others vanish with their lease.
 
         async def last() -> Commit:
             # If the reply is lost with the power of the machine, the steps in the journal make it again.

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from coterie._core.node import App
-from coterie._core.ports.threads import aside
+from coterie._core.ports.threads import run_in_own_thread
 from coterie.errors import InvalidConfiguration
 
 from .cluster import Cluster
@@ -48,8 +48,8 @@ def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options:
                 yield new
         else:  # This event loop does not run during a plain test, so the cluster needs its own.
             stack, context = ExitStack(), Context()
-            yield await aside(context.run, stack.enter_context, new.sync)
-            await aside(context.run, stack.close)
+            yield await run_in_own_thread(context.run, stack.enter_context, new.sync)
+            await run_in_own_thread(context.run, stack.close)
 
     if not anyio and find_spec("pytest_asyncio"):
         return import_module("pytest_asyncio").fixture(cluster)

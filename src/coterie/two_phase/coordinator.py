@@ -51,8 +51,8 @@ from coterie.lowlevel import (
     Table,
     is_host,
     joined,
+    mark_not_applied,
     read_all,
-    unapplied,
     wait_at_most,
 )
 
@@ -147,7 +147,7 @@ class Coordinator:
             await draft.commit(step, result)
             return
         first, *others = (branches[database] for database in numbers)
-        if not others and await unapplied(is_host(self._store, first)):
+        if not others and await mark_not_applied(is_host(self._store, first)):
             await draft.commit_within(step, result, first)
             return
         runtime, id_ = self._runtime, self._runtime.ports.entropy.identifier()

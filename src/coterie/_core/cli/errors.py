@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from ..errors import InvalidArgument, NotFound
-from ..gateway.admin.logs import For, errors, log_levels, set_log_level
+from ..gateway.admin.logs import LevelDuration, errors, log_levels, set_log_level
 from ..gateway.admin.registry import Cli
 from ..kernel.telemetry.logs import ErrorGroup
 from .generator import CliProgram, Via, command
@@ -84,7 +84,7 @@ def _show(group: ErrorGroup) -> None:
 
 
 @command("logs level")
-def log_level(program: CliProgram, levels: str = "", *, for_s: For = 900, node: str = "") -> None:
+def log_level(program: CliProgram, levels: str = "", *, for_s: LevelDuration = 900, node: str = "") -> None:
     """Show the log levels of the running nodes, or temporarily change them to LEVELS.
 
     The configured levels are restored when the time is up, when a node restarts, or when LEVELS is `reset`.

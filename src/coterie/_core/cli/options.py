@@ -38,12 +38,12 @@ __all__ = [
     "engine_options",
     "epilog",
     "load",
+    "masked_engine_url",
     "name_option",
     "no_node",
     "node_options",
     "note_exposed",
     "note_unknown_variables",
-    "place_of",
     "read_json",
     "run_async",
     "seconds",
@@ -240,7 +240,7 @@ def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
                 note(f"{name} is no setting; it has no effect")
 
 
-def place_of(app: App, config: NodeConfig) -> str:
+def masked_engine_url(app: App, config: NodeConfig) -> str:
     """Return the URL of the engine that stores the app's state, with secrets removed."""
     return mask_url(config.store or config.engine_url(app.name))
 
@@ -248,13 +248,16 @@ def place_of(app: App, config: NodeConfig) -> str:
 async def _note_if_empty(store: Store, app: App, config: NodeConfig) -> None:
     """Print a note if the Store holds no data at all, because the command may be using the wrong engine."""
     if all(each.key == format_key(app.name) for each in (await store.scan("", limit=2)).entries):
-        note(f"nothing is stored on {place_of(app, config)}; is it the right engine, or the right folder?")
+        note(
+            f"nothing is stored on {masked_engine_url(app, config)}; "
+            "is it the right engine, or the right folder?"
+        )
 
 
 def no_node(app: App, config: NodeConfig, target: str) -> Unavailable:
     """Return the error for a command that finds no running node, possibly because the engine is wrong."""
     return Unavailable(
-        f"no node of {app.name} runs on {place_of(app, config)}",
+        f"no node of {app.name} runs on {masked_engine_url(app, config)}",
         hint=f"coterie run {target}, or name the engine of the nodes that run: --engine or COTERIE_ENGINE",
         outcome=Outcome.NOT_APPLIED,
     )
@@ -306,7 +309,7 @@ async def connected(
                 connection = await stack.enter_async_context(connecting)
         except TimeoutError:
             raise Unavailable(
-                f"{place_of(app, config)} does not answer",
+                f"{masked_engine_url(app, config)} does not answer",
                 hint="is it stopped, or the process that writes it?",
                 outcome=Outcome.NOT_APPLIED,
             ) from None

@@ -29,9 +29,9 @@ __all__ = [
     "OutputRow",
     "advise",
     "console",
+    "discard_stdout",
     "echo",
     "fail",
-    "forget_reader",
     "json_line",
     "moment",
     "note",
@@ -131,7 +131,7 @@ def tolerate_console() -> None:
             stream.reconfigure(errors="backslashreplace")
 
 
-def forget_reader() -> None:
+def discard_stdout() -> None:
     """Redirect standard output to the null device, because its reader has gone away."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
@@ -157,10 +157,10 @@ def _print(text: str) -> None:
         sys.stdout.flush()
     except BrokenPipeError:
         # The reader has seen enough (`coterie maps scan ... | head`), so the command is done.
-        forget_reader()
+        discard_stdout()
         raise click.exceptions.Exit(0) from None
     except OSError:
-        forget_reader()  # For instance a full disk. Python would otherwise try to flush again at exit.
+        discard_stdout()  # For instance a full disk. Python would otherwise try to flush again at exit.
         raise
 
 

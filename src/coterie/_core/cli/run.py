@@ -23,14 +23,14 @@ from .generator import Terminal
 from .options import (
     as_json,
     load,
+    masked_engine_url,
     name_option,
     node_options,
     note_exposed,
     note_unknown_variables,
-    place_of,
     run_async,
 )
-from .output import echo, forget_reader, json_line
+from .output import discard_stdout, echo, json_line
 from .reloading import STOP_SIGNALS, run_reloading
 
 __all__ = ["command", "serve"]
@@ -107,7 +107,7 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
                 "wire": node.wire_address,
                 "console": node.console_address,
             }
-            _report(node, "ready", as_json=as_json, **addresses, engine=place_of(app, config))
+            _report(node, "ready", as_json=as_json, **addresses, engine=masked_engine_url(app, config))
             _notify_systemd()
         await _run_until_set(drain, node.wait_failed())
         _report(node, "draining", as_json=as_json, pending=node.pending)
@@ -175,7 +175,7 @@ def _report(node: Node, event: str, *, as_json: bool, **facts: Any) -> None:
             echo(_event_message(node, event, facts))
     except OSError:
         # The reader of the output is gone, perhaps killed. The node still finishes the work it accepted.
-        forget_reader()
+        discard_stdout()
 
 
 def _event_message(node: Node, event: str, facts: dict[str, Any]) -> str:

@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from ..gateway.admin import workflow_changes as changes
-from ..gateway.admin.values import Listed
+from ..gateway.admin.values import CliLimit
 from ..gateway.admin.workflows import (
     Attributes,
     RunCounts,
@@ -65,7 +65,7 @@ def list_workflow_runs(
     search: str = "",
     queue: str = "",
     with_arguments: WithArguments = False,
-    limit: Listed = 100,
+    limit: CliLimit = 100,
 ) -> None:
     """List runs, with their status and what they are waiting for. By default, all unfinished runs.
 

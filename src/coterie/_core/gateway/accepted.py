@@ -10,12 +10,12 @@ from typing import cast
 
 from ..errors import Overloaded
 from ..ports.forks import own_descriptor, return_to_children
-from ..ports.repeats import Repeats
+from ..ports.repeats import LogRateLimiter
 from .config import GatewayConfig
 from .floods import SilentConnections, host_of
 from .request import ASGIApp
 
-__all__ = ["Accepted", "AcceptedConnections", "too_many_connections"]
+__all__ = ["AcceptedClient", "AcceptedConnections", "too_many_connections"]
 
 _log = logging.getLogger("coterie.gateway")
 _READ_BYTES = 16 * 1024
@@ -39,11 +39,11 @@ class AcceptedConnections:
         self.app: ASGIApp = app
         self.takes_websocket: Callable[[str], bool] = takes_websocket
         """Returns whether a path accepts WebSockets. At other paths, an upgrade request is ignored."""
-        self.open: set[Accepted] = set()
-        self.silent: SilentConnections[Accepted] = SilentConnections()
-        self.excess: dict[Accepted, None] = {}
+        self.open: set[AcceptedClient] = set()
+        self.silent: SilentConnections[AcceptedClient] = SilentConnections()
+        self.excess: dict[AcceptedClient, None] = {}
         """The connections beyond `max_connections`, oldest first. They may only make health checks."""
-        self.repeats: Repeats = Repeats()
+        self.repeats: LogRateLimiter = LogRateLimiter()
         self.tasks: set[asyncio.Task[object]] = set()
         self.changed: asyncio.Event = asyncio.Event()
         """Set when a connection is lost."""
@@ -53,7 +53,7 @@ class AcceptedConnections:
         self.overdue: int = 0
 
 
-class Accepted(asyncio.BufferedProtocol):
+class AcceptedClient(asyncio.BufferedProtocol):
     """Base class for one client connection. asyncio puts received bytes into `_read`."""
 
     transport: asyncio.Transport

@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from ..errors import Overloaded
-from .accepted import Accepted, AcceptedConnections, too_many_connections
+from .accepted import AcceptedClient, AcceptedConnections, too_many_connections
 from .access import OPEN_PATHS
 from .asgi import HttpCall
 from .exchange import PEER
@@ -26,7 +26,7 @@ __all__ = ["HttpConnection"]
 _log = logging.getLogger("coterie.gateway")
 
 
-class HttpConnection(Accepted):
+class HttpConnection(AcceptedClient):
     """One HTTP/1.1 connection. `sweep` checks its time limits about once a second."""
 
     def __init__(self, shared: AcceptedConnections) -> None:

@@ -20,10 +20,10 @@ from .admin.diagnosis import Facts
 from .app import Gateway, Route
 from .server import HttpListener
 
-__all__ = ["Extension", "OpenEngines", "Opened", "extensions_of"]
+__all__ = ["Extension", "OpenEngines", "OpenedEngines", "extensions_of"]
 
 
-class Opened(NamedTuple):
+class OpenedEngines(NamedTuple):
     """The Store and the Log that a configuration names, and their engines. See `Ports`."""
 
     store: Store
@@ -32,7 +32,7 @@ class Opened(NamedTuple):
     connected: asyncio.Event | None = None
 
 
-OpenEngines: TypeAlias = Callable[[AsyncExitStack], Awaitable[Opened]]
+OpenEngines: TypeAlias = Callable[[AsyncExitStack], Awaitable[OpenedEngines]]
 """A function that opens a node's engines, and registers their cleanup on the given stack."""
 
 

@@ -13,7 +13,7 @@ from typing import cast
 
 from ..errors import InvalidConfiguration
 from ..ports.background import cancel_and_wait
-from ..ports.repeats import Repeats
+from ..ports.repeats import LogRateLimiter
 from ..ports.tls import strict_tls
 from .config import GatewayConfig
 from .floods import SilentConnections, host_of
@@ -34,7 +34,7 @@ class Https(asyncio.Protocol):
         self._alpn = alpn
         self._config = config
         self._connection = connection
-        self._repeats = Repeats()
+        self._repeats = LogRateLimiter()
         self._handshakes = SilentConnections[asyncio.Task[None]]()
         self._files = self._stat()
         self._context = self._load()

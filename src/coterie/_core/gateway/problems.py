@@ -35,7 +35,7 @@ from ..errors import (
     Unavailable,
 )
 from ..kernel.error_registry import ErrorRegistry
-from ..kernel.outcomes import COME_BACK, withheld
+from ..kernel.outcomes import AUTO_RETRIED_STATUSES, withheld
 
 __all__ = [
     "PROBLEM_HEADERS",
@@ -180,7 +180,7 @@ def http_problem(error: HttpError) -> Problem:
 
 def _for_proxies(problem: Problem, error: BaseException) -> tuple[Problem, ResponseHeaders]:
     """Adjust a response so that it invites a proxy to retry only if the call had no effect."""
-    if problem.status not in COME_BACK:
+    if problem.status not in AUTO_RETRIED_STATUSES:
         return problem, []
     if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN:
         return msgspec.structs.replace(problem, status=502), []

@@ -22,7 +22,7 @@ from ..kernel.settings.addresses import is_loopback
 from ..kernel.telemetry import Family, counters, gauge
 from ..ports.forks import keep_from_children, return_to_children
 from ..ports.usage import Usage
-from .accepted import Accepted, AcceptedConnections
+from .accepted import AcceptedClient, AcceptedConnections
 from .app import Gateway
 from .config import GatewayConfig
 from .https import Https
@@ -84,7 +84,7 @@ class HttpListener(ABC):
         )
 
     @abstractmethod
-    def _connection_maker(self) -> Callable[[], Accepted]: ...
+    def _connection_maker(self) -> Callable[[], AcceptedClient]: ...
 
     @property
     def load_balanced(self) -> bool:
@@ -150,7 +150,7 @@ class HttpListener(ABC):
             connection.transport.abort()
         await self._wait_no_connections(math.inf)
 
-    def _connections(self) -> list[Accepted]:
+    def _connections(self) -> list[AcceptedClient]:
         return list(self._shared.open)
 
     async def _wait_no_connections(self, deadline: float) -> None:
@@ -233,7 +233,7 @@ class HttpServer(HttpListener):
         super().__init__(gateway, config)
         self.gateway.sources.append(self._collect)
 
-    def _connection_maker(self) -> Callable[[], Accepted]:
+    def _connection_maker(self) -> Callable[[], AcceptedClient]:
         from .connection import HttpConnection  # aiohttp is slow to import.
 
         return partial(HttpConnection, self._shared)

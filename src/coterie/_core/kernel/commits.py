@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from ..ports.store import Check, Commit, Fence, KeyRange, Put, Store
 
-__all__ = ["EXECUTION_KEYS", "erase", "fitting", "in_parts", "joined", "piece_bytes", "size_of"]
+__all__ = ["EXECUTION_KEYS", "erase", "in_parts", "items_per_commit", "joined", "piece_bytes", "size_of"]
 
 EXECUTION_KEYS = 8
 """How many keys an execution may add to an effect's commit. Every effect must leave room for them."""
@@ -21,7 +21,7 @@ def size_of(commit: Commit) -> int:
     )
 
 
-def fitting(store: Store, *, each: int = 1, reserve: int = 0) -> int:
+def items_per_commit(store: Store, *, each: int = 1, reserve: int = 0) -> int:
     """Return how many items of `each` keys fit in a commit with `reserve` other keys. Always at least 1."""
     limits = store.guarantees
     return max(1, (limits.max_commit_keys - reserve) // each) if limits.multi_key_commit else 1
@@ -56,7 +56,7 @@ def in_parts(store: Store, commit: Commit, *, reserve: int = 0) -> Iterator[Comm
     writes nothing yields no parts.
     """
     puts, deletes = commit.puts, commit.deletes
-    size = fitting(store, reserve=reserve + size_of(commit) - len(puts) - len(deletes))
+    size = items_per_commit(store, reserve=reserve + size_of(commit) - len(puts) - len(deletes))
     while puts or deletes:
         rest = max(0, size - len(puts))
         yield replace(commit, puts=puts[:size], deletes=deletes[:rest])

@@ -22,9 +22,9 @@ from ..ports.ranges import Range
 from ..ports.wire import Failure
 from .telemetry.logs import redact
 
-__all__ = ["OURS", "ErrorRegistry", "is_confidential", "mark_confidential"]
+__all__ = ["MODULE_PREFIX", "ErrorRegistry", "is_confidential", "mark_confidential"]
 
-OURS = __name__.partition(".")[0] + "."
+MODULE_PREFIX = __name__.partition(".")[0] + "."
 """The prefix that the names of all Coterie modules share."""
 _CONFIDENTIAL = "_coterie_confidential"
 _TRACEBACK = "_coterie_traceback"
@@ -189,8 +189,8 @@ def is_confidential(error: CoterieError) -> bool:
     if (marked := getattr(error, _CONFIDENTIAL, None)) is not None:
         return bool(marked)
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    origin = next((each for each in reversed(modules) if not each.startswith("asyncio.")), OURS)
-    is_ours = origin.startswith(OURS) and type(error).__module__.startswith(OURS)
+    origin = next((each for each in reversed(modules) if not each.startswith("asyncio.")), MODULE_PREFIX)
+    is_ours = origin.startswith(MODULE_PREFIX) and type(error).__module__.startswith(MODULE_PREFIX)
     if not is_ours or ".gateway." in origin:
         return False  # Errors raised by user code or by the gateway are meant for the caller.
     may_quote = isinstance(error, Unavailable | Parked) and not isinstance(error, NotHereYet)

@@ -24,7 +24,7 @@ from ..ports.background import Background, wait_at_most
 from ..ports.clock import Clock
 from ..ports.entropy import Entropy
 from ..ports.store import Check, Commit, Put, Store, version_of
-from .commits import erase, fitting
+from .commits import erase, items_per_commit
 from .leases import StoreLease
 
 __all__ = ["NodeLease", "NodeLeases"]
@@ -173,7 +173,7 @@ class NodeLease:
     async def _detect_deleted_entries(self) -> None:
         """Notify the holders of entries that have been deleted by force."""
         names = {member.check: name for name, member in self._members.items() if member.check is not None}
-        checks, size = tuple(names), fitting(self._store)
+        checks, size = tuple(names), items_per_commit(self._store)
         for first in range(0, len(checks), size):
             try:
                 await self._store.commit(Commit(checks=checks[first : first + size]))

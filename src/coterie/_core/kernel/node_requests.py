@@ -15,7 +15,7 @@ from ..ports.wire import Channel, Failure, Wire
 from .members import Member, members_of
 from .runtime import Runtime
 
-__all__ = ["PING", "TIMEOUT_S", "NodeRequest", "RequestHandlers"]
+__all__ = ["PING", "TIMEOUT_S", "NodeRequest", "NodeResponses"]
 
 Q = TypeVar("Q")
 A = TypeVar("A")
@@ -27,7 +27,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(frozen=True)
-class RequestHandlers(Generic[A]):
+class NodeResponses(Generic[A]):
     """The results of sending a request to several nodes, in the order in which the nodes were listed."""
 
     answered: dict[Member, A]
@@ -97,7 +97,7 @@ class NodeRequest(Generic[Q, A]):
         *,
         members: Iterable[Member] | None = None,
         timeout_s: float | None = None,
-    ) -> RequestHandlers[A]:
+    ) -> NodeResponses[A]:
         """Send the request concurrently to all nodes, or only to `members`.
 
         A node that hangs or fails is reported in the result, and does not make the whole call fail.
@@ -111,7 +111,7 @@ class NodeRequest(Generic[Q, A]):
                 return error
 
         asked = members_of(runtime) if members is None else list(members)
-        answers = RequestHandlers[A]({}, {})
+        answers = NodeResponses[A]({}, {})
         for member, answer in zip(asked, await asyncio.gather(*map(one, asked)), strict=True):
             # The error's own message would name the internal request.
             if isinstance(answer, DeadlineExceeded):

@@ -8,11 +8,11 @@ from traceback import walk_tb
 from ..errors import Conflict, CoterieError, NotRunning, Outcome, Parked
 from ..ports.context import Call
 from ..ports.wire import Failure
-from .error_registry import OURS, ErrorRegistry, is_confidential
+from .error_registry import MODULE_PREFIX, ErrorRegistry, is_confidential
 from .executions import OUTAGES
 
 __all__ = [
-    "COME_BACK",
+    "AUTO_RETRIED_STATUSES",
     "came_through_a_handle",
     "correct_outcome",
     "withheld",
@@ -20,7 +20,7 @@ __all__ = [
 
 _log = logging.getLogger("coterie.gateway")
 
-COME_BACK = frozenset({408, 421, 425, 429, 503})
+AUTO_RETRIED_STATUSES = frozenset({408, 421, 425, 429, 503})
 """The HTTP statuses after which proxies, browsers and libraries retry a request automatically."""
 
 
@@ -35,7 +35,7 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
     if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN:
         return
     declared = errors.find(error)
-    if not (call.acted or call.changing) or (declared and declared[1] not in COME_BACK):
+    if not (call.acted or call.changing) or (declared and declared[1] not in AUTO_RETRIED_STATUSES):
         return
     # Clients or proxies retry a call after these errors.
     is_retried = declared or isinstance(error, (*OUTAGES, NotRunning, Parked))
@@ -46,7 +46,8 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
 def _is_from_outside(error: BaseException) -> bool:
     """Return whether `error` arose outside the method, such as when its reply could not be stored."""
     return all(
-        frame.f_globals.get("__name__", "").startswith(OURS) for frame, _ in walk_tb(error.__traceback__)
+        frame.f_globals.get("__name__", "").startswith(MODULE_PREFIX)
+        for frame, _ in walk_tb(error.__traceback__)
     )
 
 
@@ -68,7 +69,7 @@ def came_through_a_handle(error: BaseException) -> bool:
     """Return whether `error` came from Coterie code that the method called, not from the method itself."""
     trace, in_method = error.__traceback__, False
     while trace is not None:
-        ours = trace.tb_frame.f_globals.get("__name__", "").startswith(OURS)
+        ours = trace.tb_frame.f_globals.get("__name__", "").startswith(MODULE_PREFIX)
         if in_method and ours:
             return True
         in_method = in_method or not ours

@@ -32,7 +32,7 @@ class Retention:
 
     async def lease(self) -> int:
         """Return the lease for an entry that is about to be written."""
-        while not (lease := self.at_hand()):
+        while not (lease := self.lease_nowait()):
             stale = self._lease
             async with self._granting:
                 if self._lease == stale:
@@ -40,7 +40,7 @@ class Retention:
                     self._until, self._uses = self._time() + self._share_s, 0
         return lease
 
-    def at_hand(self) -> int:
+    def lease_nowait(self) -> int:
         """Like `lease`, but return 0 instead of waiting for a new lease to be granted."""
         if self._time() >= self._until or self._uses >= _MAX_USES:
             return 0

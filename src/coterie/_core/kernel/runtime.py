@@ -24,11 +24,11 @@ from ..ports.tls import Credentials
 from ..ports.usage import Usage
 from .channels import Channels
 from .declarations import Declarations
-from .executions import Supervisor, follow_branches
+from .executions import Supervisor, install_task_factory
 from .operations import Observer, Operations
 from .requirement import Requirement
 from .settings.config import NodeConfig
-from .synchronous import Presence, follow_threads
+from .synchronous import Presence, patch_thread_pool_submit
 from .telemetry import Family, Key, Reading, WorkKind
 from .telemetry.audit import AuditLogger
 from .telemetry.failures import Failures
@@ -158,7 +158,7 @@ class Runtime:
     async def open(self) -> None:
         """Open all blocks, so that the app's handles work. Call `close` afterwards, even if this raises."""
         separate_threads()
-        follow_threads()
+        patch_thread_pool_submit()
         for block in self.blocks:
             self._stack.push_async_callback(block.close)
             await block.open()
@@ -171,7 +171,7 @@ class Runtime:
 
     async def prepare(self) -> None:
         """Start the parts that respond to other nodes, before any other node knows about this node."""
-        follow_branches()
+        install_task_factory()
         for block in self._serving:
             await block.prepare()
 

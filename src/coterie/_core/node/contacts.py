@@ -20,7 +20,7 @@ from ..kernel.members import Member, members_of
 from ..kernel.node_requests import TIMEOUT_S, NodeRequest
 from ..ports import SharingScope, Wire, mask_url
 
-__all__ = ["find_members", "leave_contacts", "tell_members"]
+__all__ = ["find_members", "save_contacts", "serve_member_list"]
 
 _log = logging.getLogger("coterie.node")
 _MEMBERS = NodeRequest[None, list[Member]]("members")
@@ -33,12 +33,12 @@ class _Contacts(msgspec.Struct, frozen=True):
     """The wire addresses, keyed by node id."""
 
 
-def tell_members(runtime: Runtime) -> None:
+def serve_member_list(runtime: Runtime) -> None:
     """Register the node's handler for `find_members` requests."""
     _MEMBERS.about(runtime.app.name).answer(runtime, lambda _: members_of(runtime))
 
 
-def leave_contacts(runtime: Runtime) -> None:
+def save_contacts(runtime: Runtime) -> None:
     """Save the addresses of this node and a few others, if the data directory is writable."""
     app, config = runtime.app.name, runtime.config
     is_alone = runtime.ports.store.guarantees.scope is SharingScope.PROCESS

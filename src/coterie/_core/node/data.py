@@ -17,9 +17,9 @@ from typing import NamedTuple
 import msgspec
 
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
-from ..gateway.extension import Opened
+from ..gateway.extension import OpenedEngines
 from ..kernel import NodeConfig, Retention
-from ..kernel.commits import erase, fitting, piece_bytes
+from ..kernel.commits import erase, items_per_commit, piece_bytes
 from ..kernel.runtime import Block
 from ..kernel.versions import check_format
 from ..ports import Log, Store, mask_url
@@ -28,9 +28,9 @@ from ..ports.store import Commit, Put
 from ..ports.system import SystemClock, SystemEntropy
 from ..work.workflows.block import WorkflowBlock
 from .blocks import blocks_of
-from .engines import open_engines, open_served
+from .engines import open_checked_engines, open_engines
 from .extensions import Extensible
-from .moved import Ends, Move, read_move, stays_behind, write_move
+from .moved import Ends, Move, is_engine_metadata, read_move, write_move
 from .moved_log import MovedLog, copied
 
 __all__ = ["Copied", "copy_data"]
@@ -61,7 +61,7 @@ class _Item(NamedTuple):
 class _Data:
     """The data of one app in the engines that a configuration names."""
 
-    def __init__(self, app: Extensible, config: NodeConfig, opened: Opened) -> None:
+    def __init__(self, app: Extensible, config: NodeConfig, opened: OpenedEngines) -> None:
         self.app = app.name
         self.store: Store = opened.store
         self.log: Log | None = opened.log
@@ -77,7 +77,7 @@ class _Data:
             for entry in page.entries:
                 retentions = (block.retention_s(self.app, self._config, entry) for block in self._blocks)
                 kept_s = math.ceil(max(retentions)) if entry.lease else 0
-                if (kept_s or not entry.lease) and not stays_behind(self.app, entry.key):
+                if (kept_s or not entry.lease) and not is_engine_metadata(self.app, entry.key):
                     yield _Item(entry.key, entry.value, kept_s)
             if page.entries:
                 after = page.entries[-1].key
@@ -139,7 +139,9 @@ async def copy_data(
     clock, entropy = SystemClock(), SystemEntropy()
     new = replace(config, engine=to, store="", events=events_to or config.events)
     async with AsyncExitStack() as stack:
-        source = _Data(app, config, await open_served(app.name, config, stack, clock=clock, entropy=entropy))
+        source = _Data(
+            app, config, await open_checked_engines(app.name, config, stack, clock=clock, entropy=entropy)
+        )
         target = _Data(app, new, await open_engines(app.name, new, stack, clock=clock, entropy=entropy))
         await source.check_stopped()
         await target.check_stopped()
@@ -216,7 +218,9 @@ async def _copy_entries(
         # Entries of different kinds go into different commits, because a step's record must not have the same
         # version as the data that the step wrote.
         kind = key.split("/", 2)[1], kept_s > 0
-        if puts and (kind != last_kind or len(puts) >= fitting(store) or size > piece_bytes(store) // 2):
+        if puts and (
+            kind != last_kind or len(puts) >= items_per_commit(store) or size > piece_bytes(store) // 2
+        ):
             # A relaxed commit is safe here: the commit that completes the move is durable, and makes all
             # earlier commits durable too.
             await store.commit(Commit(tuple(puts), relaxed=True))

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 from ..engines import engines_that_outlive, find_storage, load_reference
 from ..engines.tcp import TcpWire, WireConfig
 from ..errors import InvalidConfiguration, Unsupported
-from ..gateway.extension import Opened
+from ..gateway.extension import OpenedEngines
 from ..kernel import Block, NodeConfig
 from ..kernel.versions import check_format
 from ..ports import (
@@ -34,10 +34,10 @@ from .moved_log import serve_moved_log
 __all__ = [
     "check_guarantees",
     "find_storage",
+    "open_checked_engines",
     "open_credentials",
     "open_engine",
     "open_engines",
-    "open_served",
     "open_wire",
 ]
 
@@ -63,7 +63,7 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
     if config.tls == "always":
         raise InvalidConfiguration(
             "tls=always needs a cluster key or certificates",
-            hint="run `coterie security cluster-key`, or set certificates; see docs/tls.md",
+            hint="run `coterie security cluster-key`, or set certificates; see docs/security.md",
         )
     return None
 
@@ -79,19 +79,19 @@ def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials 
     return TcpWire(entropy=entropy, config=wire_config)
 
 
-async def open_served(
+async def open_checked_engines(
     app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy
-) -> Opened:
+) -> OpenedEngines:
     """Like `open_engines`, but check the data format, and continue versions and offsets after a move."""
     opened = await open_engines(app, config, stack, clock=clock, entropy=entropy)
     await check_format(opened.store, app)
     store = await serve_moved(opened.store, app)
-    return Opened(store, await serve_moved_log(opened.log, store, app), opened.engines)
+    return OpenedEngines(store, await serve_moved_log(opened.log, store, app), opened.engines)
 
 
 async def open_engines(
     app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy
-) -> Opened:
+) -> OpenedEngines:
     """Open the engines that `config` names, once per URL, and register their cleanup on `stack`."""
     opened: dict[str, Engine] = {}
 
@@ -109,7 +109,7 @@ async def open_engines(
             f"the engine {mask_url(config.store or main)!r} keeps no state",
             hint="name one that does with --store URL",
         )
-    return Opened(store, log, tuple(opened.values()))
+    return OpenedEngines(store, log, tuple(opened.values()))
 
 
 def check_guarantees(app: Extensible, store: Store, blocks: Iterable[type[Block]] = ()) -> None:

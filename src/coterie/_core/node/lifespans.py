@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from ..errors import InvalidConfiguration
 from ..kernel import Block, Declarations, Runtime
 from ..kernel.synchronous import in_thread
-from ..ports.threads import aside
+from ..ports.threads import run_in_own_thread
 
 __all__ = ["LifespanBlock", "LifespanDeclarations"]
 
@@ -54,7 +54,9 @@ async def _on_threads(generator: Callable[[], Iterator[object]]) -> AsyncIterato
     try:
         yield
     finally:
-        await aside(manager.__exit__, None, None, None)  # The node's own threads may all be stuck.
+        await run_in_own_thread(
+            manager.__exit__, None, None, None
+        )  # The node's own threads may all be stuck.
 
 
 class LifespanBlock(Block):

@@ -13,7 +13,7 @@ from ..kernel import Runtime
 from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
 from ..kernel.telemetry.history import FRAME_S, MetricHistory, Snapshot
 from ..ports.background import Background
-from ..ports.threads import aside
+from ..ports.threads import run_in_own_thread
 from ..ports.usage import Usage, queues_of
 from ..version import __version__
 
@@ -75,7 +75,7 @@ class NodeMetrics:
             try:
                 self._push()
             finally:
-                await aside(self._export.close, _FLUSH_S)
+                await run_in_own_thread(self._export.close, _FLUSH_S)
 
     def include(self, gateway: Gateway, server: HttpServer | None = None) -> None:
         """Add a gateway's metrics. A gateway opens after the node, and has no `server` if it is mounted."""

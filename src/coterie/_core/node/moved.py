@@ -14,7 +14,7 @@ from ..ports.codec import record_decoder
 from ..ports.participant import Branch, is_host
 from ..ports.store import ABSENT, ChangeBatch, Check, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
 
-__all__ = ["Ends", "Move", "MovedStore", "read_move", "serve_moved", "stays_behind", "write_move"]
+__all__ = ["Ends", "Move", "MovedStore", "is_engine_metadata", "read_move", "serve_moved", "write_move"]
 
 
 Ends: TypeAlias = dict[str, list[tuple[int, int]]]
@@ -35,7 +35,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = record_decoder(Move, "a move")
 
 
-def stays_behind(app: str, key: str) -> bool:
+def is_engine_metadata(app: str, key: str) -> bool:
     """Return whether `key` holds metadata about this engine, which a copy must omit."""
     return key in {format_key(app), move_key(app)}
 

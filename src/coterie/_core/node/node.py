@@ -19,7 +19,7 @@ from ..kernel.settings.addresses import advertised_http
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..version import __version__
-from .contacts import leave_contacts, tell_members
+from .contacts import save_contacts, serve_member_list
 from .extensions import Extensible
 from .metrics import NodeMetrics
 from .opening import open_runtime
@@ -94,7 +94,7 @@ class Node:
             self.metrics = NodeMetrics(runtime, lambda: not self.ready())
             self._stack.push_async_callback(self.metrics.close)
             FACTS.answer(runtime, lambda _: self.facts())
-            tell_members(runtime)
+            serve_member_list(runtime)
             CURRENT.set(runtime.call)
             await runtime.prepare()
             if self.config.http != "off":
@@ -102,7 +102,7 @@ class Node:
             await runtime.run()
             self.metrics.start()
             if self._given is None and self._member:
-                leave_contacts(runtime)
+                save_contacts(runtime)
         except BaseException:
             await self.close()
             raise

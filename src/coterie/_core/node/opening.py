@@ -9,13 +9,13 @@ from functools import partial
 import msgspec
 
 from ..errors import CoterieError
-from ..gateway.extension import Opened, OpenEngines
+from ..gateway.extension import OpenedEngines, OpenEngines
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.synchronous import Presence
 from ..ports import Clock, Entropy
 from ..ports.system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
-from .engines import check_guarantees, open_credentials, open_served, open_wire
+from .engines import check_guarantees, open_checked_engines, open_credentials, open_wire
 from .extensions import Extensible
 from .settings import configured
 
@@ -80,10 +80,10 @@ async def _open_ports(
     else:
         clock, entropy, build = given.clock, given.entropy, partial(msgspec.structs.replace, given)
 
-    async def connect(stack: AsyncExitStack) -> Opened:
+    async def connect(stack: AsyncExitStack) -> OpenedEngines:
         if given is not None:
-            return Opened(given.store, given.log, given.engines)
-        return await open_served(app.name, config, stack, clock=clock, entropy=entropy)
+            return OpenedEngines(given.store, given.log, given.engines)
+        return await open_checked_engines(app.name, config, stack, clock=clock, entropy=entropy)
 
     opening: OpenEngines = connect
     for extension in app.extensions if node else ():

@@ -11,14 +11,22 @@ from typing import Any, TypeVar
 
 from ..errors import CoterieError
 
-__all__ = ["AT_ONCE", "Background", "backoff_s", "cancel_and_wait", "collect", "ignore_error", "wait_at_most"]
+__all__ = [
+    "YIELD_EVERY",
+    "Background",
+    "backoff_s",
+    "cancel_and_wait",
+    "collect",
+    "ignore_error",
+    "wait_at_most",
+]
 
 _log = logging.getLogger("coterie.background")
 
 T = TypeVar("T")
 Work = Callable[[], Awaitable[object]]
 
-AT_ONCE = 1000
+YIELD_EVERY = 1000
 """How many entries a task processes before it yields to other tasks."""
 
 
@@ -141,10 +149,10 @@ async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
 
 
 async def collect(items: Iterable[T]) -> tuple[T, ...]:
-    """Return `tuple(items)`, yielding to other tasks after every `AT_ONCE` items."""
+    """Return `tuple(items)`, yielding to other tasks after every `YIELD_EVERY` items."""
     rest = iter(items)
-    found = list(islice(rest, AT_ONCE))
-    while part := list(islice(rest, AT_ONCE)):
+    found = list(islice(rest, YIELD_EVERY))
+    while part := list(islice(rest, YIELD_EVERY)):
         await asyncio.sleep(0)
         found += part
     return tuple(found)

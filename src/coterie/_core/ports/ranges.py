@@ -28,10 +28,10 @@ __all__ = [
     "DAY_S",
     "Count",
     "Field",
-    "Form",
     "Range",
     "Seconds",
     "Share",
+    "StringPattern",
     "Timeout",
     "check_choice",
     "check_fields",
@@ -137,7 +137,7 @@ def unit_of(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class StringPattern:
     """A rule that a string must match `pattern`. `words` describes the pattern in error messages.
 
     Do not use this rule for secrets, because the error message shows the string.
@@ -159,7 +159,7 @@ class Field:
 
     kind: object
     """The type, without None and without the rule."""
-    rule: Range | Form | tuple[object, ...] | None
+    rule: Range | StringPattern | tuple[object, ...] | None
     """The validation rule, if any. A tuple holds the values of a `Literal`."""
     optional: bool
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-__all__ = ["Repeats"]
+__all__ = ["LogRateLimiter"]
 
 
-class Repeats:
+class LogRateLimiter:
     """Admits each key once a minute, and at most `limit` keys a minute.
 
     Use this for log lines that untrusted clients can trigger at will, so that they cannot flood the

@@ -25,15 +25,15 @@ from .background import backoff_s
 from .context import CURRENT
 
 __all__ = [
+    "ATTEMPT_THREADS",
     "SPARE_THREADS",
-    "STARTED",
+    "AttemptThreads",
     "ProgramThreads",
-    "Started",
     "Threads",
-    "aside",
-    "carrying",
     "end_idle_threads",
+    "run_in_own_thread",
     "separate_threads",
+    "with_current_execution",
 ]
 
 P = ParamSpec("P")
@@ -142,15 +142,15 @@ class ProgramThreads(Threads):
         """The asyncio tasks that a thread of this pool is blocked on."""
         self.attempts: set[Future[Any]] = set()
         """The futures of unfinished functions that belong to an attempt, which another node would repeat."""
-        self.on_room: Callable[[], None] = lambda: None
+        self.on_slot_free: Callable[[], None] = lambda: None
         """Called when a blocked thread has lent its slot in the pool to other work. See `lending`."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        return self.noted(super().submit(carrying(partial(fn, *args, **kwargs))))
+        return self.noted(super().submit(with_current_execution(partial(fn, *args, **kwargs))))
 
     def noted(self, future: Future[T]) -> Future[T]:
         """Register `future` with the current attempt, if any, so that the attempt lasts until it is done."""
-        if (started := STARTED.get()) is not None:
+        if (started := ATTEMPT_THREADS.get()) is not None:
             started.add(self, future)
             self.attempts.add(future)
             future.add_done_callback(self.attempts.discard)
@@ -171,14 +171,14 @@ class ProgramThreads(Threads):
             yield
             return
         self.resize(1)
-        self.on_room()
+        self.on_slot_free()
         try:
             yield
         finally:
             self.resize(-1)
 
 
-def carrying(function: Callable[[], T]) -> Callable[[], T]:
+def with_current_execution(function: Callable[[], T]) -> Callable[[], T]:
     """Wrap `function` so that it runs as part of the current execution, if any, on another thread.
 
     No other context variables are propagated, because they may hold connections.
@@ -196,7 +196,7 @@ def carrying(function: Callable[[], T]) -> Callable[[], T]:
     return within
 
 
-class Started:
+class AttemptThreads:
     """The functions that one attempt has started on threads.
 
     A thread cannot be interrupted, so the attempt lasts until these functions have finished.
@@ -219,7 +219,7 @@ class Started:
         """Whether any of the functions is unfinished. False once the node has closed its pool."""
         return bool(self._futures) and self._pool is not None and not self._pool.is_closed
 
-    async def outlast(self, within_s: float) -> None:
+    async def wait_for_threads(self, within_s: float) -> None:
         """Wait up to `within_s` for the functions to finish. Cancellation is deferred until afterwards."""
         time, polls = asyncio.get_running_loop().time, 0
         began, warned, cancelled = time(), False, None
@@ -237,7 +237,7 @@ class Started:
             raise cancelled
 
 
-STARTED: ContextVar[Started | None] = ContextVar("coterie_threads", default=None)
+ATTEMPT_THREADS: ContextVar[AttemptThreads | None] = ContextVar("coterie_threads", default=None)
 """The threads started by the current attempt."""
 
 
@@ -258,7 +258,7 @@ def end_idle_threads() -> None:
             thread.join(0.1)
 
 
-def aside(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+def run_in_own_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
     """Run a blocking function of Coterie's own on a thread that user code cannot occupy."""
     return asyncio.get_running_loop().run_in_executor(_own_threads(), partial(function, *args, **kwargs))
 

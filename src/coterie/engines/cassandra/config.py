@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Form, Range, Timeout, as_fields, options_of, split_url
+from coterie.lowlevel import Range, StringPattern, Timeout, as_fields, options_of, split_url
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
 
@@ -19,9 +19,9 @@ class CassandraConfig(ClientConfig):
 
     servers: tuple[str, ...]
     """`host:port` of some members. They tell the client of the others."""
-    keyspace: Annotated[str, Form(r"[a-z][a-z0-9_]{0,47}", "up to 48 small letters, digits and _")] = (
-        "coterie"
-    )
+    keyspace: Annotated[
+        str, StringPattern(r"[a-z][a-z0-9_]{0,47}", "up to 48 small letters, digits and _")
+    ] = "coterie"
     datacenter: str = ""
     """The datacenter that takes the requests; by default that of the first server which answers."""
     replicas: Annotated[int, Range(0, 9)] = 0

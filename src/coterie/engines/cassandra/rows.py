@@ -14,7 +14,7 @@ from cassandra.cluster import NoHostAvailable
 from cassandra.query import BatchStatement, BatchType
 
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
-from coterie.lowlevel import Repeats, Row, aside
+from coterie.lowlevel import LogRateLimiter, Row, run_in_own_thread
 
 from .config import CassandraConfig
 from .session import CassandraSession, open_session
@@ -45,7 +45,7 @@ class CassandraRows:
         self._opened_at = 0.0
         self._is_closed = False
         self._room = asyncio.Semaphore(_MAX_IN_FLIGHT)
-        self._repeats = Repeats()
+        self._repeats = LogRateLimiter()
 
     async def read(self, key: str, *, quorum: bool) -> list[Row]:
         session = await self._session()
@@ -71,7 +71,7 @@ class CassandraRows:
             raise Unavailable("the client of Cassandra is closed", outcome=Outcome.NOT_APPLIED)
         has_failed = self._opening is not None and self._opening.done() and self._opening.exception()
         if self._opening is None or (has_failed and time.monotonic() > self._opened_at + _RETRY_S):
-            self._opening, self._opened_at = aside(open_session, self._config), time.monotonic()
+            self._opening, self._opened_at = run_in_own_thread(open_session, self._config), time.monotonic()
         try:
             return self._opening.result() if self._opening.done() else await asyncio.shield(self._opening)
         except Exception as error:
@@ -122,4 +122,4 @@ class CassandraRows:
         opening, self._opening, self._is_closed = self._opening, None, True
         if opening is not None:
             with suppress(Exception):  # If opening has failed, nothing is open.
-                await aside((await opening).driver.cluster.shutdown)
+                await run_in_own_thread((await opening).driver.cluster.shutdown)

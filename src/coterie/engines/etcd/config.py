@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Form, Timeout, as_fields, mask_url, options_of, split_url
+from coterie.lowlevel import StringPattern, Timeout, as_fields, mask_url, options_of, split_url
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
 
@@ -19,7 +19,7 @@ class EtcdConfig(ClientConfig):
 
     endpoints: tuple[str, ...]
     """`host:port` of each member. The client uses one until it fails."""
-    prefix: Annotated[str, Form(r"[^/\0][^\0]*", "a text that begins without a slash")] = "coterie"
+    prefix: Annotated[str, StringPattern(r"[^/\0][^\0]*", "a text that begins without a slash")] = "coterie"
     """All keys begin with it and a slash. Programs that share data have the same prefix."""
     operation_timeout_s: Timeout = 10.0
     """How long a call is tried, on one member after another, before it fails."""

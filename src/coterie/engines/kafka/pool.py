@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, Protocol, TypeVar
 
 from coterie.errors import Overloaded
-from coterie.lowlevel import Usage, aside, engine_closed
+from coterie.lowlevel import Usage, engine_closed, run_in_own_thread
 
 __all__ = ["ClientPool"]
 
@@ -88,7 +88,7 @@ class ClientPool(Generic[C]):
     async def close(self) -> None:
         """End all clients. Calls under way end soon, with errors. Idempotent."""
         self._closed = True
-        await aside(self._end)
+        await run_in_own_thread(self._end)
 
     def _end(self) -> None:
         for client in tuple(self._clients):

@@ -19,7 +19,7 @@ from operator import attrgetter
 
 from confluent_kafka import Consumer, Message, TopicPartition
 
-from coterie.lowlevel import Segment, Stored, aside, wait_at_most
+from coterie.lowlevel import Segment, Stored, run_in_own_thread, wait_at_most
 
 from .clients import Place, new_consumer, stored_of
 from .config import KafkaConfig
@@ -189,4 +189,4 @@ class Prefetcher:
             for place in tuple(fetcher.windows):
                 self.forget(place)
         for fetcher in self._fetchers:
-            await aside(fetcher.thread.join)
+            await run_in_own_thread(fetcher.thread.join)

@@ -22,7 +22,7 @@ from coterie.errors import (
     Outcome,
     Unavailable,
 )
-from coterie.lowlevel import aside
+from coterie.lowlevel import run_in_own_thread
 
 from .clients import MAX_BATCH_BYTES, Place
 from .config import KafkaConfig
@@ -163,7 +163,7 @@ class TopicAdmin:
     async def list(self) -> dict[str, int]:
         """Return the number of partitions of each topic of the log."""
         try:
-            found = await aside(self._admin.list_topics, timeout=_ANSWER_S)
+            found = await run_in_own_thread(self._admin.list_topics, timeout=_ANSWER_S)
         except KafkaException as error:
             raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
         names = {name: log_name(self._config.prefix, name) for name in found.topics}
@@ -215,7 +215,7 @@ class TopicAdmin:
     async def _refresh(self) -> None:
         """Fetch metadata from any broker. Until then, the library sends all requests to the same dead one."""
         if self._refreshing is None or self._refreshing.done():
-            self._refreshing = aside(self._fetch_metadata)
+            self._refreshing = run_in_own_thread(self._fetch_metadata)
         await asyncio.shield(self._refreshing)
 
     def _fetch_metadata(self) -> None:

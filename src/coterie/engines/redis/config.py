@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Form, Range, as_fields, mask_url, options_of, split_url
+from coterie.lowlevel import Range, StringPattern, as_fields, mask_url, options_of, split_url
 
 from ..urls import CERTIFICATES, ClientConfig, login_of
 
@@ -23,7 +23,7 @@ class RedisConfig(ClientConfig):
     host: str = "127.0.0.1"
     port: Annotated[int, Range(1, 65535)] = 6379
     database: int = 0
-    prefix: Annotated[str, Form(r"[^{}]+", "a text without braces")] = "coterie"
+    prefix: Annotated[str, StringPattern(r"[^{}]+", "a text without braces")] = "coterie"
     """All keys on the server begin with it in braces. Programs that share data have the same prefix."""
     connect_timeout_s: float = 5.0
     operation_timeout_s: float = 5.0

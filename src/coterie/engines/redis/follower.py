@@ -86,7 +86,7 @@ class RedisFollower:
         server = await inspect(connection, self._config)
         if server.identity != self._identity:
             await self._begin(connection, server)
-            self.feed.lose_track()
+            self.feed.reset_watch()
             self.readers.wake_all()
         if not self._ready.done():
             self._ready.set_result(None)
@@ -126,7 +126,7 @@ class RedisFollower:
             revision = int(id_.partition(b"-")[0])
             if revision != self._revision + 1 or fields[0] == b"x":
                 # The server has trimmed the commits between, or this one is too large for the stream.
-                self.feed.lose_track()
+                self.feed.reset_watch()
             else:
                 self.feed.publish(revision, _changes(fields, revision))
             self._revision = revision

@@ -79,7 +79,7 @@ class RedisStore(BaseStore):
 
     async def close(self) -> None:
         self._closed = True
-        self.feed.lose_track()
+        self.feed.reset_watch()
 
     # For the watches.
 

@@ -46,7 +46,7 @@ class SpannerStore(BaseRecordStore):
 
     async def close(self) -> None:
         self._closed = True
-        self._feed.lose_track()
+        self._feed.reset_watch()
         await super().close()
 
     async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
@@ -94,5 +94,5 @@ class SpannerStore(BaseRecordStore):
 
     def _start_over(self) -> bool:
         self._after = 0
-        self._feed.lose_track()
+        self._feed.reset_watch()
         return False

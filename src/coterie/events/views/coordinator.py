@@ -393,11 +393,11 @@ class ViewCoordinator:
         subscription, partition = self._partitions[name]
         publisher, now = subscription.topic.binding(), self._clock.monotonic()
         outbox = self._keys.outbox(subscription.topic.name, partition % publisher.routing.layout.base)
-        is_on_its_way = bool((await self._store.scan(outbox, limit=1)).entries)
+        is_in_outbox = bool((await self._store.scan(outbox, limit=1)).entries)
         end = (await publisher.log.bounds(publisher.name, partition)).next
         if not await self._behind(name, end):
             self._ends.pop(name, None)
-            return is_on_its_way
+            return is_in_outbox
         earlier, at = self._ends.setdefault(name, (end, now))
         if await self._behind(name, earlier):
             return True

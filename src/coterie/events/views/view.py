@@ -30,15 +30,15 @@ from coterie.lowlevel import (
     Stored,
     binding_of,
     checked_name,
-    fitting,
     is_outage,
+    items_per_commit,
     read_many,
     within_scope,
 )
 
 from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of
-from ..handling import EventRange, Shorter
+from ..handling import EventRange, SplitBatch
 from ..topic import Subscription
 from .operators import Cell, Input, JoinOperator, Operator, SlidingJoin, UserCall
 from .tables import (
@@ -76,7 +76,7 @@ CALL_KEYS = 3
 
 def room_in(store: Store) -> int:
     """Return how many keys of a commit a view can use for its events or its timers."""
-    return fitting(store, reserve=_RESERVED_KEYS)
+    return items_per_commit(store, reserve=_RESERVED_KEYS)
 
 
 def is_group_of_view(group: str) -> bool:
@@ -232,7 +232,7 @@ class BaseView:
             # Only buffers can fill up, and their parts hold a single event each.
             if operator.is_ahead(cell, added[0], max_bytes, stop):
                 raise (
-                    Shorter(done)
+                    SplitBatch(done)
                     if done
                     else await self._wait_for_room(partition, key, stretch, added[0], max_bytes)
                 )
@@ -245,7 +245,7 @@ class BaseView:
                     await self._call_now(txn, calls, len(events))
                 elif not self._enqueue(txn, queue, calls):
                     full = f"{self!r} waits: too many calls for the key {key!r} wait for an outage to end"
-                    raise Shorter(done) if done else Unavailable(full, outcome=Outcome.NOT_APPLIED)
+                    raise SplitBatch(done) if done else Unavailable(full, outcome=Outcome.NOT_APPLIED)
         if not live:
             await self._copy_matches(txn, cells)
         for key, cell in cells.items():
@@ -308,7 +308,7 @@ class BaseView:
             _log.warning(
                 "%r: the calls for the key %r wait for an outage to end: %r", self, calls[0].key, error
             )
-            raise Shorter(events) from None
+            raise SplitBatch(events) from None
 
     def _enqueue(self, txn: Transaction, queue: list[UserCall], calls: Sequence[UserCall]) -> bool:
         """Queue callbacks for the coordinator, and return whether the queue had room.
@@ -346,7 +346,7 @@ class BaseView:
                 await asyncio.sleep(_POLL_S)
                 cell = read_cell(await tables.cells.get(self.own(key)))
                 if not self.operator.is_ahead(cell, event, max_bytes):
-                    return Shorter(len(stretch.events))
+                    return SplitBatch(len(stretch.events))
         return Unavailable(
             f"{self!r} is ahead in {partition}, and waits for its other inputs", outcome=Outcome.NOT_APPLIED
         )
@@ -356,7 +356,7 @@ class BaseView:
     ) -> tuple[list[Input], list[_Part]]:
         """Return the events as inputs, and the parts to add to each cell.
 
-        Raises `Shorter` if the batch needs more keys than one commit allows.
+        Raises `SplitBatch` if the batch needs more keys than one commit allows.
         """
         operator, inputs, known, timers = self.operator, list[Input](), set[str](), set[str]()
         one_by_one = operator.reacts_at_once or isinstance(operator.window, Buffering)
@@ -366,7 +366,7 @@ class BaseView:
                 event = self._input(source, stored, value, watermark)
             except Exception:
                 if len(stretch.events) > 1:  # Isolate the bad event, so that only it becomes a dead letter.
-                    raise Shorter(len(inputs) or 1) from None
+                    raise SplitBatch(len(inputs) or 1) from None
                 raise
             cells = operator.cells(event)
             room -= CALL_KEYS * operator.reacts_at_once + (not cells) * (1 + len(operator.closes(0)))
@@ -380,7 +380,7 @@ class BaseView:
                 else:
                     parts[key].events.append(event)
             if room < 0 and inputs:
-                raise Shorter(len(inputs), is_usual=True)
+                raise SplitBatch(len(inputs), is_usual=True)
             inputs.append(event)
         return inputs, [*parts.values()]
 
@@ -401,7 +401,7 @@ class BaseView:
                 if events[-1].offset < limit:
                     return False
                 if events[0].offset < limit:
-                    raise Shorter(sum(each.offset < limit for each in events))
+                    raise SplitBatch(sum(each.offset < limit for each in events))
             await asyncio.sleep(_POLL_S)
             if await self.tables.control.get(CONTROL) != control:
                 break

@@ -13,7 +13,7 @@ import msgspec
 from coterie import App, Lease, StrongMap, Transaction
 from coterie.errors import CorruptData, InvalidArgument, Overloaded, TooLarge, Unavailable
 from coterie.events import Topic
-from coterie.lowlevel import EXECUTION_KEYS, binding_of, declare_map, fitting, piece_bytes
+from coterie.lowlevel import EXECUTION_KEYS, binding_of, declare_map, items_per_commit, piece_bytes
 
 from .rpc import ChainBlock, EthereumRpc, Quantity
 
@@ -114,7 +114,9 @@ class ContractFollower:
     def _fitting(self, logs: Sequence[ChainLog]) -> int:
         """Return how many of the first events one commit takes; at least one."""
         store = binding_of(self._cursors).store
-        sizes = accumulate(len(each.data) for each in logs[: fitting(store, reserve=EXECUTION_KEYS + 2)])
+        sizes = accumulate(
+            len(each.data) for each in logs[: items_per_commit(store, reserve=EXECUTION_KEYS + 2)]
+        )
         return max(1, sum(size <= piece_bytes(store) for size in sizes))
 
     async def _logs(self, block: ChainBlock) -> list[ChainLog]:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from coterie import App, Durability, StrongMap, Transaction, Workflow, step
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
-from coterie.lowlevel import Execution, aside, current, declare_map, step_here
+from coterie.lowlevel import Execution, current, declare_map, run_in_own_thread, step_here
 
 from ..keys import KeyReader
 from .rpc import ADDRESS, EthereumRpc, Quantity, RpcRefused
@@ -144,7 +144,7 @@ class Sender:
 
     async def account(self, address: str = "") -> LocalAccount:
         """Return the account of the first key, or that of an earlier key with this address."""
-        accounts = await aside(_accounts, self._key())  # The library takes a second to load.
+        accounts = await run_in_own_thread(_accounts, self._key())  # The library takes a second to load.
         if found := [each for each in accounts if address in {"", each.address}]:
             return found[0]
         raise InvalidConfiguration(

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from coterie import Node
 from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from coterie.lowlevel import Background, Repeats, Runtime, TcpLinks, backoff_s, current, wait_at_most
+from coterie.lowlevel import Background, LogRateLimiter, Runtime, TcpLinks, backoff_s, current, wait_at_most
 
 from ..crdt import VersionVector
 from ..merged.maps import MergedMap
@@ -96,7 +96,7 @@ class Edge:
         self._connection: CentreConnection | None = None
         self._centre = self._problem = ""
         self._synced_at: float | None = None
-        self._traffic, self._repeats = Traffic(), Repeats()
+        self._traffic, self._repeats = Traffic(), LogRateLimiter()
         self._give_up_at = math.inf
         self._changed, self._sync_wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
         # Counts of sync rounds. A round syncs every map once.

@@ -1,4 +1,4 @@
-"""`/edge`: the WebSocket over which edge nodes sync. See docs/edge.md."""
+"""`/edge`: the WebSocket over which edge nodes sync. See docs/replicated.md."""
 
 from __future__ import annotations
 

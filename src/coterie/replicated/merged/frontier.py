@@ -13,7 +13,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from coterie.errors import CoterieError, NotHereYet
-from coterie.lowlevel import Repeats
+from coterie.lowlevel import LogRateLimiter
 
 from ..crdt import Delta, Dot
 from .follower import ReplicaFollower
@@ -40,7 +40,7 @@ class Frontier:
         self._time = asyncio.get_running_loop().time
         self._missing_since: dict[int, float] = {}
         """When each set of dots was first missed, by its hash. The least recently used one comes first."""
-        self._repeats = Repeats()
+        self._repeats = LogRateLimiter()
 
     def dots(self) -> list[Dot]:
         """Return dependencies that imply everything in this copy."""

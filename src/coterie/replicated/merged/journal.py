@@ -19,7 +19,7 @@ from zlib import crc32
 import msgspec
 
 from coterie.errors import CorruptData, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import aside, record_decoder
+from coterie.lowlevel import record_decoder, run_in_own_thread
 
 __all__ = ["FileJournal", "JournalRecord", "sync_directory"]
 
@@ -188,10 +188,10 @@ class FileJournal:
         try:
             with draft.open("wb") as file:
                 for record in records:
-                    await aside(file.write, _frame([record]))
+                    await run_in_own_thread(file.write, _frame([record]))
                 file.write(_frame([]))
                 file.flush()
-                await aside(os.fsync, file.fileno())
+                await run_in_own_thread(os.fsync, file.fileno())
                 self._checkpoint_bytes = file.tell()
             draft.replace(self._path(self._generation, "checkpoint"))
             self._first = self._generation

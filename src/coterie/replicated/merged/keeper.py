@@ -24,8 +24,8 @@ from coterie.lowlevel import (
     Put,
     Runtime,
     Work,
-    fitting,
     follow,
+    items_per_commit,
     record_decoder,
     version_of,
 )
@@ -108,7 +108,7 @@ class Keeper:
         async with self._turn:
             logged, store = self._replica.logged, self._store
             after, done, relays = logged.head.turn, logged.head.relayed, logged.head.relays
-            page = await store.scan(self.outbox, limit=min(_SLICE, fitting(store, reserve=3)))
+            page = await store.scan(self.outbox, limit=min(_SLICE, items_per_commit(store, reserve=3)))
             found = {each.key.removeprefix(self.outbox): each for each in page.entries}
             counted = found.pop(_RELAYS, None)
             if not found:

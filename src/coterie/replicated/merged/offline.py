@@ -26,7 +26,7 @@ from coterie.lowlevel import (
     Entropy,
     Log,
     LogGuarantees,
-    Opened,
+    OpenedEngines,
     OpenEngines,
     Store,
     StoreGuarantees,
@@ -61,7 +61,7 @@ class OfflineStart:
         entropy: Entropy,
         connect: OpenEngines,
     ) -> None:
-        self.opened: Opened | None = None
+        self.opened: OpenedEngines | None = None
         self.connected: asyncio.Event = asyncio.Event()
         self.failure: CoterieError = Unavailable(f"no answer in {_WAIT_S:g} s")
         self._connect = connect
@@ -73,7 +73,7 @@ class OfflineStart:
         self._stack = AsyncExitStack()
         self._background = Background(entropy.random, longest_pause_s=5.0)
 
-    async def open(self, stack: AsyncExitStack) -> Opened:
+    async def open(self, stack: AsyncExitStack) -> OpenedEngines:
         """Return the engines; or, if they do not answer but have answered before, stand-ins for them."""
         stack.push_async_callback(self.close)
         saved = None
@@ -89,11 +89,11 @@ class OfflineStart:
             raise self.failure
         _log.warning("starting without the engine: only eventual and causal maps work until it answers")
         log = None if saved.log is None else cast("Log", _Late(self, "log", saved.log))
-        return Opened(
+        return OpenedEngines(
             cast("Store", _LateStore(self, "store", saved.store)), log, self._engines, self.connected
         )
 
-    async def _attempt(self) -> Opened:
+    async def _attempt(self) -> OpenedEngines:
         try:
             async with AsyncExitStack() as stack:
                 opened = await self._connect(stack)

@@ -142,7 +142,7 @@ async def change_once(
                 return await write(step, noted)
             finally:
                 for before in failed_on:
-                    await step.saw(before.encode())
+                    await step.record_read(before.encode())
         if step.record.kind is RecordKind.EFFECT:
             encoded, writes, answer = _read_rehearsal(step.answer)
             if (

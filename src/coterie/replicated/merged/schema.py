@@ -16,8 +16,8 @@ from coterie.lowlevel import (
     Table,
     declarations_prefix,
     entries_prefix,
-    other_consistency,
     record_decoder,
+    wrong_map_kind_error,
 )
 
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
@@ -60,7 +60,7 @@ async def check_declaration(
         row, ours = await table.get(name), _Declared(consistency, shape_of(mapping.kind))
         if row is None:
             if (await store.scan(entries_prefix(runtime.app.name, name), limit=1)).entries:
-                raise other_consistency(name, consistency, "strong")
+                raise wrong_map_kind_error(name, consistency, "strong")
         else:
             _check_consistency(name, consistency, theirs := row.value)
             if not (reason := mismatch(ours.shape, theirs.shape)):
@@ -76,4 +76,4 @@ async def check_declaration(
 
 def _check_consistency(name: str, ours: str, theirs: _Declared) -> None:
     if theirs.consistency != ours:
-        raise other_consistency(name, ours, theirs.consistency)
+        raise wrong_map_kind_error(name, ours, theirs.consistency)

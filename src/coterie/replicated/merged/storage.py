@@ -13,7 +13,14 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from coterie.errors import AlreadyExists, CorruptData, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import ENCODER, Entropy, PayloadHook, aside, keep_from_children, return_to_children
+from coterie.lowlevel import (
+    ENCODER,
+    Entropy,
+    PayloadHook,
+    keep_from_children,
+    return_to_children,
+    run_in_own_thread,
+)
 
 from .durable import Durable, SharedDirectory
 from .journal import FileJournal, JournalRecord, sync_directory
@@ -169,7 +176,7 @@ class Storage(Generic[D]):
         async with self._saving:
             if not self.logs[name].is_set_aside:
                 try:
-                    await aside(_copy_files, self.directory, target)
+                    await run_in_own_thread(_copy_files, self.directory, target)
                 except OSError as error:
                     return f"Its former files could not be kept: {error}"
                 for log in self.logs.values():

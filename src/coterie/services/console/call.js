@@ -6,22 +6,22 @@ import { duration } from "./format.js";
 import { about } from "./session.js";
 import { badge, command, faint, jsonBlock, padded, panel, prose, remark, row, withValue } from "./widgets.js";
 
-/** @import { Method, Reply } from "coterie-api" */
+/** @import { MethodInfo, CallResult } from "coterie-api" */
 /** @typedef {Record<string, any>} Schema */
 /** @typedef {{ name: string, path: string, schema: Schema, required: boolean, parts?: Field[] }} Field */
 
 const MAX_DEPTH = 3;
-/** @type {{ method: string, typed: Map<string, string>, reply?: Reply }} */
+/** @type {{ method: string, typed: Map<string, string>, reply?: CallResult }} */
 let form = { method: "", typed: new Map() };
 
-/** @param {Method} method */
+/** @param {MethodInfo} method */
 export function callPanel({ method, doc, schema, streaming }) {
   if (form.method !== method) form = { method, typed: new Map() };
   const own = form;
   const fields = fieldsOf(schema, schema, []);
   const args = { method, arguments: argumentsOf(fields) };
   const line = about().may_act && preview("call", args, true).data?.command;
-  const done = (/** @type {Reply} */ reply) => (own.reply = reply);
+  const done = (/** @type {CallResult} */ reply) => (own.reply = reply);
   return panel(
     `Call ${method}`,
     { columns: 5, detail: true },

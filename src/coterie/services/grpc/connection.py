@@ -18,7 +18,7 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from coterie.errors import DeadlineExceeded, TooLarge
-from coterie.lowlevel import Accepted, AcceptedConnections, HttpError, ResponseHeaders
+from coterie.lowlevel import AcceptedClient, AcceptedConnections, HttpError, ResponseHeaders
 
 from .frames import Frames, is_farewell
 
@@ -117,7 +117,7 @@ class GrpcStream:
         return taken
 
 
-class GrpcConnection(Accepted):
+class GrpcConnection(AcceptedClient):
     """Runs `serve` for each call."""
 
     def __init__(

@@ -18,7 +18,7 @@ from h2.exceptions import ProtocolError
 from coterie.errors import CoterieError, DeadlineExceeded
 from coterie.lowlevel import (
     STATUSES,
-    Accepted,
+    AcceptedClient,
     Gateway,
     HttpError,
     HttpListener,
@@ -56,7 +56,7 @@ class GrpcServer(HttpListener):
         self._checked = {"", _HEALTH, *names}
         self._reflection = reflection.aio.ReflectionServicer([*names, _HEALTH], schema.pool)
 
-    def _connection_maker(self) -> Callable[[], Accepted]:
+    def _connection_maker(self) -> Callable[[], AcceptedClient]:
         return partial(GrpcConnection, self._shared, self._serve, self.gateway.monotonic)
 
     async def _serve(self, stream: GrpcStream) -> None:

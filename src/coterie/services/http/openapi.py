@@ -10,7 +10,7 @@ import msgspec
 
 from coterie.errors import CoterieError
 from coterie.lowlevel import (
-    COME_BACK,
+    AUTO_RETRIED_STATUSES,
     ArgumentFault,
     ErrorRegistry,
     GatewayConfig,
@@ -135,7 +135,7 @@ def _error_responses(errors: ErrorRegistry, *, secured: bool) -> dict[str, Any]:
     declared: dict[int, list[str]] = {}
     for name, cls, status in errors.declared():
         doc = (cls.__doc__ or "").strip().partition("\n")[0]
-        answered = 502 if status in COME_BACK and not issubclass(cls, CoterieError) else status
+        answered = 502 if status in AUTO_RETRIED_STATUSES and not issubclass(cls, CoterieError) else status
         declared.setdefault(answered, []).append(f"`{name}`: {doc}" if doc else f"`{name}`")
     for status, lines in declared.items():
         texts[status] = "\n\n".join([texts.get(status, _phrase(status)), *lines])

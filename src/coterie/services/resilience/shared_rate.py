@@ -106,7 +106,7 @@ class SharedRate(Synchronous):
         async with RecordedStep(execution, ask, answers=(RateLimited,)) as step:
             if step.record is None:
                 await binding.acquire(key, units)
-                await step.saw(b"")
+                await step.record_read(b"")
 
 
 class RateBinding:

@@ -12,7 +12,7 @@ from coterie._core.cli.generator import CliProgram, command
 from coterie._core.cli.options import as_json, engine_options
 from coterie._core.cli.output import echo, print_json, print_line, visible
 from coterie._core.gateway.admin.registry import Cli
-from coterie._core.gateway.admin.values import Listed
+from coterie._core.gateway.admin.values import CliLimit
 from coterie._core.gateway.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
 from coterie._core.kernel import Runtime
 from coterie._core.work.workflows import Status
@@ -35,7 +35,7 @@ def export(
     statuses: Statuses = (),
     workflow: WorkflowName = "",
     attributes: Attributes = None,
-    limit: Listed = 100,
+    limit: CliLimit = 100,
 ) -> None:
     """Print the recorded steps of runs as JSON, for `coterie workflows replay` and for tests.
 

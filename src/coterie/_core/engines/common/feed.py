@@ -59,10 +59,10 @@ class Feed:
         """Return whether any watch covers one of `keys`."""
         return any(key.startswith(watch.prefix) for watch in self.watches for key in keys)
 
-    def lose_track(self) -> None:
+    def reset_watch(self) -> None:
         """Reset all watches, because they may have missed commits or the store was closed."""
         for watch in self.watches:
-            watch.lose_track()
+            watch.reset_watch()
 
 
 class FeedWatch(Watch):
@@ -89,10 +89,10 @@ class FeedWatch(Watch):
             self._buffer.append((position, ChangeBatch(revision, mine)))
             self._buffered += len(mine)
             if self._buffered > MAX_BUFFERED_CHANGES:
-                self.lose_track()
+                self.reset_watch()
             self._changed.set()
 
-    def lose_track(self) -> None:
+    def reset_watch(self) -> None:
         """Discard the buffered changes, so that the next batch is a snapshot."""
         self._needs_snapshot = True
         self._buffer.clear()
@@ -134,12 +134,12 @@ class FeedWatch(Watch):
                 raise Unavailable("something that the snapshot waited for was cancelled")
             position, snapshot = beginning.result()
         except Unavailable:
-            self.lose_track()
+            self.reset_watch()
             self._feed.source.check()
             await asyncio.sleep(_RETRY_S)  # A watch survives an outage, so retry.
             return None
         except BaseException:
-            self.lose_track()  # Cancelled, or a permanent error. The next read starts over.
+            self.reset_watch()  # Cancelled, or a permanent error. The next read starts over.
             raise
         finally:
             beginning.cancel()
@@ -156,4 +156,4 @@ class FeedWatch(Watch):
     async def aclose(self) -> None:
         self._closed = True
         self._feed.watches.pop(self, None)
-        self.lose_track()
+        self.reset_watch()

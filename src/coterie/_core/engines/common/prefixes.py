@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-__all__ = ["end_of"]
+__all__ = ["prefix_upper_bound"]
 
 
-def end_of(prefix: str) -> str | None:
+def prefix_upper_bound(prefix: str) -> str | None:
     """Return the exclusive upper bound of the strings that start with `prefix`, or None if unbounded."""
     while prefix:
         last = ord(prefix[-1]) + 1

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
-__all__ = ["Steps"]
+__all__ = ["EagerStarter"]
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ _enter_task = asyncio.tasks._enter_task  # noqa: SLF001 - documented in "Extendi
 _leave_task = asyncio.tasks._leave_task  # noqa: SLF001
 
 
-class Steps:
+class EagerStarter:
     """Starts coroutines eagerly on one event loop, each in a copy of the current context."""
 
     __slots__ = ("_loop", "_spare", "start")

@@ -26,7 +26,7 @@ import msgspec
 from ...ports.background import collect
 from ...ports.store import Change, ChangeBatch
 from ..common.feed import Feed
-from ..common.prefixes import end_of
+from ..common.prefixes import prefix_upper_bound
 from .database import PostgresDatabase
 from .store_functions import BEYOND_ALL
 
@@ -124,7 +124,7 @@ class ChangeLog:
         """Poll, and return the poll's number and all entries under `prefix` as of that poll."""
         async with self._polling:
             # PostgreSQL rejects NUL in text. No key contains one, so read an empty range.
-            first, end = ("-", "-") if "\0" in prefix else (prefix, end_of(prefix))
+            first, end = ("-", "-") if "\0" in prefix else (prefix, prefix_upper_bound(prefix))
             _, entries = await self._poll("''", first, end)
             while (scope := _scope_of(prefix)) not in self._subscriptions:
                 await self._subscribe(scope)
@@ -165,7 +165,7 @@ class ChangeLog:
         if ended := {scope for scope, (id_, _) in before.items() if scope not in now or now[scope][0] != id_}:
             for watch in self.feed.watches:
                 if _scope_of(watch.prefix) in ended:
-                    watch.lose_track()
+                    watch.reset_watch()
 
     async def _subscribe(self, scope: str) -> None:
         await self._database.query("CALL @.subscribe($1, $2)", scope, SUBSCRIPTION_S)
@@ -173,7 +173,7 @@ class ChangeLog:
     def _reset_position(self, now: str | None, epoch: str | None) -> None:
         known, self._seen, self.epoch = self.epoch, now, epoch
         if known is not None:
-            self.feed.lose_track()
+            self.feed.reset_watch()
 
     async def maintain(self) -> None:
         """Renew the watches' subscriptions and prune expired rows, if either is due."""

@@ -8,14 +8,16 @@ from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
-from ...ports.ranges import Form, Timeout, check_fields
+from ...ports.ranges import StringPattern, Timeout, check_fields
 from ..common.urls import as_fields, split_url
 
 __all__ = ["PostgresConfig"]
 
 _SCHEMES = {"postgres", "postgresql"}
 _ENGINE_OPTIONS = {"schema", "timeout_s", "poll_s", "idle_poll_s", "prepared"}
-_Schema = Annotated[str, Form(r"[a-z_][a-z0-9_]{0,62}", "a name of lower-case letters, digits and _")]
+_Schema = Annotated[
+    str, StringPattern(r"[a-z_][a-z0-9_]{0,62}", "a name of lower-case letters, digits and _")
+]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

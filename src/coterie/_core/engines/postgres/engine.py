@@ -18,7 +18,7 @@ from .guarantees import DurabilitySettings, guarantees
 from .hints import Hints
 from .log import PostgresLog
 from .poller import Poller
-from .pool import KEPT, MOST
+from .pool import IDLE_CONNECTIONS, MAX_CONNECTIONS
 from .schema import inspect, prepare
 from .store import PostgresStore
 
@@ -88,7 +88,7 @@ async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Conn
         [[allowed]] = await database.query(_ALLOWED)
     finally:
         await database.close()
-    return store, ConnectionUsage(allowed, idle=KEPT, busy=MOST)
+    return store, ConnectionUsage(allowed, idle=IDLE_CONNECTIONS, busy=MAX_CONNECTIONS)
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> PostgresEngine:

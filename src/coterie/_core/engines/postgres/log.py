@@ -35,7 +35,7 @@ from .database import QUERIES_AT_ONCE, PostgresDatabase
 from .lane import Answer, BatchLane
 from .poller import Poller
 
-__all__ = ["PendingAppend", "PostgresLog", "pack_appends", "pack_here", "unpack_appends"]
+__all__ = ["PendingAppend", "PostgresLog", "pack_appends", "pack_single_partition", "unpack_appends"]
 
 # A page comes back as one row, with its records concatenated into a msgpack array (header byte 0xdd). For
 # both client and server, that takes half the time of one row per record. The aggregates preserve the order of
@@ -78,7 +78,7 @@ _Page = tuple[str, int, int, int]
 
 @dataclass(slots=True)
 class PendingAppend:
-    """Encoded records for one partition. `pack_appends` or `pack_here` sets `place` and `end`."""
+    """Encoded records for one partition. `pack_appends` or `pack_single_partition` sets `place` and `end`."""
 
     topic: str
     partition: int
@@ -113,7 +113,7 @@ def pack_appends(appends: Sequence[PendingAppend]) -> tuple[Any, ...]:
     return topics, partitions, list(sizes.values()), places, ordinals, records
 
 
-def pack_here(appends: Sequence[PendingAppend]) -> tuple[Any, ...] | None:
+def pack_single_partition(appends: Sequence[PendingAppend]) -> tuple[Any, ...] | None:
     """Return the parameters of `append_here` if all appends go to one partition, and otherwise None."""
     topic, partition = appends[0].topic, appends[0].partition
     records: list[bytes] = []
@@ -190,7 +190,7 @@ class PostgresLog(BaseLog):
         return await self.appends.ask(PendingAppend(topic, partition, encoded), size)
 
     def _pack_appends(self, appends: Sequence[PendingAppend]) -> tuple[str, tuple[Any, ...]]:
-        if (values := pack_here(appends)) is not None:
+        if (values := pack_single_partition(appends)) is not None:
             return self._append_here, values
         return self._append, pack_appends(appends)
 

@@ -11,7 +11,7 @@ import msgspec
 from ...errors import Conflict, Fenced
 from ...ports.store import Commit, KeyRange
 from ..common.commits import lease_lost
-from ..common.prefixes import end_of
+from ..common.prefixes import prefix_upper_bound
 from .lane import Answer
 from .store_functions import KIND
 
@@ -94,7 +94,7 @@ def _conditions(number: int, operation: Operation) -> list[_Condition]:
 def _end(read: KeyRange) -> str | None:
     """Return the exclusive upper bound of a range, or None if it is unbounded."""
     # PostgreSQL cannot store NUL and no key contains one, so \x01 is the smallest character that can follow.
-    return read.last + "\x01" if read.last else end_of(read.prefix)
+    return read.last + "\x01" if read.last else prefix_upper_bound(read.prefix)
 
 
 def unpack(operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:

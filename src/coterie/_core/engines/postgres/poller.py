@@ -24,9 +24,9 @@ from .changes import SUBSCRIPTION_S, ChangeLog
 from .config import PostgresConfig
 from .hints import EVERYWHERE, Hints, checksum
 
-__all__ = ["Place", "Poller"]
+__all__ = ["Poller", "TopicPartition"]
 
-Place = tuple[str, int]
+TopicPartition = tuple[str, int]
 
 # $5 holds the ids of the topics that readers are waiting for. Of their partitions, `grown` lists those that
 # transaction $6 or a later one appended to, and those given in $7 and $8. `statement_timestamp`, unlike
@@ -68,7 +68,7 @@ class _Reader:
 
     __slots__ = ("future", "offset", "place", "topic")
 
-    def __init__(self, place: Place, topic: int, offset: int, future: asyncio.Future[None]) -> None:
+    def __init__(self, place: TopicPartition, topic: int, offset: int, future: asyncio.Future[None]) -> None:
         self.place = place
         self.topic = topic
         self.offset = offset
@@ -92,7 +92,7 @@ class Poller:
         """The waiting readers, by the checksum that identifies their partition in hints."""
         self._new: set[_Reader] = set()
         """Readers that no poll has covered yet. Their records may have arrived before the last poll."""
-        self._appended: dict[Place, int] = {}
+        self._appended: dict[TopicPartition, int] = {}
         """The offset of this client's last append to each partition."""
         self._since: str | None = None
         self._epoch: str | None = None
@@ -123,7 +123,7 @@ class Poller:
         if ttl_s < 2 * self._config.idle_poll_s:
             self.changed_anything()
 
-    def appended(self, place: Place, offset: int) -> None:
+    def appended(self, place: TopicPartition, offset: int) -> None:
         """Wake the readers of a record that this client has appended. They need no poll."""
         self._appended[place] = offset
         self._hints.tell([path := _path(place)])
@@ -131,13 +131,13 @@ class Poller:
             if reader.place == place and reader.offset <= offset:
                 reader.wake()
 
-    def expect_news(self) -> None:
+    def poll_eagerly(self) -> None:
         """Poll more often, because a watch is starting and the change it waits for is likely to come soon."""
         self._last_change_at = self._loop.time()
         if self._idle and (self._hints.busy or not self._hints.prompt):
             self._woken.set()
 
-    async def wait_record(self, place: Place, topic: int, offset: int) -> None:
+    async def wait_record(self, place: TopicPartition, topic: int, offset: int) -> None:
         """Return when the partition `place` has a record at or beyond `offset`. `topic` is the topic's id."""
         reader, key = _Reader(place, topic, offset, self._loop.create_future()), checksum(_path(place))
         self._readers.setdefault(key, []).append(reader)
@@ -227,5 +227,5 @@ class Poller:
         return chain.from_iterable(self._readers.values())
 
 
-def _path(place: Place) -> str:
+def _path(place: TopicPartition) -> str:
     return f"{place[0]}/{place[1]}/"

@@ -18,15 +18,15 @@ from ..common.shared import engine_closed, fail
 from .config import PostgresConfig
 from .connection import connect
 
-__all__ = ["KEPT", "MOST", "ConnectionPool"]
+__all__ = ["IDLE_CONNECTIONS", "MAX_CONNECTIONS", "ConnectionPool"]
 
-KEPT = 2
-MOST = 8
+IDLE_CONNECTIONS = 2
+MAX_CONNECTIONS = 8
 _GROW_DELAY_S = 0.025
-"""How long statements wait before the pool grows beyond `KEPT`, so that a short burst does not grow it."""
+"""How long statements wait before the pool opens an extra connection, so a short burst does not grow it."""
 _PERIOD_S = 3.0
 _FEW = 10
-"""A connection beyond `KEPT` is closed if it has run fewer statements than this in `_PERIOD_S`."""
+"""An extra connection is closed if it has run fewer statements than this in `_PERIOD_S`."""
 _REFUSED_S = 1.0
 """The backoff after the server has refused an additional connection."""
 _log = logging.getLogger("coterie.postgres")
@@ -149,8 +149,8 @@ class ConnectionPool:
             self._growing = self._loop.create_task(self._keep_growing(), name="connecting to PostgreSQL")
 
     async def _keep_growing(self) -> None:
-        while self._waiting and self._count() < MOST:
-            if self._count() >= KEPT:
+        while self._waiting and self._count() < MAX_CONNECTIONS:
+            if self._count() >= IDLE_CONNECTIONS:
                 await asyncio.sleep(_GROW_DELAY_S)
                 if not self._waiting:
                     return
@@ -168,13 +168,17 @@ class ConnectionPool:
     def _begin_period(self) -> None:
         if self._shrinking is not None:
             self._shrinking.cancel()
-        if self._count() > KEPT:
+        if self._count() > IDLE_CONNECTIONS:
             self._open = Counter(dict.fromkeys(self._open, 0))
             self._shrinking = self._loop.call_later(_PERIOD_S, self._shrink)
 
     def _shrink(self) -> None:
         for connection in self._idle:
-            if connection is not self.listener and self._open[connection] < _FEW and self._count() > KEPT:
+            if (
+                connection is not self.listener
+                and self._open[connection] < _FEW
+                and self._count() > IDLE_CONNECTIONS
+            ):
                 connection.terminate()
         self._idle = [each for each in self._idle if not each.is_closed()]
         self._begin_period()

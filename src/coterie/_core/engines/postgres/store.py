@@ -15,7 +15,7 @@ from ...ports.store import ChangeBatch, Check, Commit, Entry, Page, StoreGuarant
 from ...ports.usage import Usage
 from ..common.batching import Batcher
 from ..common.feed import Feed, FeedWatch
-from ..common.prefixes import end_of
+from ..common.prefixes import prefix_upper_bound
 from ..common.store import BaseStore
 from .changes import ChangeLog
 from .database import PostgresDatabase
@@ -108,7 +108,7 @@ class PostgresStore(BaseStore):
             return Page((), 0, more=False)  # PostgreSQL rejects NUL, and no key contains one.
         # No key contains NUL, so the keys after "a\0b" are the keys after "a".
         after = after.partition("\0")[0]
-        rows = await self._database.query(_SCAN, prefix, end_of(prefix), after, limit + 1)
+        rows = await self._database.query(_SCAN, prefix, prefix_upper_bound(prefix), after, limit + 1)
         entries = tuple(Entry(*row) for row in rows[:limit])
         return Page(entries, max((entry.version for entry in entries), default=0), more=len(rows) > limit)
 
@@ -184,14 +184,14 @@ class PostgresStore(BaseStore):
 
     async def close(self) -> None:
         self._closed = True
-        self.feed.lose_track()
+        self.feed.reset_watch()
 
     # Methods for `Feed`
 
     async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Return the number of the poll that took a snapshot of `prefix`, and the snapshot itself."""
         self.check()
-        self._poller.expect_news()
+        self._poller.poll_eagerly()
         return await self.changes.snapshot(prefix)
 
 

@@ -19,7 +19,7 @@ from ...ports.clock import Clock
 from ...ports.log import no_partition
 from ...ports.store import ABSENT, Change, Fence, KeyRange, Put
 from ..common.commits import lease_lost
-from ..common.prefixes import end_of
+from ..common.prefixes import prefix_upper_bound
 from .operations import (
     Append,
     CreateTopic,
@@ -324,7 +324,7 @@ class Applier:
     def _check_range(self, read: KeyRange) -> None:
         self._flush()
         # SQLite sorts every string before every blob, so an empty blob means no upper bound.
-        end = read.last + "\0" if read.last else end_of(read.prefix) or b""
+        end = read.last + "\0" if read.last else prefix_upper_bound(read.prefix) or b""
         [count] = self._execute(_COUNT, (read.prefix, end)).fetchone()
         if count != read.count:
             raise Conflict(f"{read.prefix!r} has {count} entries up to {read.last!r}, not {read.count}")

@@ -232,7 +232,7 @@ class WriteLeader:
         with self.writer.lock:
             ends = self.writer.applier.next_expiry()
         self._set_expiry(ends)
-        self.writer.space.look_later(self._loop)
+        self.writer.space.check_later(self._loop)
         for peer in self.peers:  # These followers joined during that transaction and missed its changes.
             peer.send(Resync())
 

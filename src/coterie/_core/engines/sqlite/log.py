@@ -25,7 +25,7 @@ from ...ports.log import (
 from ..common.log import BaseLog
 from .member import WriterCandidate
 from .operations import Append, CreateTopic, DeleteTopic, Trim
-from .schema import OpenFile, foreign
+from .schema import OpenFile, translate_error
 
 __all__ = ["SqliteLog"]
 
@@ -128,7 +128,7 @@ class SqliteLog(BaseLog):
         try:
             return self._sql.execute(statement, values).fetchall()
         except sqlite3.Error as error:
-            raise foreign(error, self._path) from error
+            raise translate_error(error, self._path) from error
 
     def _bounds(self, topic: str, partition: int) -> tuple[int, Bounds]:
         """Return the id of the topic, and the bounds of its partition."""

@@ -38,5 +38,5 @@ class Notifier:
     def resync(self) -> None:
         """Restart every watch from a snapshot and wake all readers, because commits may have been missed."""
         if self.feed is not None:
-            self.feed.lose_track()
+            self.feed.reset_watch()
         self.readers.wake_all()

@@ -13,7 +13,7 @@ from urllib.parse import quote
 from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
 from .config import SqliteConfig
 
-__all__ = ["OpenFile", "connect", "foreign", "make_folder", "prepare"]
+__all__ = ["OpenFile", "connect", "make_folder", "prepare", "translate_error"]
 
 APPLICATION_ID = 0x436F7465  # "Cote"
 SCHEMA_VERSION = 1
@@ -64,7 +64,7 @@ def connect(config: SqliteConfig, *, writer: bool) -> sqlite3.Connection:
         connection.execute("PRAGMA cache_size = -16384")
     except sqlite3.Error as error:
         connection.close()
-        raise foreign(error, config.path) from error
+        raise translate_error(error, config.path) from error
     return connection
 
 
@@ -96,7 +96,7 @@ def prepare(config: SqliteConfig) -> bool:
                 f"PRAGMA user_version = {SCHEMA_VERSION}; COMMIT;"
             )
         except sqlite3.Error as error:
-            raise foreign(error, path) from error
+            raise translate_error(error, path) from error
     return True
 
 
@@ -261,7 +261,7 @@ def _open_error_hint(path: Path) -> str:
     return "may this user write in its folder?"
 
 
-def foreign(error: sqlite3.Error, path: Path) -> CorruptData | Unavailable:
+def translate_error(error: sqlite3.Error, path: Path) -> CorruptData | Unavailable:
     """Convert a SQLite error to a Coterie error.
 
     The failed transaction is known to be rolled back, except after an I/O error.

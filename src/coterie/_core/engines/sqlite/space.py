@@ -7,7 +7,7 @@ import sqlite3
 import threading
 from contextlib import suppress
 
-__all__ = ["Space"]
+__all__ = ["SpaceReclaimer"]
 
 _PAUSE_S = 1.0
 """The delay between a write and the check for free pages. Writes during the delay share one check."""
@@ -17,7 +17,7 @@ _KEPT_PAGES = 1024
 """The minimum number of free pages kept for new entries. A large file keeps a quarter of its pages."""
 
 
-class Space:
+class SpaceReclaimer:
     """Shrinks the database file while many of its pages are free. Use it only on the writer thread."""
 
     def __init__(self, connection: sqlite3.Connection, lock: threading.Lock) -> None:
@@ -32,7 +32,7 @@ class Space:
         """Whether no check for free pages is scheduled."""
         return self._timer is None
 
-    def look_later(self, loop: asyncio.AbstractEventLoop, after_s: float = _PAUSE_S) -> None:
+    def check_later(self, loop: asyncio.AbstractEventLoop, after_s: float = _PAUSE_S) -> None:
         """Schedule a check for free pages, unless one is already scheduled."""
         if self._timer is None:
             self._timer = loop.call_later(after_s, self._vacuum_step, loop)
@@ -48,7 +48,7 @@ class Space:
                 self._execute(f"PRAGMA incremental_vacuum({_STEP_PAGES})").fetchall()
                 if self._execute("PRAGMA freelist_count").fetchone() != (free,):
                     self._released_pages = True
-                    self.look_later(loop, 0.01)
+                    self.check_later(loop, 0.01)
             elif self._released_pages:
                 self._released_pages = False
                 self._checkpoint()

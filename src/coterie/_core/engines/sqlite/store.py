@@ -9,11 +9,11 @@ from contextlib import closing
 
 from ...ports.store import Change, ChangeBatch, Commit, Entry, Page, StoreGuarantees
 from ..common.feed import Feed, FeedWatch
-from ..common.prefixes import end_of
+from ..common.prefixes import prefix_upper_bound
 from ..common.store import BaseStore
 from .member import WriterCandidate
 from .operations import DoCommit, GrantLease, Renew, Revoke
-from .schema import OpenFile, connect, foreign
+from .schema import OpenFile, connect, translate_error
 
 __all__ = ["SqliteStore"]
 
@@ -47,7 +47,7 @@ class SqliteStore(BaseStore):
         try:
             row = self._execute(_GET, (key,)).fetchone()
         except sqlite3.Error as error:
-            raise foreign(error, self._path) from error
+            raise translate_error(error, self._path) from error
         return None if row is None else Entry(key, row[0], row[1], row[2])
 
     async def _scan(self, prefix: str, after: str, limit: int) -> Page:
@@ -55,7 +55,7 @@ class SqliteStore(BaseStore):
             revision = _revision(self._execute)
             rows = _rows(self._execute, prefix, after, limit + 1)
         except sqlite3.Error as error:
-            raise foreign(error, self._path) from error
+            raise translate_error(error, self._path) from error
         page = Page(tuple(Entry(*row) for row in rows[:limit]), revision, len(rows) > limit)
         if page.more:
             await asyncio.sleep(0)  # Let other tasks run before the next page.
@@ -78,7 +78,7 @@ class SqliteStore(BaseStore):
 
     async def close(self) -> None:
         self._closed = True
-        self.feed.lose_track()
+        self.feed.reset_watch()
 
     # Methods for `Feed`
 
@@ -101,7 +101,7 @@ class SqliteStore(BaseStore):
                     await asyncio.sleep(0)
                     rows = _rows(execute, prefix, rows[-1][0], _SNAPSHOT_PAGE)
         except sqlite3.Error as error:
-            raise foreign(error, self._path) from error
+            raise translate_error(error, self._path) from error
         return revision, ChangeBatch(revision, tuple(changes), snapshot=True)
 
     def check(self) -> None:
@@ -118,7 +118,7 @@ def _revision(execute: Execute) -> int:
 def _rows(execute: Execute, prefix: str, after: str, limit: int) -> list[tuple[str, bytes, int, int]]:
     # Pass a single lower bound. Given two, SQLite would seek to one and scan all entries up to the other.
     operator, first = (">", after) if after >= prefix and after else (">=", prefix)
-    end = end_of(prefix)
+    end = prefix_upper_bound(prefix)
     if end is None:
         return execute(_SCAN.format(operator, ""), (first, limit)).fetchall()
     return execute(_SCAN.format(operator, "AND key < ? "), (first, end, limit)).fetchall()

@@ -18,9 +18,9 @@ from .batch import Applied, Applier
 from .commit_delay import CommitDelay
 from .config import SqliteConfig
 from .operations import Request, Result, failed
-from .schema import OpenFile, connect, foreign
+from .schema import OpenFile, connect, translate_error
 from .sessions import SessionLog
-from .space import Space
+from .space import SpaceReclaimer
 
 __all__ = ["Writer"]
 
@@ -58,10 +58,10 @@ class Writer:
             self.applier.forget_sessions(config.session_s)
             self._sessions = SessionLog(self.applier.sessions())
             self._file = OpenFile(config.path)
-            self.space: Space = Space(self._connection, self.lock)
+            self.space: SpaceReclaimer = SpaceReclaimer(self._connection, self.lock)
         except sqlite3.Error as error:
             self._connection.close()
-            raise foreign(error, config.path) from error
+            raise translate_error(error, config.path) from error
         except (LookupError, TypeError, ValueError, msgspec.MsgspecError) as error:
             self._connection.close()
             raise CorruptData(
@@ -96,7 +96,7 @@ class Writer:
             applied = self.transact(batch)
             self.delay.answered({"" if origin is None else origin[0] for _, _, _, origin in batch})
             self._on_written(applied)
-        self.space.look_later(self._loop)
+        self.space.check_later(self._loop)
         # Wait one more iteration, so that the event loop first reads what arrived during the transaction.
         self._loop.call_soon(self._schedule)
 
@@ -138,7 +138,7 @@ class Writer:
         except sqlite3.Error as error:
             if not wait and str(getattr(error, "sqlite_errorname", "")).startswith("SQLITE_BUSY"):
                 raise BlockingIOError from error
-            return foreign(error, self._config.path)
+            return translate_error(error, self._config.path)
         except Exception as error:  # noqa: BLE001 - a bug must not leave the callers without an answer
             return Unavailable(f"the writer failed: {error!r}", outcome=Outcome.NOT_APPLIED)
         return applied

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ...ports.clock import Clock
-from ...ports.threads import aside
+from ...ports.threads import run_in_own_thread
 from .batch import Applied
 from .config import SqliteConfig
 from .leader import WriteLeader
@@ -172,7 +172,7 @@ class WriterThread:
 
     async def _stop(self) -> None:
         self._thread_loop.call_soon_threadsafe(self._thread_loop.stop)
-        await aside(self._thread.join)
+        await run_in_own_thread(self._thread.join)
 
     def _call(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._thread_loop))

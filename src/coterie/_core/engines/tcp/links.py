@@ -14,7 +14,7 @@ from ...errors import Outcome, Unavailable
 from ...ports.codec.frames import PREFIX
 from ...ports.entropy import Entropy
 from ...ports.wire import Handlers, Link
-from ..common.steps import Steps
+from ..common.steps import EagerStarter
 from .channel import CallingConnection, TcpChannel
 from .config import WireConfig
 from .connection import TcpConnection
@@ -51,7 +51,7 @@ class TcpLinks:
     @asynccontextmanager
     async def answer(self, link: Link, handlers: Handlers) -> AsyncGenerator[asyncio.Future[None], None]:
         """Serve calls from `link` with `handlers`. Yields a future that completes on disconnection."""
-        listener = TcpListener(_CONFIG, handlers, Steps(asyncio.get_running_loop()))
+        listener = TcpListener(_CONFIG, handlers, EagerStarter(asyncio.get_running_loop()))
         connection = AcceptedConnection(listener, b"")
         _LinkTransport(link, connection)
         try:

@@ -23,7 +23,7 @@ from ...errors import (
 )
 from ...ports.background import wait_at_most
 from ...ports.forks import keep_from_children, return_to_children
-from ...ports.repeats import Repeats
+from ...ports.repeats import LogRateLimiter
 from ...ports.usage import Usage
 from ...ports.wire import Handlers
 from ..common.calls import (
@@ -42,7 +42,7 @@ from ..common.calls import (
     failed,
     too_large,
 )
-from ..common.steps import Steps
+from ..common.steps import EagerStarter
 from ..common.timers import Deadlines
 from ._handshake import ListenerHandshake
 from .config import Address, WireConfig
@@ -358,7 +358,7 @@ class AcceptedConnection(TcpConnection):
 class TcpListener:
     """Accepts connections and serves calls at one address."""
 
-    def __init__(self, config: WireConfig, handlers: Handlers, steps: Steps) -> None:
+    def __init__(self, config: WireConfig, handlers: Handlers, steps: EagerStarter) -> None:
         self.handlers = handlers
         self.steps = steps
         self.connections: dict[AcceptedConnection, None] = {}
@@ -374,7 +374,7 @@ class TcpListener:
         self._address: Address | None = None
         self._server: asyncio.Server | None = None
         self._descriptors: list[int] = []
-        self._repeats = Repeats(_REASONS_A_MINUTE)
+        self._repeats = LogRateLimiter(_REASONS_A_MINUTE)
 
     def serve(self, server: asyncio.Server, address: Address) -> None:
         self._server = server

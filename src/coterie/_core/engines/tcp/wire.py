@@ -10,7 +10,7 @@ from ...errors import InvalidConfiguration, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from ...ports.guarantees import SharingScope
 from ...ports.wire import Handlers, WireGuarantees
-from ..common.steps import Steps
+from ..common.steps import EagerStarter
 from .channel import TcpChannel
 from .config import Address, WireConfig
 from .listener import AcceptedConnection, TcpListener
@@ -25,7 +25,7 @@ class TcpWire:
         self._config = config or WireConfig()
         self._entropy = entropy
         self._loop = asyncio.get_running_loop()
-        self._steps = Steps(self._loop)
+        self._steps = EagerStarter(self._loop)
         self._closed = False
         self._listeners: list[TcpListener] = []
         self._channels: dict[TcpChannel, None] = {}  # In the order in which they were opened.

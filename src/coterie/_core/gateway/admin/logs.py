@@ -14,10 +14,12 @@ from ...kernel.members import members_of
 from ...kernel.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, parse_levels
 from .registry import Cli, action, query
 
-__all__ = ["Errors", "For", "Levels", "errors", "log_levels", "set_log_level"]
+__all__ = ["Errors", "LevelDuration", "Levels", "errors", "log_levels", "set_log_level"]
 
 
-For = Annotated[float, msgspec.Meta(ge=1, le=86400), Cli("--for", time=("1s", "24h"), help="For how long.")]
+LevelDuration = Annotated[
+    float, msgspec.Meta(ge=1, le=86400), Cli("--for", time=("1s", "24h"), help="For how long.")
+]
 
 
 class Errors(msgspec.Struct, frozen=True):
@@ -81,7 +83,7 @@ async def set_log_level(
     runtime: Runtime,
     levels: Annotated[str, msgspec.Meta(max_length=1000)],
     *,
-    for_s: For = 900.0,
+    for_s: LevelDuration = 900.0,
     node: str = "",
 ) -> Levels:
     """Change the log levels of all nodes, or of `node`, for `for_s` seconds.

@@ -24,7 +24,7 @@ from ...kernel.telemetry.history import (
 from .facts import DETAIL, SUMMARIES
 from .registry import query
 
-__all__ = ["Activity", "MetricSeries", "Red", "Top", "activities_by_node", "history", "top"]
+__all__ = ["Activity", "MetricSeries", "RateErrorsDuration", "Top", "activities_by_node", "history", "top"]
 
 
 class ReportedWorkKind(msgspec.Struct, frozen=True):
@@ -35,7 +35,7 @@ class ReportedWorkKind(msgspec.Struct, frozen=True):
     pending_title: str
 
 
-class Red(msgspec.Struct, frozen=True):
+class RateErrorsDuration(msgspec.Struct, frozen=True):
     """Rate, errors and duration. The quantiles are estimated from buckets; None if nothing was timed."""
 
     per_s: float
@@ -51,7 +51,7 @@ class NodeLoad(msgspec.Struct, frozen=True):
     """The load of one node. `cpu` is in cores, and `loop_lag_s` is the worst in the window."""
 
     name: str
-    totals: dict[str, Red]
+    totals: dict[str, RateErrorsDuration]
     """The node's totals, keyed by the name of the kind of work."""
     cpu: float
     memory_bytes: int
@@ -62,7 +62,7 @@ class Activity(msgspec.Struct, frozen=True):
     """The metrics of all work with the same labels, such as the runs of `{"workflow": "checkout"}`."""
 
     labels: dict[str, str]
-    red: Red
+    red: RateErrorsDuration
 
 
 class Saturation(msgspec.Struct, frozen=True):
@@ -80,7 +80,7 @@ class Top(msgspec.Struct, frozen=True, kw_only=True):
     time: float
     window_s: float
     kinds: list[ReportedWorkKind]
-    totals: dict[str, Red]
+    totals: dict[str, RateErrorsDuration]
     """The cluster's total for each of `kinds`, keyed by the kind's name."""
     activities: dict[str, list[Activity]]
     """The breakdown of each total. The busiest activities come first, and idle ones are omitted."""
@@ -97,7 +97,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     time: float
-    totals: dict[str, Red]
+    totals: dict[str, RateErrorsDuration]
     loop_lag_s: float
     cpu: float
     memory_bytes: int
@@ -194,11 +194,11 @@ def _reported(runtime: Runtime, summaries: Iterable[Summary]) -> list[WorkKind]:
     return [kind for block in runtime.blocks for kind in block.work if kind.title and kind.name in names]
 
 
-def _red(kind: WorkKind, parts: Sequence[tuple[Reading, float]]) -> Red:
+def _red(kind: WorkKind, parts: Sequence[tuple[Reading, float]]) -> RateErrorsDuration:
     """Combine the readings of several nodes, each with the seconds that it covers."""
     total = Reading.total([reading for reading, _ in parts])
     timed = sum(total.buckets)
-    return Red(
+    return RateErrorsDuration(
         math.fsum(reading.count / seconds for reading, seconds in parts),
         math.fsum(reading.errors / seconds for reading, seconds in parts),
         total.seconds / timed if timed else None,
@@ -208,7 +208,7 @@ def _red(kind: WorkKind, parts: Sequence[tuple[Reading, float]]) -> Red:
     )
 
 
-def _totals(kinds: Sequence[WorkKind], nodes: Sequence[Summary]) -> dict[str, Red]:
+def _totals(kinds: Sequence[WorkKind], nodes: Sequence[Summary]) -> dict[str, RateErrorsDuration]:
     return {
         kind.name: _red(kind, [(each.totals.get(kind.name, Reading()), each.seconds) for each in nodes])
         for kind in kinds

@@ -12,12 +12,12 @@ from ...kernel import Runtime
 from ...ports.codec import UNENCODABLE, Codec
 from .registry import Cli
 
-__all__ = ["Json", "Limit", "Listed", "json_of", "shown"]
+__all__ = ["CliLimit", "Json", "Limit", "json_of", "shown"]
 
 
 Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]
 """How many rows the console may ask for."""
-Listed = Annotated[Limit, Cli(most=math.inf, help="Show at most this many.")]
+CliLimit = Annotated[Limit, Cli(most=math.inf, help="Show at most this many.")]
 """`Limit` as a command-line option, where it has no upper bound."""
 Json = Annotated[str, Cli(json=True)]
 _MAX_SHOWN = 16 * 1024

@@ -31,7 +31,7 @@ from ...work.workflows.replay import Replayed, replay
 from .registry import Cli, Columns, query
 from .text import moment, span
 from .timeline import TimelineStep, steps_of
-from .values import Limit, Listed, shown
+from .values import CliLimit, Limit, shown
 
 __all__ = [
     "Attributes",
@@ -264,7 +264,7 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
     table=Columns("batch started state done failed inputs progress", "No task was mapped over inputs."),
     json="batches",
 )
-async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]:
+async def batches(runtime: Runtime, *, limit: CliLimit = 20) -> list[BatchSummary]:
     """Show the progress of `task.map` batches, the latest first. At most 10,000 batches are read.
 
     Examples:

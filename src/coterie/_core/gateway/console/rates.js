@@ -6,16 +6,19 @@ import { live } from "./live.js";
 import { param, setParams } from "./route.js";
 import { faint, loaded, missingNodes, panel, remark, row, tabs, withValue } from "./widgets.js";
 
-/** @import { Kind, Point, Red } from "coterie-api" */
+/** @import { ReportedWorkKind, Point, RateErrorsDuration } from "coterie-api" */
 
-/** @param {Red} red */
+/** @param {RateErrorsDuration} red */
 const failedShare = (red) => red.per_s && red.errors_per_s / red.per_s;
 /** @param {number} share */
 const asPercent = (share) => percent(share, 1);
 
 /** @typedef {[label: string, read: (point: Point) => number | null, format: (value: number) => string]} Series */
 
-/** The first kind of work gets four charts, and the others only their rates. @param {Kind[]} kinds */
+/**
+ * The first kind of work gets four charts, and the others only their rates.
+ * @param {ReportedWorkKind[]} kinds
+ */
 function series(kinds) {
   /** @type {Series[]} */
   const found = [];
@@ -57,7 +60,7 @@ export function ratesPanel() {
   );
 }
 
-/** @param {Kind[]} kinds @param {Point[]} points */
+/** @param {ReportedWorkKind[]} kinds @param {Point[]} points */
 function charts(kinds, points) {
   const last = points.length - 1;
   const index = cursor()

@@ -20,7 +20,7 @@ from .config import DetectionConfig
 from .detector import Detector
 from .failover import Failover
 from .messages import NodeHealth
-from .table import Known
+from .table import Peer
 
 __all__ = ["DetectionBlock", "DetectionStatus"]
 
@@ -146,8 +146,8 @@ class DetectionBlock(Block):
                 silent = ""
 
 
-def _known(member: Member) -> Known:
-    return Known(member.id, member.name, member.address)
+def _known(member: Member) -> Peer:
+    return Peer(member.id, member.name, member.address)
 
 
 async def _ping(channel: Channel, timeout_s: float) -> None:

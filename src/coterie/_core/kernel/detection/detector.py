@@ -15,7 +15,7 @@ from .config import DetectionConfig
 from .connections import Connect, ConnectionCache
 from .gossip import Gossip, OutgoingMessage, StateChange
 from .messages import NodeHealth, decode, encode
-from .table import Known
+from .table import Peer
 
 __all__ = ["Detector"]
 
@@ -35,7 +35,7 @@ class Detector:
 
     def __init__(
         self,
-        me: Known,
+        me: Peer,
         wire: Wire,
         *,
         entropy: Entropy,
@@ -72,7 +72,7 @@ class Detector:
         """Start sending messages."""
         self._schedule()
 
-    def sync(self, members: Mapping[str, Known | None]) -> None:
+    def sync(self, members: Mapping[str, Peer | None]) -> None:
         """Apply membership changes from the Store, by node id. None means that the node has left."""
         self.gossip.sync(members)
         self._apply_changes()
@@ -178,5 +178,5 @@ class Detector:
         yield counter("coterie_detection_paused_total", "Pauses of this node.", counted.paused)
 
 
-def _is_suspected(known: Known | None) -> bool:
+def _is_suspected(known: Peer | None) -> bool:
     return known is not None and known.state in {NodeHealth.SUSPECT, NodeHealth.DEAD}

@@ -30,11 +30,11 @@ import msgspec
 
 from .config import DetectionConfig
 from .loads import LoadTable
-from .messages import MAX_COUNT, Ack, Heartbeat, Message, Nack, NodeHealth, PingRequest, Probe, Rumor
+from .messages import MAX_COUNT, Ack, Heartbeat, Message, Nack, NodeHealth, PingRequest, Ping, Rumor
 from .phi import PhiAccrual, deviations_of
 from .rumors import Rumors
 from .suspicion import LocalHealth, Suspicion
-from .table import Chance, Known, PeerTable
+from .table import Chance, Peer, PeerTable
 
 __all__ = ["Gossip", "OutgoingMessage", "StateChange", "Statistics"]
 
@@ -97,8 +97,8 @@ class Gossip:
     messages to send. `take_changes` returns the nodes whose state has changed.
     """
 
-    def __init__(self, me: Known, config: DetectionConfig, *, now: float, chance: Chance) -> None:
-        self.me: Known = me
+    def __init__(self, me: Peer, config: DetectionConfig, *, now: float, chance: Chance) -> None:
+        self.me: Peer = me
         self.config: DetectionConfig = config
         self.health: LocalHealth = LocalHealth(config.max_health)
         self.statistics: Statistics = Statistics()
@@ -128,7 +128,7 @@ class Gossip:
         self._changes: list[StateChange] = []
         self._reply: dict[type[Message], Callable[..., list[OutgoingMessage]]] = {
             Heartbeat: self._on_heartbeat,
-            Probe: self._on_ping,
+            Ping: self._on_ping,
             Ack: self._on_ack,
             PingRequest: self._on_ping_request,
             Nack: self._on_nack,
@@ -159,7 +159,7 @@ class Gossip:
         changes, self._changes = self._changes, []
         return changes
 
-    def sync(self, members: Mapping[str, Known | None]) -> None:
+    def sync(self, members: Mapping[str, Peer | None]) -> None:
         """Apply membership changes from the Store, by node id. None means that the node has left.
 
         The Store decides who is a member. But nodes that it does not list stay known for as long as they
@@ -282,7 +282,7 @@ class Gossip:
         self._probes[self._number] = _Probe(
             target, now + config.timeout_s * factor, now + config.period_s * factor
         )
-        out.append(self._send(target, Probe, self._number, target))
+        out.append(self._send(target, Ping, self._number, target))
 
     def _end_probes(self, now: float, out: list[OutgoingMessage]) -> None:
         for number, probe in list(self._probes.items()):
@@ -342,7 +342,7 @@ class Gossip:
             self._plan()
         return out
 
-    def _on_heartbeat(self, heartbeat: Heartbeat, known: Known, now: float) -> list[OutgoingMessage]:
+    def _on_heartbeat(self, heartbeat: Heartbeat, known: Peer, now: float) -> list[OutgoingMessage]:
         self._note_heartbeat(heartbeat.sender, now)
         # A sender that is suspected or declared dead must learn of that in order to refute it.
         return [] if known.state is NodeHealth.ALIVE else [self._send(heartbeat.sender, Heartbeat)]
@@ -352,11 +352,11 @@ class Gossip:
         if phi is not None:
             phi.heartbeat(now)
 
-    def _on_ping(self, ping: Probe, known: Known, now: float) -> list[OutgoingMessage]:
+    def _on_ping(self, ping: Ping, known: Peer, now: float) -> list[OutgoingMessage]:
         self._note_heartbeat(ping.sender, now)
         return [self._send(ping.sender, Ack, ping.number)] if ping.to == self.me.id else []
 
-    def _on_ack(self, ack: Ack, known: Known, now: float) -> list[OutgoingMessage]:
+    def _on_ack(self, ack: Ack, known: Peer, now: float) -> list[OutgoingMessage]:
         probe = self._probes.pop(ack.number, None)
         if probe is not None:
             self.health.better()
@@ -368,16 +368,16 @@ class Gossip:
             return [self._send(relay.asker, Ack, relay.number)]
         return []
 
-    def _on_ping_request(self, request: PingRequest, known: Known, now: float) -> list[OutgoingMessage]:
+    def _on_ping_request(self, request: PingRequest, known: Peer, now: float) -> list[OutgoingMessage]:
         if len(self._relays) >= _MAX_RELAYS or request.target not in self._members:
             return [self._send(request.sender, Nack, request.number)]
         self._number += 1
         self._replan = True
         until = now + 0.8 * self.config.timeout_s
         self._relays[self._number] = _Relay(request.sender, request.number, until)
-        return [self._send(request.target, Probe, self._number, request.target)]
+        return [self._send(request.target, Ping, self._number, request.target)]
 
-    def _on_nack(self, nack: Nack, known: Known, now: float) -> list[OutgoingMessage]:
+    def _on_nack(self, nack: Nack, known: Peer, now: float) -> list[OutgoingMessage]:
         probe = self._probes.get(nack.number)
         if probe is not None:
             probe.nacks.add(nack.sender)
@@ -386,7 +386,7 @@ class Gossip:
     def _send(self, to: str, kind: Callable[..., Message], *details: object) -> OutgoingMessage:
         known = self._members[to]
         first: list[Rumor] = []
-        if kind is Probe:
+        if kind is Ping:
             first.append(self.me.rumor())  # The target needs this node's address in order to respond.
         if known.state is not NodeHealth.ALIVE:
             first.append(known.rumor(self.me.id))
@@ -412,7 +412,7 @@ class Gossip:
                 and rumor.address
                 and len(self._members) < self.config.max_members
             ):
-                known = Known(rumor.id, rumor.name, rumor.address, rumor.state, rumor.incarnation)
+                known = Peer(rumor.id, rumor.name, rumor.address, rumor.state, rumor.incarnation)
                 self.table.add(known)
                 self._rumors.add(rumor)
                 self._changes.append(StateChange(rumor.id, None, rumor.state))
@@ -426,7 +426,7 @@ class Gossip:
             self._rumors.add(rumor)
             self._replan = True
 
-    def _update(self, known: Known, rumor: Rumor, now: float) -> None:
+    def _update(self, known: Peer, rumor: Rumor, now: float) -> None:
         self.table.change(msgspec.structs.replace(known, state=rumor.state, incarnation=rumor.incarnation))
         self._rumors.add(rumor)
         self._suspicions.pop(known.id, None)

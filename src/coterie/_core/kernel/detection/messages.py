@@ -21,7 +21,7 @@ __all__ = [
     "Nack",
     "NodeHealth",
     "PingRequest",
-    "Probe",
+    "Ping",
     "Rumor",
     "decode",
     "encode",
@@ -81,7 +81,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     rumors: Rumors
 
 
-class Probe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class Ping(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """A probe of the node `to`, which responds with `Ack`.
 
     A new node at the same address does not respond.
@@ -122,7 +122,7 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     number: Count
 
 
-Message = Heartbeat | Probe | Ack | PingRequest | Nack
+Message = Heartbeat | Ping | Ack | PingRequest | Nack
 
 encode: Callable[[Message], bytes] = msgspec.msgpack.Encoder().encode
 _DECODER: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

@@ -10,13 +10,13 @@ import msgspec
 
 from .messages import NodeHealth, Rumor
 
-__all__ = ["Chance", "Known", "PeerTable"]
+__all__ = ["Chance", "Peer", "PeerTable"]
 
 Chance = Callable[[int], int]
 """Returns a random integer in [0, bound), like `Entropy.randbelow`."""
 
 
-class Known(msgspec.Struct, frozen=True, gc=False):
+class Peer(msgspec.Struct, frozen=True, gc=False):
     """A node and its last known state. Immutable, so that many tables in one process can share it."""
 
     id: str
@@ -50,18 +50,18 @@ class PeerTable:
         self._ring: list[tuple[int, str]] = []
         self._order: list[str] = []
         self._next = 0
-        self.members: dict[str, Known] = {}
+        self.members: dict[str, Peer] = {}
         self.living: int = 0
         """How many of the peers are not known to have died or left."""
 
-    def add(self, member: Known) -> None:
+    def add(self, member: Peer) -> None:
         """Add a node that was not known."""
         self.members[member.id] = member
         self._order.append(member.id)
         if member.state < NodeHealth.DEAD:
             self._enter(member.id)
 
-    def fill(self, members: Iterable[Known]) -> None:
+    def fill(self, members: Iterable[Peer]) -> None:
         """Add many live nodes that were not known. Faster than calling `add` for each."""
         new = list(members)
         self.members.update((member.id, member) for member in new)
@@ -70,7 +70,7 @@ class PeerTable:
         self._ring.sort()
         self.living += len(new)
 
-    def change(self, member: Known) -> None:
+    def change(self, member: Peer) -> None:
         """Replace the state of a node."""
         before = self.members[member.id]
         self.members[member.id] = member

@@ -21,12 +21,12 @@ Read the modules in this order:
     supervisor  decides whether a failed attempt is retried
 """
 
-from .branches import follow_branches
+from .branches import install_task_factory
 from .execution import Execution, Section, ownership_lost
 from .journal import RAW, Journal, Owner, PendingCommits, SelfRecording, StepRecord, read_record
-from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
+from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_backoff_s, retry_during_outage
 from .pages import EFFECT, TRIES, Tries, read_tries
-from .raised import preserve, revive
+from .raised import deserialize_error, serialize_error
 from .records import Ask, RecordKind, classes_in, digest_of
 from .remember import Key, digest_of_key, remember
 from .replay import diverged
@@ -83,23 +83,23 @@ __all__ = [
     "check_attempt",
     "classes_in",
     "current_scope",
+    "deserialize_error",
     "digest_of",
     "digest_of_key",
     "diverged",
-    "follow_branches",
+    "install_task_factory",
     "is_cancelled",
     "is_outage",
     "is_panic",
     "keep_reads",
-    "outage_pause_s",
+    "outage_backoff_s",
     "ownership_lost",
-    "patiently",
-    "preserve",
     "read_record",
     "read_tries",
     "recorded",
     "recording",
     "remember",
-    "revive",
+    "retry_during_outage",
+    "serialize_error",
     "within_scope",
 ]

@@ -17,7 +17,7 @@ from weakref import ref
 
 from ...ports.context import CURRENT
 
-__all__ = ["TaskBranch", "TaskBranches", "follow_branches"]
+__all__ = ["TaskBranch", "TaskBranches", "install_task_factory"]
 
 
 _FRAMES = 8
@@ -187,7 +187,7 @@ async def _without_exit(coroutine: Coroutine[Any, Any, Any]) -> Any:
         raise RuntimeError(f"a task has raised {error!r}") from error
 
 
-def follow_branches() -> None:
+def install_task_factory() -> None:
     """Install a task factory on the running loop, so that executions can track the tasks that they create.
 
     If the application replaces the task factory later, all tasks count as a single branch. That is just as

@@ -34,7 +34,7 @@ from ...errors import (
 from ...ports.codec import PayloadHook, UndecodablePayload
 from ...ports.context import CURRENT, Caller, current
 from ...ports.store import Commit, Store
-from ...ports.threads import STARTED, Started
+from ...ports.threads import ATTEMPT_THREADS, AttemptThreads
 from ..contention import Overtaken
 from .branches import TaskBranch, TaskBranches
 from .journal import Journal
@@ -121,7 +121,7 @@ class Execution:
         """Whether the Store may contain pages that this attempt does not know about."""
         self.is_loaded: bool = new
         """Whether the records of earlier attempts are known, so that the journal need not be read."""
-        self.threads: Started = Started()
+        self.threads: AttemptThreads = AttemptThreads()
         """The threads that the code has started."""
         self.remembered: set[bytes] = set()
         """The digests of the keys that this attempt has passed to `remember`."""
@@ -131,7 +131,7 @@ class Execution:
         self._replaying: asyncio.Task[None] | None = None  # The loop keeps only a weak reference to a task.
         self._turn = asyncio.Lock()  # Records are delivered in the order in which they are stored.
         self._stopped: BaseException | None = None
-        self.has_left: bool = False
+        self.has_exited: bool = False
         """Whether the code has returned or raised. Until then, `stop` interrupts the code."""
         self._will_store = False
         self._storing: asyncio.Task[None] | None = None
@@ -180,29 +180,29 @@ class Execution:
         if self.pages.records and not self.repeatable:
             self._replay = Replay(self.pages.records, self.branches, self.pages.changed)
             self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
-        threads, outer = self.threads, STARTED.get()
-        STARTED.set(threads)
+        threads, outer = self.threads, ATTEMPT_THREADS.get()
+        ATTEMPT_THREADS.set(threads)
         try:
             result = await work()
         except GeneratorExit:
             raise
         except BaseException as error:
-            STARTED.set(outer)
+            ATTEMPT_THREADS.set(outer)
             if isinstance(error, Exception):
-                self.has_left = True
+                self.has_exited = True
                 if self._stopped is None and is_final(error):
                     await self.end(error)
             if threads.are_running:
-                await self.outlast(threads, error)
+                await self.wait_for_threads(threads, error)
             raise
-        STARTED.set(outer)
+        ATTEMPT_THREADS.set(outer)
         await self.end()
         return result
 
-    async def outlast(self, threads: Started, error: BaseException) -> None:
+    async def wait_for_threads(self, threads: AttemptThreads, error: BaseException) -> None:
         """Wait for the threads of failed code, since neither a retry nor an undo may run alongside them."""
         self.cause_of(error)
-        await threads.outlast(math.inf if is_cancelled() else _THREADS_S)
+        await threads.wait_for_threads(math.inf if is_cancelled() else _THREADS_S)
         if threads.are_running:
             self._stopped = Diverged(
                 f"its attempt has failed, and a thread of it is still running {_THREADS_S:g} s later",
@@ -217,7 +217,7 @@ class Execution:
         are then stopped. Otherwise their effects would go unrecorded, and the next attempt would repeat them
         if the outcome of this attempt is not stored.
         """
-        self.has_left = True
+        self.has_exited = True
         if self.is_over:
             return
         await self.recall(END)
@@ -257,7 +257,7 @@ class Execution:
 
     def stop(self, why: BaseException) -> None:
         """Stop the attempt as a crash would, so that every further step raises. The first reason is kept."""
-        if self._stopped is None and not self.has_left:
+        if self._stopped is None and not self.has_exited:
             asyncio.get_running_loop().call_later(_GRACE_S, self._interrupt, context=Context())
         self._stopped = self._stopped or why
         if self._replay is not None:
@@ -269,7 +269,7 @@ class Execution:
 
     def cause_of(self, error: BaseException) -> BaseException:
         """Stop the attempt and return why it failed: `error`, or the earlier error that led to it."""
-        stopped, self.has_left = self._stopped, True
+        stopped, self.has_exited = self._stopped, True
         self.stop(error)
         is_asked_to_end = isinstance(error, asyncio.CancelledError) and is_cancelled()
         cause = stopped if isinstance(stopped, CoterieError) and not is_asked_to_end else error
@@ -339,14 +339,14 @@ class Execution:
                 self._count_record(record)
                 current().acted |= record.kind is not RecordKind.READ
                 return record
-        if self._stopped is not None and not self.has_left:
+        if self._stopped is not None and not self.has_exited:
             await asyncio.sleep(_REFUSAL_S)
         self._check()
         if self._broken_sections and ask is not END:
             self._check_sections(ask)
         return None
 
-    async def saw(self, record: Record) -> None:
+    async def record_read(self, record: Record) -> None:
         """Buffer a result for the next page. Call this just before the result is returned to the code."""
         async with self._turn:
             self._check()
@@ -359,7 +359,7 @@ class Execution:
             asyncio.get_running_loop().call_later(_UNSTORED_S, self._store_replies_soon)
 
     def _store_replies_soon(self) -> None:
-        if not self.has_left and self._stopped is None:
+        if not self.has_exited and self._stopped is None:
             context = copy_context()
             context.run(CURRENT.set, replace(current(), execution=None))  # The task is not a branch.
             self._storing = asyncio.create_task(self._store_replies(), context=context)
@@ -371,7 +371,7 @@ class Execution:
             async with self._turn:
                 self._will_store = False
                 await self.pages.survey()
-                if self.pages.has_unstored_effect and not self.has_left:
+                if self.pages.has_unstored_effect and not self.has_exited:
                     await self._append((), Commit(), self.pages.journal.store.commit, "a reply")
 
     async def commit(self, records: tuple[Record, ...], commit: Commit, send: Send) -> int:
@@ -430,7 +430,7 @@ class Execution:
         self._broken_sections = [each for each in self._broken_sections if each is not section]
 
     def _interrupt(self) -> None:
-        if not self.has_left:
+        if not self.has_exited:
             self.branches.interrupt()
 
     def _count_record(self, record: Record) -> None:

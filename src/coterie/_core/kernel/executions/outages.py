@@ -13,7 +13,7 @@ from ...errors import DeadlineExceeded, LeaseLost, Overloaded, TimedOut, Unavail
 from ...ports.background import backoff_s
 from ...ports.codec import UndecodablePayload
 
-__all__ = ["OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s", "patiently"]
+__all__ = ["OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_backoff_s", "retry_during_outage"]
 
 T = TypeVar("T")
 
@@ -42,12 +42,12 @@ def is_panic(error: BaseException) -> bool:
     return not isinstance(error, Exception | asyncio.CancelledError | GeneratorExit | KeyboardInterrupt)
 
 
-def outage_pause_s(outages: int) -> float:
+def outage_backoff_s(outages: int) -> float:
     """Return the maximum backoff after this many consecutive outages."""
     return backoff_s(outages, first_s=0.025, longest_s=5.0)
 
 
-async def patiently(ask: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
+async def retry_during_outage(ask: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
     """Return the result of `ask()`, retrying with backoff for as long as the engine is unavailable."""
     outages = 0
     while True:
@@ -59,4 +59,4 @@ async def patiently(ask: Callable[[], Awaitable[T]], random: Callable[[], float]
         except OUTAGES:
             pass
         outages += 1
-        await asyncio.sleep(min(1.0, outage_pause_s(outages)) * (0.5 + 0.5 * random()))
+        await asyncio.sleep(min(1.0, outage_backoff_s(outages)) * (0.5 + 0.5 * random()))

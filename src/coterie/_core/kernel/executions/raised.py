@@ -12,7 +12,7 @@ from ...errors import CoterieError, Diverged, Outcome
 from ...ports.codec import UNENCODABLE
 from .execution import Execution
 
-__all__ = ["preserve", "revive"]
+__all__ = ["deserialize_error", "serialize_error"]
 
 _MAX_TEXT = 4000
 _MAX_CAUSES = 3
@@ -46,19 +46,19 @@ class _Unstored:
     __getattr__ = __getitem__ = __iter__ = __len__ = __eq__ = __hash__ = _diverge
 
 
-def preserve(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
+def serialize_error(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
     """Serialize an error's class, arguments and attributes. Each part is tagged with how it is stored."""
 
     def part(value: object) -> tuple[str, object]:
         if depth and isinstance(value, Exception):
-            return "error", preserve(value, depth - 1)
+            return "error", serialize_error(value, depth - 1)
         if (
             depth
             and isinstance(error, ExceptionGroup)
             and isinstance(value, list | tuple)
             and tuple(value) == error.exceptions
         ):
-            return "errors", [preserve(each, depth - 1) for each in error.exceptions]
+            return "errors", [serialize_error(each, depth - 1) for each in error.exceptions]
         with suppress(*UNENCODABLE):
             if repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value))) == repr(value):
                 return "whole", value
@@ -71,8 +71,8 @@ def preserve(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
     return msgspec.msgpack.encode((names, [*map(part, error.args)], attributes, cause))
 
 
-def revive(preserved: bytes, execution: Execution | None = None) -> Exception:
-    """Rebuild an error from the output of `preserve`. Raises `Diverged` if that is impossible.
+def deserialize_error(preserved: bytes, execution: Execution | None = None) -> Exception:
+    """Rebuild an error from the output of `serialize_error`. Raises `Diverged` if that is impossible.
 
     If `execution` is given, it diverges when its code uses a part of the error that could not be stored.
     Otherwise such a part is None.
@@ -81,9 +81,9 @@ def revive(preserved: bytes, execution: Execution | None = None) -> Exception:
     def value(part: tuple[str, Any]) -> Any:
         how, kept = part
         if how == "error":
-            return revive(kept, execution)
+            return deserialize_error(kept, execution)
         if how == "errors":
-            return [revive(each, execution) for each in kept]
+            return [deserialize_error(each, execution) for each in kept]
         if how == "whole":
             return kept
         return None if execution is None else _Unstored(kept, execution)

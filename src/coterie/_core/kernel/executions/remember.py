@@ -17,7 +17,7 @@ from ...ports.annotations import type_of
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.store import Commit
 from .execution import Execution
-from .raised import preserve, revive
+from .raised import deserialize_error, serialize_error
 from .records import Ask, RecordKind, digest_of
 from .steps import OUTLIVED, RecordedStep, current_scope, keep_reads, recording, within_scope
 
@@ -105,13 +105,15 @@ async def _recorded(ask: Ask, function: Callable[[], Any], execution: Execution)
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(returns, step.answer)
     if step.record is not None:
-        raise revive(step.answer, execution)
+        raise deserialize_error(step.answer, execution)
     await keep_reads(execution)  # The function may act on earlier reads, so make those final first.
     try:
         with within_scope(None):
             encoded = _encoded(function, returns, await _called(function))
     except Exception as error:
-        await step.saw(preserve(error))  # Like any read, the error is final only if an effect follows.
+        await step.record_read(
+            serialize_error(error)
+        )  # Like any read, the error is final only if an effect follows.
         raise
     async with step:
         await step.commit(Commit(), execution.pages.journal.store.commit, encoded)

@@ -90,7 +90,7 @@ class Step:
         """
         return send(commit)
 
-    async def saw(self, answer: bytes) -> None:
+    async def record_read(self, answer: bytes) -> None:
         """Finish the step as a read, with `answer` as its result and no effect."""
 
     def unsent(self, messages: Sequence[T]) -> Sequence[T]:
@@ -108,7 +108,7 @@ def current_scope() -> object:
         return None
     here.bindings.check_loop()
     found = here.execution.scope()
-    if not isinstance(found, Execution) or not (found.is_over or (found.has_left and found.is_stopped)):
+    if not isinstance(found, Execution) or not (found.is_over or (found.has_exited and found.is_stopped)):
         return found
     if not found.repeatable:
         return OUTLIVED
@@ -195,7 +195,7 @@ class RecordedStep(Step):
             error = exc.code, exc.message, exc.hint, exc.outcome, exc.retry_after_s
             record = self.new_record(RecordKind.READ, _encode(error))
             record.failed = True
-            await self.execution.saw(record)
+            await self.execution.record_read(record)
 
     @property
     def answer(self) -> bytes:
@@ -223,13 +223,13 @@ class RecordedStep(Step):
         self._open = False
         return version
 
-    async def saw(self, answer: bytes, kind: RecordKind = RecordKind.READ) -> None:
+    async def record_read(self, answer: bytes, kind: RecordKind = RecordKind.READ) -> None:
         self._open = False
-        await self.execution.saw(self.new_record(kind, answer))
+        await self.execution.record_read(self.new_record(kind, answer))
 
     async def replied(self, answer: bytes) -> None:
         """Finish the step with the final reply of the party that was called."""
-        await self.saw(answer)
+        await self.record_read(answer)
 
 
 class _Messages(RecordedStep):
@@ -409,7 +409,7 @@ async def recorded(
             return answer
         found = await read()
         is_kept = is_final is not None and execution.effects and is_final(found)
-        await step.saw(_encode(found), RecordKind.EFFECT if is_kept else RecordKind.READ)
+        await step.record_read(_encode(found), RecordKind.EFFECT if is_kept else RecordKind.READ)
         return found
 
 
@@ -488,6 +488,6 @@ class Intent(RecordedStep):
         return outcome_of(error) is Outcome.NOT_APPLIED and not self.resent
 
     async def replied(self, answer: bytes) -> None:
-        await self.saw(
+        await self.record_read(
             answer, RecordKind.EFFECT if self._intent.kind is RecordKind.EFFECT else RecordKind.REPLY
         )

@@ -25,7 +25,7 @@ from ...ports import Clock, Entropy, Store
 from ...ports.background import backoff_s
 from ..retention import Retention
 from .execution import Execution, never
-from .outages import is_cancelled, is_outage, outage_pause_s, patiently
+from .outages import is_cancelled, is_outage, outage_backoff_s, retry_during_outage
 from .pages import Tries
 
 __all__ = ["SUSPECT", "Again", "Done", "Failed", "RetryPolicy", "Supervisor"]
@@ -153,7 +153,7 @@ class Supervisor:
         self, execution: Execution, policy: RetryPolicy, after: Again | None, deaths: int
     ) -> AsyncGenerator[Again | Failed | None, None]:
         try:
-            await patiently(execution.load, self._random)
+            await retry_during_outage(execution.load, self._random)
         except Diverged as unreadable:
             yield Failed(Tries(1), unreadable)
             return
@@ -173,7 +173,7 @@ class Supervisor:
                 # Count the death before running the code, which may have caused it and may kill this node
                 # too.
                 await self._store(execution, tries)
-                await patiently(execution.reload, self._random)
+                await retry_during_outage(execution.reload, self._random)
                 with witness.watching(prefix) if witness else nullcontext():
                     yield None
 
@@ -233,7 +233,7 @@ class Supervisor:
             return Failed(Tries(stored.failures + 1), error)
         if is_outage(error) and not is_late:
             outages = 1 + max(stored.outages, 0 if after is None else after.tries.outages)
-            tries, pause_s = Tries(stored.failures, outages=outages), outage_pause_s(outages)
+            tries, pause_s = Tries(stored.failures, outages=outages), outage_backoff_s(outages)
         else:
             tries, pause_s = Tries(stored.failures + 1), policy.pause_s(stored.failures + 1)
         if not tries.outages and (isinstance(error, Diverged) or tries.failures >= policy.attempts):
@@ -271,7 +271,7 @@ class Supervisor:
                 raise Unavailable(error.message) from error
 
         try:
-            await patiently(count, self._random)
+            await retry_during_outage(count, self._random)
         except Conflict:
             return False
         return True

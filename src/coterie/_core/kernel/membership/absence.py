@@ -11,7 +11,7 @@ import msgspec
 from ..executions import OUTAGES
 from ..telemetry.failures import RECENT_S
 
-__all__ = ["Absence", "Absences"]
+__all__ = ["Absence", "EngineOutages"]
 
 _AWAY_S = 2.0
 """An engine outage that is shorter than this is not reported."""
@@ -25,7 +25,7 @@ class Absence(msgspec.Struct, frozen=True):
     error: str
 
 
-class Absences:
+class EngineOutages:
     """Detects engine outages from the node's membership requests, so that it needs no requests of its own."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, ChangeBatch, Check, Commit, Put, Store, version_of
 from .. import StoreLease, follow
 from ..members import EventKind, Member, MemberEvent, MemberState, MemberView
-from .absence import Absences
+from .absence import EngineOutages
 
 __all__ = ["Membership", "name_taken"]
 
@@ -79,7 +79,7 @@ class Membership:
         """Whether the view is currently in sync with the Store."""
         self._marks = marks
         self.leases_lost: int = 0
-        self.absences: Absences = Absences()
+        self.absences: EngineOutages = EngineOutages()
         self._store = store
         self._prefix = prefix
         self._clock = clock

@@ -9,7 +9,7 @@ thread find or connect to a running app, and `misuse` guards against common prog
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped
-from .misuse import follow_threads, on_a_loop
+from .misuse import patch_thread_pool_submit, require_event_loop
 from .plain import as_async, counts_as_async, in_thread, is_async, is_plain
 from .portal import has_loop
 from .presence import Presence
@@ -23,12 +23,12 @@ __all__ = [
     "blocking",
     "blocking_type",
     "counts_as_async",
-    "follow_threads",
     "has_loop",
     "in_thread",
     "is_async",
     "is_plain",
-    "on_a_loop",
     "on_own_loop",
+    "patch_thread_pool_submit",
+    "require_event_loop",
     "unwrapped",
 ]

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ...ports.threads import ProgramThreads
-from .misuse import on_a_loop
+from .misuse import require_event_loop
 from .plain import counts_as_async, is_async
 from .portal import Portal, check_may_block
 from .presence import Presence, own_loop
@@ -47,7 +47,7 @@ class Synchronous:
         for name in ("__call__", *(name for name in dir(cls) if not name.startswith("_"))):
             method = inspect.getattr_static(cls, name, None)
             if inspect.isfunction(method) and is_async(method):
-                setattr(cls, name, counts_as_async(on_a_loop(method)))
+                setattr(cls, name, counts_as_async(require_event_loop(method)))
 
     @property
     def sync(self) -> Any:

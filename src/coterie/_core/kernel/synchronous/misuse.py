@@ -17,10 +17,10 @@ from typing import Any, TypeVar, cast
 
 from ...errors import InvalidArgument
 from ...ports.context import CURRENT
-from ...ports.threads import ProgramThreads, carrying
+from ...ports.threads import ProgramThreads, with_current_execution
 from .portal import has_loop
 
-__all__ = ["follow_threads", "on_a_loop"]
+__all__ = ["patch_thread_pool_submit", "require_event_loop"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -29,7 +29,7 @@ _BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_u
 """The functions that pass a coroutine to an event loop. asgiref's `async_to_sync` uses them too."""
 
 
-def on_a_loop(method: F) -> F:
+def require_event_loop(method: F) -> F:
     """Wrap a method that returns an awaitable, so that it raises if its caller cannot await the result."""
     if method.__globals__ is globals():  # The method is inherited, and already wrapped.
         return method
@@ -57,7 +57,7 @@ def _awaits_or_hands_over(code: CodeType) -> bool:
 
 
 @cache
-def follow_threads() -> None:
+def patch_thread_pool_submit() -> None:
     """Patch `ThreadPoolExecutor.submit`, so that a job is part of the execution that submits it."""
     submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
@@ -68,7 +68,7 @@ def follow_threads() -> None:
         if (call := CURRENT.get(None)) is None or call.execution is None:
             return submit(pool, fn, *args, **kwargs)
 
-        job = carrying(partial(fn, *args, **kwargs))
+        job = with_current_execution(partial(fn, *args, **kwargs))
         return call.bindings[ProgramThreads].noted(Context().run(submit, pool, job))
 
     ThreadPoolExecutor.submit = submit_within  # type: ignore[method-assign, assignment]

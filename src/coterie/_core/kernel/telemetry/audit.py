@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ...errors import CoterieError, Outcome
-from ...ports.repeats import Repeats
+from ...ports.repeats import LogRateLimiter
 from .metrics import Counter as MetricCounter
 
 __all__ = ["AUDIT_LOGGER", "AuditLogger", "log_line", "outcome_of"]
@@ -53,8 +53,8 @@ class AuditLogger:
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._action_lines = Repeats(_ACTIONS_A_MINUTE)
-        self._denial_lines = Repeats(_DENIALS_A_MINUTE)
+        self._action_lines = LogRateLimiter(_ACTIONS_A_MINUTE)
+        self._denial_lines = LogRateLimiter(_DENIALS_A_MINUTE)
         self._numbers = itertools.count()
         self._dropped = Counter[str]()
         self.denials: MetricCounter = MetricCounter(

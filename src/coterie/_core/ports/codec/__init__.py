@@ -8,7 +8,7 @@ two versions of an application share.
 Read `values.py` first. It defines `Codec`, which ties most of the other modules together.
 """
 
-from .defaults import written_out
+from .defaults import with_explicit_defaults
 from .descriptions import Portable, decodable, fields_of, fingerprint, parts, portable_type
 from .immutable import is_immutable
 from .losses import loss_check
@@ -63,5 +63,5 @@ __all__ = [
     "refuse_loss",
     "result_codec",
     "type_name",
-    "written_out",
+    "with_explicit_defaults",
 ]

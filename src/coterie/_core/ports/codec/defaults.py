@@ -18,13 +18,13 @@ from msgspec import inspect
 
 from .descriptions import described, fields_of, parts
 
-__all__ = ["PLAIN", "may_omit", "written_out"]
+__all__ = ["PLAIN", "may_omit", "with_explicit_defaults"]
 
 PLAIN = frozenset({int, str, bool, float, bytes, type(None)})
 
 
 def may_omit(info: inspect.Type | None) -> bool:
-    """Return whether values of a type must go through `written_out`. `info` is None for an unknown type."""
+    """Return whether a type needs `with_explicit_defaults`. `info` is None for an unknown type."""
     return info is None or any(isinstance(part, inspect.AnyType) or _omits(part) for part in parts(info))
 
 
@@ -36,7 +36,7 @@ def _omits(info: Any) -> bool:
     return bool((get_origin(info.cls) or info.cls).__struct_config__.omit_defaults)
 
 
-def written_out(value: Any, may_be_plain: bool = True) -> Any:
+def with_explicit_defaults(value: Any, may_be_plain: bool = True) -> Any:
     """Return a substitute for `value` that encodes to the same shape, but with all fields present."""
     cls: Any = type(value)
     if cls in PLAIN:
@@ -47,7 +47,7 @@ def written_out(value: Any, may_be_plain: bool = True) -> Any:
             return value
         held = [getattr(value, name, msgspec.UNSET) for name in twin.__struct_fields__]
         for at in nested:
-            held[at] = written_out(held[at])
+            held[at] = with_explicit_defaults(held[at])
         for at in never_none:  # With `note: str = None`, a reader would reject the default, so leave it out.
             held[at] = msgspec.UNSET if held[at] is None else held[at]
         return twin(*held)
@@ -62,7 +62,7 @@ def written_out(value: Any, may_be_plain: bool = True) -> Any:
 
 def _write_each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:
     is_flat = PLAIN.issuperset(map(type, values))
-    return tuple(values if is_flat else map(written_out, values, repeat(may_be_plain)))
+    return tuple(values if is_flat else map(with_explicit_defaults, values, repeat(may_be_plain)))
 
 
 @lru_cache(maxsize=1024)

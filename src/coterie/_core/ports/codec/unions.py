@@ -15,7 +15,7 @@ from typing import get_origin
 import msgspec
 from msgspec import inspect
 
-from .defaults import written_out
+from .defaults import with_explicit_defaults
 from .descriptions import TYPE_KEY, Choice, ChoiceType, described, is_model, parts
 from .unknown import field_finder
 
@@ -51,7 +51,7 @@ def tagged(value: object, classes: Collection[type], dump: Callable[[object], ob
         if is_model(type(value)):
             fields = dump(value)
         else:
-            whole = written_out(value)
+            whole = with_explicit_defaults(value)
             names = [field.name for field in dataclasses.fields(value)]  # type: ignore[arg-type]
             fields = {name: held for name in names if (held := getattr(whole, name)) is not msgspec.UNSET}
         return {TYPE_KEY: type(value).__name__, **fields} if isinstance(fields, dict) else fields

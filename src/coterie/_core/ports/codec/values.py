@@ -20,7 +20,7 @@ import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
 from ..annotations import type_of
-from .defaults import may_omit, written_out
+from .defaults import may_omit, with_explicit_defaults
 from .descriptions import (
     Choice,
     Portable,
@@ -203,7 +203,7 @@ class Codec(Generic[T]):
         if self._tag is not None:
             value = self._tag(value)
         if self._may_omit:
-            value = written_out(value)
+            value = with_explicit_defaults(value)
         encoded = _JSON_ENCODER.encode(value)
         if b"null" in encoded:  # msgspec also writes null for `nan` and `inf`, which JSON lacks.
             plain = msgspec.to_builtins(value, str_keys=True, enc_hook=encode_hook)
@@ -292,8 +292,8 @@ def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
     has_models = any(is_model(getattr(part, "cls", None)) for part in parts(info))
     encode = (_MODEL_ENCODER if has_models else ENCODER).encode
     if (tag := _tagger(info, _declared_hook)) is not None:
-        return lambda value: encode(written_out(tag(value)))
-    return (lambda value: encode(written_out(value))) if may_omit(info) else encode
+        return lambda value: encode(with_explicit_defaults(tag(value)))
+    return (lambda value: encode(with_explicit_defaults(value))) if may_omit(info) else encode
 
 
 def _tagger(info: msgspec.inspect.Type, dump: Callable[[object], object]) -> Callable[[Any], Any] | None:

@@ -17,7 +17,7 @@ from ...ports.context import current
 from ...ports.entropy import Entropy
 from ...ports.store import Store
 from .lease import Lease
-from .queueing import Queues, QueueSpec, held
+from .queueing import LockQueues, QueueSpec, held
 from .sections import begin_section
 
 __all__ = ["DEFAULT_WAIT_S", "NEEDS", "Coordination", "bound"]
@@ -54,7 +54,7 @@ class Coordination:
         self.entropy = entropy
         self.node = node
         self.operations: Operations = operations or Operations()
-        self.queues: Queues = Queues(
+        self.queues: LockQueues = LockQueues(
             store,
             f"{app}/lock/",
             clock=clock,

@@ -14,7 +14,7 @@ import msgspec
 
 from ...errors import Conflict, CorruptData, InvalidArgument, NotFound
 from ...kernel import read_all
-from ...kernel.commits import fitting
+from ...kernel.commits import items_per_commit
 from ...kernel.names import quoted, unquoted
 from ...ports.store import Check, Commit, Entry, Store
 from .lock_machine import Mode, Queued, holders, read_request
@@ -145,7 +145,7 @@ async def force_release(
         raise NotFound(f"the queue of the {queue} has no request with the token {token}")
     keys = [f"{app}/lock/{kind}/{quoted(name)}/q/{each.id}" for each in chosen]
     checks = tuple(Check(key, each.version) for key, each in zip(keys, chosen, strict=True))
-    size = fitting(store, each=2)
+    size = items_per_commit(store, each=2)
     try:
         for first in range(0, len(keys), size):
             await store.commit(Commit((), tuple(keys[first : first + size]), checks[first : first + size]))

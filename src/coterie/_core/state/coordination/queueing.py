@@ -39,7 +39,7 @@ from .lock_machine import (
 )
 from .sections import break_section, end_section, send_request
 
-__all__ = ["QueueSpec", "Queues", "held"]
+__all__ = ["LockQueues", "QueueSpec", "held"]
 
 MAX_WAITING = 1000
 """The maximum number of requests in one lock's queue, counting both holders and waiters."""
@@ -131,7 +131,7 @@ class _Requesters:
             return self._latest[1]
 
 
-class Queues:
+class LockQueues:
     """One node's access to all lock queues.
 
     Each queue entry is written in the same commit as the queue's `tail` key. The Store orders commits that
@@ -424,7 +424,7 @@ def _not_free(spec: QueueSpec) -> DeadlineExceeded:
 
 
 @asynccontextmanager
-async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[Lease]:
+async def held(queues: LockQueues, spec: QueueSpec, lease: Lease) -> AsyncIterator[Lease]:
     """Run the `with` block under `lease`, cancel it if the lease is lost, and release the lease at the end.
 
     Raises `LeaseLost`, with an unknown outcome, if the lease was lost before the block finished.

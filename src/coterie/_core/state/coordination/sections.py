@@ -45,7 +45,7 @@ async def begin_section(
                 lease.token = token  # The finished section may have written its original token somewhere.
         lease.section = execution, execution.enter(lock, intact=lease.mark == mark)
         if step.record is None:
-            await step.saw(msgspec.msgpack.encode((lease.token, mark)))
+            await step.record_read(msgspec.msgpack.encode((lease.token, mark)))
     return lease
 
 
@@ -90,7 +90,7 @@ async def end_section(lease: Lease, *, well: bool) -> None:
             if step.record is None and execution.effects > section.effects:
                 await step.commit(Commit(), execution.pages.journal.store.commit)
             elif step.record is None:
-                await step.saw(b"")
+                await step.record_read(b"")
     # Keep the mark if the journal could end inside this section. That is possible if the journal has any
     # page, or if another task may still store one.
     may_be_recorded = bool(execution.pages.keys) or len(execution.branches.running) > 1

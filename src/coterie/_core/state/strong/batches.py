@@ -9,7 +9,7 @@ from typing import TypeVar
 from ...errors import TooLarge
 from ...ports.guarantees import SharingScope
 from ...ports.store import Store
-from .fencing import unapplied
+from .fencing import mark_not_applied
 
 __all__ = ["concurrently", "in_batches", "read_many"]
 
@@ -26,14 +26,16 @@ async def read_many(store: Store, keys: Sequence[V], read: Callable[[V], Awaitab
     """
     if len(keys) > 1 and store.guarantees.scope is SharingScope.NETWORK:
         return await concurrently(read, keys)
-    return [await unapplied(read(key)) for key in keys]  # Creating a task would cost more than the read.
+    return [
+        await mark_not_applied(read(key)) for key in keys
+    ]  # Creating a task would cost more than the read.
 
 
 async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> list[T]:
     """Return `read(key)` for each key, with a bounded number of reads in flight."""
     found: list[T] = []
     for start in range(0, len(keys), _READS_AT_ONCE):
-        found += await unapplied(asyncio.gather(*map(read, keys[start : start + _READS_AT_ONCE])))
+        found += await mark_not_applied(asyncio.gather(*map(read, keys[start : start + _READS_AT_ONCE])))
     return found
 
 

@@ -20,7 +20,7 @@ from ...ports.store import ABSENT, Entry, Store, version_of
 from .batches import in_batches, read_many
 from .contenders import Contender
 from .deadlines import KEEP, Ttl, check_ttl, deadline_of, with_deadline
-from .draft import Chore, Draft, rehearse
+from .draft import DeferredWork, Draft, rehearse
 from .expiry import Expiry
 from .fencing import Fencing
 from .hot_keys import HotKeyQueues
@@ -152,7 +152,7 @@ class MapBinding(Generic[V]):
     def draft_put(self, draft: Draft, stored: str, value: V, ttl_s: Ttl = None) -> None:
         """Add a put to `draft`, preserving fields that only a later version of the application knows."""
         former = None if stored in draft.deletes else draft.reads.get(stored)
-        chores: list[Chore] = []
+        chores: list[DeferredWork] = []
         if (
             self.values.has_unknown_fields(stored)
             and stored not in draft.reads
@@ -283,7 +283,7 @@ class MapBinding(Generic[V]):
                 is_drafted = True
                 await draft.prepare()
             except Exception as error:
-                if result is None and not await draft.saw_one_state():
+                if result is None and not await draft.reads_are_consistent():
                     continue
                 if result is None and not (is_drafted or is_outage(error)):
                     await draft.end_unchanged(step)

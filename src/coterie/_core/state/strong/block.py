@@ -10,7 +10,7 @@ from ...kernel.telemetry import Family, counters
 from .catalog import MapCatalog
 from .expiry import Expiry
 from .maps import StrongMap
-from .prefixes import declarations_prefix, other_consistency
+from .prefixes import declarations_prefix, wrong_map_kind_error
 from .transactions import TransactionBinding
 
 __all__ = ["StateBlock"]
@@ -56,7 +56,7 @@ class StateBlock(Block):
         prefix = declarations_prefix(self.runtime.app.name)
         for entry in await read_all(self.runtime.ports.store, prefix):
             if (name := entry.key.removeprefix(prefix)) in self.runtime.app.declared(StrongMap):
-                raise other_consistency(name, "strong", "that of another kind of map")
+                raise wrong_map_kind_error(name, "strong", "that of another kind of map")
 
     async def run(self) -> None:
         if not self.runtime.node:

@@ -14,7 +14,7 @@ from ...ports.context import CURRENT, Call
 from ...ports.store import Store
 from .binding import MapBinding
 from .expiry import Expiry
-from .fencing import unapplied
+from .fencing import mark_not_applied
 from .hot_keys import HotKeyQueues
 from .observed import ObservedStore
 from .prefixes import entries_prefix, maps_prefix
@@ -68,7 +68,7 @@ class MapCatalog:
 
         async def as_app() -> None:
             CURRENT.set(Call(self.runtime.name, self.runtime.bindings))
-            await unapplied(work())
+            await mark_not_applied(work())
 
         if not self._closed:
             self._background.run(name, as_app)

@@ -25,7 +25,7 @@ from ...ports.entropy import Entropy
 from ...ports.store import Commit, Entry, Store
 from .batches import read_many
 from .draft import Draft
-from .fencing import unapplied
+from .fencing import mark_not_applied
 from .groups import MemberDraft
 from .hot_keys import HotKeyQueues, QueuedAttempt, TransactionAttempts, changed
 
@@ -152,7 +152,9 @@ class _Attempt(MemberDraft):
     async def fetch(self, stored: str) -> Entry | None:
         if self._turn is not None or (self._waits and self._lines.is_hot(stored) and not self._has_run):
             await self.wait_for_turn((stored,))
-        return await (super().fetch(stored) if self._shared_turn else unapplied(self.store.get(stored)))
+        return await (
+            super().fetch(stored) if self._shared_turn else mark_not_applied(self.store.get(stored))
+        )
 
     def require_own_commit(self) -> None:
         self.standing.alone = True
@@ -168,15 +170,15 @@ class _Attempt(MemberDraft):
             key: versions[key] for key in versions if key not in shared.puts and key not in shared.deletes
         }
 
-    async def saw_one_state(self) -> bool:
+    async def reads_are_consistent(self) -> bool:
         self._stop_clock()
         if self._shared_turn is None:
-            return await super().saw_one_state()
+            return await super().reads_are_consistent()
         reader = MemberDraft(self.store, self.entries)
         reader.reads = self.reads
         if not self.refused:
             with suppress(Overtaken):
-                await unapplied(self._shared_turn.commit(reader, Commit()))
+                await mark_not_applied(self._shared_turn.commit(reader, Commit()))
                 return True
         return False
 
@@ -193,7 +195,7 @@ class _Attempt(MemberDraft):
             return await super().commit(step, result, pending, always=always)
         if (self.puts or self.deletes or self.outgoing or step.is_final) and not self.refused:
             return await self.commit_as(step, result, Commit(), lambda part: acting(turn.commit(self, part)))
-        if not await self.saw_one_state():
+        if not await self.reads_are_consistent():
             raise Overtaken("the transaction has read something that was not committed")
         await self.end_unchanged(step)
         return 0

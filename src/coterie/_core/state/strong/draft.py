@@ -22,16 +22,16 @@ from ...ports.participant import Branch, HostedCommit
 from ...ports.store import Check, Commit, Entry, KeyRange, Page, Put, Store, version_of
 from .batches import read_many
 from .deadlines import Ttl, without_deadline
-from .fencing import Fencing, all_of, commit_fenced, unapplied
+from .fencing import Fencing, all_of, commit_fenced, mark_not_applied
 
-__all__ = ["Chore", "Draft", "Rehearsal", "rehearse"]
+__all__ = ["DeferredWork", "Draft", "Rehearsal", "rehearse"]
 
 T = TypeVar("T")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(tuple[dict[str, tuple[bytes, int] | None], list[str]]).decode
 
-Chore: TypeAlias = Callable[["Draft"], Awaitable[object]]
+DeferredWork: TypeAlias = Callable[["Draft"], Awaitable[object]]
 """Deferred work that a write needs before the commit, but that cannot be done when the write is drafted."""
 
 
@@ -63,15 +63,15 @@ class Draft:
         self.ended = False
         """Whether the transaction's function has finished."""
         self._ids: list[str] = []
-        self._deferred: dict[object, tuple[Chore, ...]] = {}
+        self._deferred: dict[object, tuple[DeferredWork, ...]] = {}
 
     async def fetch(self, stored: str) -> Entry | None:
         """Return an entry, without adding it to `reads`."""
-        return await unapplied(self.store.get(stored))
+        return await mark_not_applied(self.store.get(stored))
 
     async def scan(self, prefix: str, limit: int) -> Page:
         """Return the first `limit` entries with `prefix`, without adding them to `reads`."""
-        return await unapplied(self.store.scan(prefix, limit=limit))
+        return await mark_not_applied(self.store.scan(prefix, limit=limit))
 
     def new_id(self, entropy: Entropy) -> str:
         """Return a random id that user code may see. A rehearsal of this draft gets the same id."""
@@ -111,7 +111,7 @@ class Draft:
         self.deletes.add(stored)
         self._deferred.pop(stored, None)
 
-    def defer(self, subject: object, *chores: Chore) -> None:
+    def defer(self, subject: object, *chores: DeferredWork) -> None:
         """Defer work until `prepare`, replacing any work that was deferred earlier for `subject`."""
         self._deferred[subject] = chores
 
@@ -146,7 +146,7 @@ class Draft:
         """Return a commit that writes nothing, and succeeds only if everything that was read is unchanged."""
         return Commit(checks=self.checks(), ranges=tuple(self.ranges))
 
-    async def saw_one_state(self) -> bool:
+    async def reads_are_consistent(self) -> bool:
         """Return whether the reads form a consistent snapshot.
 
         If they do not, an error that user code raised from them is meaningless.
@@ -154,7 +154,7 @@ class Draft:
         if len(self.reads) < 2 and not self.ranges:
             return True
         try:
-            await unapplied(self.store.commit(self.unchanged()))
+            await mark_not_applied(self.store.commit(self.unchanged()))
         except Conflict:
             return False
         return True
@@ -183,7 +183,7 @@ class Draft:
         commit, send = self.as_commit(), self._send
         if not (commit.puts or commit.deletes or always or step.is_final):
             # A single linearizable read needs no check: it was correct at the time of the read.
-            version = await unapplied(send(commit)) if self.fences or len(self.reads) > 1 else 0
+            version = await mark_not_applied(send(commit)) if self.fences or len(self.reads) > 1 else 0
             await self.end_unchanged(step)
             return version
         return await self.commit_as(step, result, commit, send, pending)
@@ -220,7 +220,7 @@ class Draft:
         A replay gets the same result or error by running the code again on those reads.
         """
         if isinstance(step, RecordedStep):
-            await step.saw(self._encoded_reads())
+            await step.record_read(self._encoded_reads())
 
     def _encoded_reads(self) -> bytes:
         return _encode(

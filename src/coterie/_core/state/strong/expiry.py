@@ -28,7 +28,7 @@ from ...ports.store import Entry, Put
 from .batches import concurrently, in_batches, read_many
 from .deadlines import deadline_of, with_deadline
 from .draft import Draft
-from .fencing import unapplied
+from .fencing import mark_not_applied
 from .prefixes import entries_prefix, timers_prefix
 
 __all__ = ["Expiry"]
@@ -120,9 +120,9 @@ class Expiry:
                     outcome=Outcome.NOT_APPLIED,
                 )
             try:
-                await unapplied(self._delete([entry]))
+                await mark_not_applied(self._delete([entry]))
             except Conflict:
-                entry = await unapplied(self._store.get(entry.key))
+                entry = await mark_not_applied(self._store.get(entry.key))
             else:
                 return None
         raise Conflict(f"an entry of the map {self.name!r} keeps expiring", hint="use a longer ttl_s")

@@ -13,7 +13,7 @@ from ...kernel.reading import read_all
 from ...ports.context import acting
 from ...ports.store import Check, Commit, Fence, Store, version_of
 
-__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "unapplied"]
+__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "mark_not_applied"]
 
 T = TypeVar("T")
 
@@ -96,7 +96,7 @@ async def _commit(store: Store, commit: Commit, fence: Fencing) -> int:
 
 async def _check_of_holder(store: Store, queue: str, token: int) -> Check:
     """Return the check for a token that was passed without its lease. Raises `Fenced` if the lease ended."""
-    for entry in await unapplied(read_all(store, queue)):
+    for entry in await mark_not_applied(read_all(store, queue)):
         if entry.version == token:
             return Check(entry.key, token)
     raise _lease_ended(token)
@@ -109,7 +109,7 @@ def _lease_ended(token: int) -> Fenced:
     )
 
 
-async def unapplied(read: Awaitable[T]) -> T:
+async def mark_not_applied(read: Awaitable[T]) -> T:
     """Await an operation that changes no application data, and mark any `Unavailable` as not applied."""
     try:
         return await read

@@ -9,7 +9,7 @@ none. A hot key therefore costs one write for the whole group.
 from __future__ import annotations
 
 from ...kernel import Step
-from ...kernel.commits import EXECUTION_KEYS, fitting
+from ...kernel.commits import EXECUTION_KEYS, items_per_commit
 from ...ports.store import ABSENT, Entry, Store
 from .draft import Draft
 
@@ -58,7 +58,7 @@ class TransactionGroup:
         """The entries that members read: the group's unversioned writes, and a cache of the Store."""
         self.draft: Draft = Draft(store)
         """The draft of the next commit."""
-        self._max_keys = self._room = fitting(store, reserve=EXECUTION_KEYS)
+        self._max_keys = self._room = items_per_commit(store, reserve=EXECUTION_KEYS)
         self._bytes = 0
         self._cached: dict[str, int] = {}
         """The size of each cached entry, in bytes."""

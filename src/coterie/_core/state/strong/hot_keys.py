@@ -294,7 +294,7 @@ class _WaitQueue:
                 await asyncio.sleep(0)  # Let the transactions that must retry rejoin the queue.
                 if self._ticket is not None and self._ticket[0].is_over:
                     self._ticket, self._fresh = None, {}
-                    await self._lines.tickets.give_back(self._name)
+                    await self._lines.tickets.release(self._name)
                 if not self._waiting and self._calm < _CALM_ROUNDS:
                     self._arrived.clear()
                     self._fresh = {}
@@ -306,7 +306,7 @@ class _WaitQueue:
             while self._waiting:
                 self._waiting.pop().began.set()
         if self._ticket is not None:
-            await self._lines.tickets.give_back(self._name)
+            await self._lines.tickets.release(self._name)
 
     def _holds_up_others(self) -> bool:
         return self.is_merged and (not self._is_quick or self._waiting[0].standing.takes_s > self._turn_s)

@@ -11,7 +11,7 @@ import msgspec
 
 from ...errors import InvalidArgument
 from ...kernel.synchronous import Synchronous, forms
-from ...ports.background import AT_ONCE
+from ...ports.background import YIELD_EVERY
 from ...ports.codec import PLAIN_PAYLOADS, PayloadHook, type_name
 from ...ports.guarantees import Consistency, Durability
 from ...ports.store import Change, ChangeBatch, Entry
@@ -221,7 +221,7 @@ class StrongMap(MapValues[V], Synchronous):
         async with aclosing(binding.store.watch(start)) as batches:
             async for batch in batches:
                 for count, change in enumerate(_with_deletions(batch, known), 1):
-                    if count % AT_ONCE == 0:
+                    if count % YIELD_EVERY == 0:
                         await asyncio.sleep(0)
                     if not _is_new_state(change, known):
                         continue

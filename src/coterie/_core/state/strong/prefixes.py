@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...errors import InvalidConfiguration
 
-__all__ = ["declarations_prefix", "entries_prefix", "maps_prefix", "other_consistency", "timers_prefix"]
+__all__ = ["declarations_prefix", "entries_prefix", "maps_prefix", "timers_prefix", "wrong_map_kind_error"]
 
 
 def declarations_prefix(app: str) -> str:
@@ -12,7 +12,7 @@ def declarations_prefix(app: str) -> str:
     return f"{app}/copied/"
 
 
-def other_consistency(name: str, ours: str, theirs: str) -> InvalidConfiguration:
+def wrong_map_kind_error(name: str, ours: str, theirs: str) -> InvalidConfiguration:
     """Return the error for a map that would look empty because its data belongs to another kind of map."""
     return InvalidConfiguration(
         f"the map {name!r} is {ours} here, but its data is {theirs}",

@@ -68,7 +68,7 @@ class Tickets:
             self._retention.forget()
         await self.look()
 
-    async def give_back(self, name: str) -> None:
+    async def release(self, name: str) -> None:
         """Delete the ticket `name`."""
         await self._delete(self._prefix + name)
         await self.look()

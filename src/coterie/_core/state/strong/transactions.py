@@ -447,7 +447,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         except Exception as error:
             # The function may have raised because it read an inconsistent mix of two states (Guerraoui and
             # Kapałka, "On the Correctness of Transactional Memory", 2008).
-            if not await txn.draft.saw_one_state():
+            if not await txn.draft.reads_are_consistent():
                 return None
             if txn.resource is not None and (meaning := txn.resource.meaning(error)) is not error:
                 if isinstance(meaning, Conflict):

@@ -123,7 +123,7 @@ class JobReply(msgspec.Struct, frozen=True, array_like=True):
     """The code, message, hint, outcome and traceback of the call's error."""
     is_last: bool = False
     """Whether the worker must not be reused for another call."""
-    is_question: bool = False
+    is_request: bool = False
     """Whether the call is still running, and waits for a response to the request `value`. See `ask_node`."""
 
 

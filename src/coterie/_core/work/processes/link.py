@@ -56,7 +56,7 @@ class ProcessLink:
     def _exchange(self, question: bytes) -> bytes:
         if not self._is_in_call:
             raise NotRunning("the task that has started this thread has ended")
-        self._socket.sendall(framed(JobReply(question, is_question=True)))
+        self._socket.sendall(framed(JobReply(question, is_request=True)))
         return msgspec.msgpack.decode(self._receive(), type=bytes)
 
     def _receive(self) -> bytes:

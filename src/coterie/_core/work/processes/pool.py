@@ -19,7 +19,7 @@ import msgspec
 from ...errors import InvalidConfiguration, Outcome, Overloaded, RemoteError, TooLarge
 from ...kernel.telemetry.tracing import forwarded_metadata
 from ...ports.context import current
-from ...ports.threads import aside
+from ...ports.threads import run_in_own_thread
 from ...ports.usage import Usage
 from ...ports.wire import Failure
 from .jobs import MAX_BYTES, NUMBER, Job, JobReply, JobRequest, WorkerProgram, WorkerStep, framed
@@ -197,7 +197,7 @@ class Workers:
         worker = await self._free_worker(job)
         try:
             reply = await worker.call(request)
-            while reply is not None and reply.is_question:
+            while reply is not None and reply.is_request:
                 reply = await worker.call(b"" if answer is None else await answer(reply.value))
         except BaseException:
             self._kill(worker)
@@ -238,11 +238,11 @@ class Workers:
             return
         if self._template is None or self._template.process.poll() is not None:
             await self._end()
-            self._template = await aside(_Template, self._program)
-            await aside(self._template.wait_ready)
+            self._template = await run_in_own_thread(_Template, self._program)
+            await run_in_own_thread(self._template.wait_ready)
         template, (ours, theirs) = self._template, socket.socketpair()
         with theirs:
-            pid = await aside(template.ask, 0, theirs.fileno())
+            pid = await run_in_own_thread(template.ask, 0, theirs.fileno())
         if pid is None:
             ours.close()
             raise RemoteError("the process that starts workers has died", outcome=Outcome.NOT_APPLIED)
@@ -254,7 +254,7 @@ class Workers:
         """Kill a worker and its children immediately. The returned future yields the worker's exit code."""
 
         async def reap() -> int | None:
-            return await aside(worker.template.ask, worker.pid)
+            return await run_in_own_thread(worker.template.ask, worker.pid)
 
         # The pid cannot be reused until the worker is reaped.
         with suppress(ProcessLookupError, PermissionError):
@@ -274,7 +274,7 @@ class Workers:
             self._template = None
             while self._idle:
                 self._idle.pop().transport.abort()
-            await aside(template.close)
+            await run_in_own_thread(template.close)
 
     async def close(self) -> None:
         """Stop the template and all workers. Idempotent."""

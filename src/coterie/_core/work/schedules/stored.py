@@ -212,7 +212,7 @@ class Schedules(Synchronous, Generic[*Ts]):
                 if row is None or not self._may_access(
                     schedule := StoredSchedule(self.workflow, id, row.value.definition)
                 ):
-                    await step.saw(b"")
+                    await step.record_read(b"")
                     return
                 with suppress(Conflict):
                     await _commit_step(
@@ -256,7 +256,7 @@ class Schedules(Synchronous, Generic[*Ts]):
                         f"the {self.workflow.kind} {self.name} has another schedule {schedule.id!r}",
                         hint="remove that one first",
                     )
-                await step.saw(b"")
+                await step.record_read(b"")
                 return
             if is_full:
                 raise TooLarge(

@@ -13,7 +13,16 @@ from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from ...errors import InvalidConfiguration, Outcome, Unavailable
 
-__all__ = ["Connector", "Dialect", "Isolation", "OwnSql", "Sql", "SqlResult", "Trouble", "trouble_of"]
+__all__ = [
+    "Connector",
+    "Dialect",
+    "DriverErrorKind",
+    "Isolation",
+    "OwnSql",
+    "Sql",
+    "SqlResult",
+    "classify_error",
+]
 
 T = TypeVar("T")
 
@@ -123,10 +132,10 @@ class Connector(ABC):
             try:
                 yield sql
             except Exception as error:
-                if (trouble := trouble_of(error)) is Trouble.AWAY:
+                if (trouble := classify_error(error)) is DriverErrorKind.AWAY:
                     # After a failover, the server may still respond, but only as a read-only replica.
                     sql.discard()
-                if trouble in {Trouble.AWAY, Trouble.CONTENTION}:
+                if trouble in {DriverErrorKind.AWAY, DriverErrorKind.CONTENTION}:
                     raise _unavailable(error, Outcome.UNKNOWN) from error
                 raise
 
@@ -136,7 +145,7 @@ class Connector(ABC):
         try:
             yield
         except Exception as error:
-            if trouble_of(error) is Trouble.NO_TABLE:
+            if classify_error(error) is DriverErrorKind.NO_TABLE:
                 raise InvalidConfiguration("the database lacks Coterie's tables", hint=self.remedy) from error
             raise
 
@@ -146,7 +155,7 @@ def _unavailable(error: Exception, outcome: Outcome) -> Unavailable:
     return Unavailable(f"the database cannot be used now: {reason}", outcome=outcome)
 
 
-class Trouble(enum.Enum):
+class DriverErrorKind(enum.Enum):
     """The category of a database driver's error."""
 
     AWAY = enum.auto()
@@ -155,21 +164,21 @@ class Trouble(enum.Enum):
     NO_TABLE = enum.auto()
 
 
-_BY_CODE: dict[object, Trouble] = {
-    **dict.fromkeys(("40001", "40P01", 1205, 1213, 1020, "SQLITE_BUSY"), Trouble.CONTENTION),
-    **dict.fromkeys(("25006", "25P03", "53300", "57P01", "57P02", "57P03"), Trouble.AWAY),
-    **dict.fromkeys((1053, 1290, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031), Trouble.AWAY),
-    **dict.fromkeys(("42P01", 1146), Trouble.NO_TABLE),
+_BY_CODE: dict[object, DriverErrorKind] = {
+    **dict.fromkeys(("40001", "40P01", 1205, 1213, 1020, "SQLITE_BUSY"), DriverErrorKind.CONTENTION),
+    **dict.fromkeys(("25006", "25P03", "53300", "57P01", "57P02", "57P03"), DriverErrorKind.AWAY),
+    **dict.fromkeys((1053, 1290, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031), DriverErrorKind.AWAY),
+    **dict.fromkeys(("42P01", 1146), DriverErrorKind.NO_TABLE),
 }
 """Error categories by PostgreSQL SQLSTATE, MySQL error number and SQLite error name."""
 _DRIVERS = ("psycopg", "asyncpg", "pg8000", "pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "sqlite3")
 
 
-def trouble_of(raised: BaseException) -> Trouble | None:
+def classify_error(raised: BaseException) -> DriverErrorKind | None:
     """Classify a driver's error, which the SQL library may have wrapped. Return None for other errors."""
     for error in _causes(raised):
         if getattr(error, "connection_invalidated", False):
-            return Trouble.AWAY
+            return DriverErrorKind.AWAY
         if type(error).__module__.startswith(_DRIVERS):
             return _trouble_of_driver(error)
     return None
@@ -186,11 +195,15 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ if is_wrapper else None
 
 
-def _trouble_of_driver(error: BaseException) -> Trouble | None:
+def _trouble_of_driver(error: BaseException) -> DriverErrorKind | None:
     if name := getattr(error, "sqlite_errorname", None):
-        return Trouble.NO_TABLE if "no such table" in str(error) else _BY_CODE.get(name[: len("SQLITE_BUSY")])
+        return (
+            DriverErrorKind.NO_TABLE
+            if "no such table" in str(error)
+            else _BY_CODE.get(name[: len("SQLITE_BUSY")])
+        )
     if error.args and type(error.args[0]) is int and error.args[0]:
         return _BY_CODE.get(error.args[0])
     if state := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
-        return Trouble.AWAY if state.startswith("08") and state != "08P01" else _BY_CODE.get(state)
-    return Trouble.AWAY if type(error).__name__ in {"OperationalError", "InterfaceError"} else None
+        return DriverErrorKind.AWAY if state.startswith("08") and state != "08P01" else _BY_CODE.get(state)
+    return DriverErrorKind.AWAY if type(error).__name__ in {"OperationalError", "InterfaceError"} else None

@@ -31,11 +31,11 @@ from ...kernel.executions import (
     NoEffects,
     RecordKind,
     current_scope,
+    deserialize_error,
     digest_of,
     is_outage,
-    preserve,
     recording,
-    revive,
+    serialize_error,
     within_scope,
 )
 from ...kernel.synchronous import Synchronous, counts_as_async, forms, has_loop, in_thread, is_plain
@@ -48,7 +48,7 @@ from ..workflows.calls import Arguments, Coro, RunningStep, StepKind
 from ..workflows.keys import RunKeys
 from ..workflows.records import UNDO, Cause, encode
 from .binding import KEPT_S, TablesBinding
-from .connector import Connector, Dialect, Isolation, OwnSql, Sql, Trouble, trouble_of
+from .connector import Connector, Dialect, DriverErrorKind, Isolation, OwnSql, Sql, classify_error
 
 __all__ = ["Once", "SqlStep"]
 
@@ -210,7 +210,11 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
 
     def _commit_here(self, once: Once | None, given: Arguments) -> R:
         """Commit on the current thread. With a record (`once`), retrying is safe even after an outage."""
-        retried = {Trouble.CONTENTION} if once is None else {Trouble.CONTENTION, Trouble.AWAY}
+        retried = (
+            {DriverErrorKind.CONTENTION}
+            if once is None
+            else {DriverErrorKind.CONTENTION, DriverErrorKind.AWAY}
+        )
         clock, hook, failures, outcome = SystemClock(), self._app.payload_hook, 0, None
         returned: list[R] = []
 
@@ -226,7 +230,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                 )
             except Unavailable as error:
                 failures += 1
-                if failures >= _ATTEMPTS or trouble_of(error.__cause__ or error) not in retried:
+                if failures >= _ATTEMPTS or classify_error(error.__cause__ or error) not in retried:
                     raise
                 threading.Event().wait(backoff_s(failures, first_s=0.01, longest_s=10.0))
         if isinstance(outcome, Cause):
@@ -247,12 +251,12 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                 except Exception as error:
                     # The transaction has been rolled back.
                     if not is_outage(error) and not isinstance(error, Diverged):
-                        await intent.saw(preserve(error))
+                        await intent.record_read(serialize_error(error))
                     raise
                 await intent.replied(encoded)
                 return self._decoded(encoded)
         if intent.record.kind is RecordKind.READ:
-            raise revive(intent.answer, execution)
+            raise deserialize_error(intent.answer, execution)
         return self._decoded(intent.answer)
 
     async def attempt(self, step: RunningStep, given: Arguments) -> R:
@@ -295,7 +299,10 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                 with within_scope(only_sql):
                     outcome = await run(partial(self._transaction, record, given, time, hook, self._encoded))
             except Unavailable as error:
-                if error.__cause__ is None or trouble_of(error.__cause__) is not Trouble.CONTENTION:
+                if (
+                    error.__cause__ is None
+                    or classify_error(error.__cause__) is not DriverErrorKind.CONTENTION
+                ):
                     raise
             else:
                 if isinstance(outcome, Cause):
@@ -363,7 +370,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         try:
             yield
         except Exception as error:
-            if trouble_of(error) is Trouble.AWAY and time() - began >= self._idle_s:
+            if classify_error(error) is DriverErrorKind.AWAY and time() - began >= self._idle_s:
                 raise TimeoutError(
                     f"{self.__name__} has lost its connection, probably after {self._idle_s:g} s without a "
                     "statement. Do slow work outside of the transaction, or raise idle_s"

@@ -22,7 +22,7 @@ from ...kernel.telemetry.logs import ErrorGroups
 from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
 from .calls import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
-from .loop import DeterministicLoop, HeldFuture, Stuck, Timer
+from .loop import DeterministicLoop, HeldFuture, MustPark, Timer
 from .positions import Positions
 from .records import FOREVER_S, RunHead
 from .signals import Signal
@@ -63,7 +63,7 @@ class _NoHandles(Bindings):
         used = key[1] if isinstance(key, tuple) else key
         why = f"the body used {used!r} directly, which cannot be replayed: do it in a step"
         body_here("a handle").loop.fail(why)
-        raise Stuck(why)
+        raise MustPark(why)
 
 
 class Body:
@@ -113,9 +113,9 @@ class Body:
     # Methods that the run calls.
 
     @property
-    def mistake(self) -> Stuck | None:
+    def programming_error(self) -> MustPark | None:
         """The programming error in the workflow's code, if any. After such an error the body is frozen."""
-        return self.loop.mistake
+        return self.loop.programming_error
 
     def take_changes(self) -> list[Recorded]:
         """Return the calls that were opened, marked for interruption or withdrawn since the last call."""
@@ -277,7 +277,7 @@ class Body:
 
     def _end_turn(self) -> None:
         """Once all tasks are waiting, check whether the body has ended, and turn new timers into calls."""
-        while self._main.done() and self.ended is None and self.mistake is None:
+        while self._main.done() and self.ended is None and self.programming_error is None:
             if not all(task.done() for task in self._leftovers):
                 break
             with self.loop.advance(0.0):
@@ -311,7 +311,7 @@ class Body:
         main, loop = self._main, self.loop
         error = asyncio.CancelledError() if main.cancelled() else main.exception()
         self.check_error(error)
-        if self.mistake is not None:
+        if self.programming_error is not None:
             return
         if loop.tasks:
             self._leftovers = list(loop.tasks)

@@ -20,7 +20,7 @@ from ...kernel.executions import OUTAGES, FinalStep
 from ...ports.context import CURRENT, Call
 from ...ports.store import ABSENT, Check
 from .calls import Arguments, RunningStep, StepKind
-from .loop import Stuck
+from .loop import MustPark
 from .options import RunOptions
 from .ownership import OwnedRun
 from .payloads import pieces_of
@@ -46,9 +46,9 @@ class ChildStep(StepKind):
         options = RunOptions(id=id_, queue=workflow.queue, timeout_s=timeout_s)
         start = workflow.to_start(given.positional, given.keywords, options, None, id_, awaited=True)
         start = replace(start, is_unique=True, parent=Parent(parent.path, step.key + CHILD))
-        path = await parent.answer(partial(_start, parent, step.key + CHILD, start))
+        path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
         head = await _settled(step, path)
-        result = await parent.answer(partial(parent.runs.payloads(path).read, head.result))
+        result = await parent.retry_outages(partial(parent.runs.payloads(path).read, head.result))
         return workflow.result_of(replace(head, result=result))
 
     async def settle(self, step: RunningStep, cause: Cause) -> bool:
@@ -56,16 +56,16 @@ class ChildStep(StepKind):
         parent, key = cast("OwnedRun", step.run), step.key + CHILD
         CURRENT.set(Call(parent.runs.runtime.name, parent.runs.runtime.bindings))
         await parent.check_owned()  # Only the owner may cancel a child.
-        while (entry := await parent.answer(partial(_entry, parent, key))) is None:
+        while (entry := await parent.retry_outages(partial(_entry, parent, key))) is None:
             await parent.commit((await parent.journal.put(key, StepRecord("")),), Check(key, ABSENT))
         if not (path := entry.name):
             return False
         # The child is past its pivot and will finish, or it ended long ago.
         with suppress(Conflict, NotFound):
-            await parent.answer(partial(parent.runs.cancel, path))
+            await parent.retry_outages(partial(parent.runs.cancel, path))
         head = await _settled(step, path)
         if head.status is Status.PARKED:
-            raise Stuck(f"the child run {path} is parked. Resume it, and then this one")
+            raise MustPark(f"the child run {path} is parked. Resume it, and then this one")
         # Effects may remain if the child was terminated (`error`), or had earlier turns, which are not
         # undone.
         return head.status is Status.DONE or bool(head.error or head.turn)
@@ -96,9 +96,11 @@ async def _settled(step: RunningStep, path: str) -> RunHead:
     """Return the head of a child once the child has ended or is parked."""
     parent = cast("OwnedRun", step.run)
     try:
-        head = await parent.wait_for_child(step.call.position, parent.answer(partial(parent.runs.wait, path)))
+        head = await parent.wait_for_child(
+            step.call.position, parent.retry_outages(partial(parent.runs.wait, path))
+        )
     except NotFound:
-        entry = await parent.answer(partial(_entry, parent, step.key + CHILD))
+        entry = await parent.retry_outages(partial(_entry, parent, step.key + CHILD))
         if entry is None or not entry.detail:
             raise
         head = read_head(entry.detail)

@@ -28,7 +28,7 @@ from ...ports.codec import (
 from ...ports.ranges import Range
 from .body import Body
 from .calls import Coro
-from .loop import Stuck
+from .loop import MustPark
 from .options import RunOptions
 from .positions import Positions
 from .queues import Queue
@@ -153,12 +153,12 @@ class WorkflowDefinition(Generic[P, R]):
         return field_finder(self.arguments.info)
 
     def ending(self, head: RunHead, value: R) -> dict[str, Any]:
-        """Return the head fields for a run that returned `value`. Raises `Stuck` if its type is wrong."""
+        """Return the head fields for a run that returned `value`. Raises `MustPark` if its type is wrong."""
         try:
             encoded = self.result.encode(value)
             self.result.decode(encoded)
         except (*UNENCODABLE, InvalidArgument) as error:
-            raise Stuck(f"the result of the run cannot be stored: {error}") from error
+            raise MustPark(f"the result of the run cannot be stored: {error}") from error
         return {"result": encoded}
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

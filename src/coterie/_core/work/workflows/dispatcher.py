@@ -67,15 +67,15 @@ class Dispatcher:
         self._blocked.clear()
         self._woken.set()
 
-    def look_at(self, name: str, in_s: float = 0.0) -> None:
+    def schedule_check(self, name: str, in_s: float = 0.0) -> None:
         """Schedule a check of a ready queue for `in_s` seconds from now at the latest."""
         if (at := in_s and self._time() + in_s) < self._backlogs.get(name, math.inf):
             self._backlogs[name] = at
             self._woken.set()
 
-    def look_later(self, name: str) -> None:
+    def check_later(self, name: str) -> None:
         """Check a queue shortly, in case the node that it was offered to cannot claim its runs."""
-        self.look_at(name, _HEAD_START_S)
+        self.schedule_check(name, _HEAD_START_S)
 
     def has_room_for(self, name: str, workflow: str) -> bool:
         """Return whether this node would claim a run of `workflow` (any, if empty) from a ready queue."""
@@ -130,7 +130,7 @@ class Dispatcher:
                 runner.notify(name, but=runner.runtime.id)
                 break
             after = page.entries[-1].key  # This node cannot claim any run in this page.
-        self.look_at(name)
+        self.schedule_check(name)
         return has_moved
 
     async def _take(self, index: str) -> bool:
@@ -155,11 +155,11 @@ class Dispatcher:
         while len(slots.passed_over) < PAGE and not has_moved:
             most = int(min(at_once, self._workload.room_in(queue.name)))
             if most <= 0:
-                self.look_at(queue.name)
+                self.schedule_check(queue.name)
                 return False
             if not (indexes := await slots.next(runner.clock.time(), most)):
                 if slots.free_at != math.inf:
-                    self.look_at(queue.name, max(1e-3, slots.free_at - runner.clock.time()))
+                    self.schedule_check(queue.name, max(1e-3, slots.free_at - runner.clock.time()))
                 return False
             taken: dict[str, tuple[RunHead, int]] = {}
             for index, found in zip(indexes, await for_each(self._read, indexes), strict=True):
@@ -178,7 +178,7 @@ class Dispatcher:
                     await runner.take([*taken.values()], slots.commit([*taken]))
                 has_moved = True
         if has_moved:
-            self.look_at(queue.name)
+            self.schedule_check(queue.name)
         return has_moved
 
     async def _read(self, index: str) -> tuple[RunHead, int] | bool:
@@ -192,7 +192,7 @@ class Dispatcher:
         if path in runner.claiming or path in runner.runs:
             # An in-memory start that is about to fail, because the id is taken.
             if path in runner.runs and runner.runs[path].stored is None:
-                self.look_later(queue)
+                self.check_later(queue)
             await runner.refresh(path)
             return False
         name = path.partition("/")[0]

@@ -35,7 +35,7 @@ from .records import (
     Status,
     StepDetail,
     encode,
-    past_records,
+    ordered_records,
     path_of,
     read_answers,
     read_detail,
@@ -163,7 +163,7 @@ async def read_run(runs: Runs, path: str) -> tuple[RunHead, dict[str, StepRecord
 
 
 async def _past_of(runs: Runs, head: RunHead) -> list[tuple[str, StepRecord]]:
-    """Return the records of a run's latest turn with their positions, ordered by `past_records`."""
+    """Return the records of a run's latest turn with their positions, ordered by `ordered_records`."""
     records, _ = await read_records(runs, head)
     # A finished task has no journal, so build the record of its only step from the head.
     if head.has_ended and not head.journal:
@@ -172,7 +172,7 @@ async def _past_of(runs: Runs, head: RunHead) -> list[tuple[str, StepRecord]]:
         )
         result = await runs.payloads(head.path).read(head.result)
         records[TASK_STEP] = StepRecord(head.workflow.partition("@")[0], result, encode(detail))
-    return past_records(records)
+    return ordered_records(records)
 
 
 async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
@@ -307,7 +307,7 @@ async def _terminate(runs: Runs, path: str) -> bool:
         run = OwnedRun(runs, head, version)
         with suppress(Lost):
             # First fence the owner and keep other nodes away, so that the journal stops growing.
-            await run.move(
+            await run.update_head(
                 status=Status.DUE,
                 due=runs.clock.time() + FOREVER_S,
                 ready=False,
@@ -315,7 +315,7 @@ async def _terminate(runs: Runs, path: str) -> bool:
                 signals=(),
                 error="is being terminated; if this lasts, terminate it again",
             )
-            await runs.tell_owner(head)
+            await runs.notify_owner(head)
             await run.load()
             await run.load_answers()
             await run.load_output()

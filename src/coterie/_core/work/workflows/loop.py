@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
-__all__ = ["DeterministicLoop", "HeldFuture", "Stuck", "Timer", "Unloaded"]
+__all__ = ["DeterministicLoop", "HeldFuture", "MustPark", "Timer", "Unloaded"]
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ _abandoned: list[object] = []
 """Coroutines that refused to finish. If they were freed, Python would resume them outside their run."""
 
 
-class Stuck(BaseException):
+class MustPark(BaseException):
     """Parks the run, because a person must intervene. The message says why, and what to do.
 
     This class is not an `Exception`, so `except Exception` in a body cannot swallow it.
@@ -153,7 +153,7 @@ class DeterministicLoop(_WithoutIO):
     """An event loop whose clock stands at `now`, in seconds since 1970, until `advance` moves it."""
 
     def __init__(self, now: float) -> None:
-        self.mistake: Stuck | None = None
+        self.programming_error: MustPark | None = None
         """The first programming error in the workflow's code. Once it is set, the loop runs nothing more."""
         self.tasks: dict[asyncio.Task[Any], Context] = {}
         """The unfinished tasks. Strong references keep garbage collection from affecting the outcome."""
@@ -206,9 +206,9 @@ class DeterministicLoop(_WithoutIO):
 
         This raises nothing, because the workflow's code could catch the error and continue.
         """
-        if self.mistake is None and not self._is_closed:
-            self.mistake = Stuck(why)
-            self.mistake.__cause__ = cause
+        if self.programming_error is None and not self._is_closed:
+            self.programming_error = MustPark(why)
+            self.programming_error.__cause__ = cause
         return HeldFuture(self)
 
     def close_next_generator(self) -> bool:
@@ -269,7 +269,7 @@ class DeterministicLoop(_WithoutIO):
         ready.extend(self._polling)
         self._polling.clear()
         for _ in range(_MAX_CALLBACKS):
-            if not ready or (self.mistake is not None and not self._is_closed):
+            if not ready or (self.programming_error is not None and not self._is_closed):
                 return
             handle = ready.popleft()
             if (callback := handle.callback) is None:
@@ -277,7 +277,7 @@ class DeterministicLoop(_WithoutIO):
             waiting = len(ready)
             try:
                 handle.context.run(callback, *handle.args)
-            except (Exception, SystemExit, Stuck) as error:  # noqa: BLE001 - nobody has asked the node to end
+            except (Exception, SystemExit, MustPark) as error:  # noqa: BLE001 - nobody has asked the node to end
                 self.fail(f"the body raised {type(error).__name__}: {error}", error)
             if len(ready) > waiting and ready[-1].callback == callback:
                 ready[-1].repeats = (handle.repeats + 1) % _MAX_REPEATS

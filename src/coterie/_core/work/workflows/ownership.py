@@ -29,11 +29,11 @@ from ...errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Unavai
 from ...kernel import Journal, StepRecord, read_all, read_record
 from ...kernel.claims import Lost
 from ...kernel.commits import erase, joined, size_of
-from ...kernel.executions import OUTAGES, is_cancelled, patiently
+from ...kernel.executions import OUTAGES, is_cancelled, retry_during_outage
 from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put, Store, version_of
 from .keys import RunKeys
-from .loop import Stuck
+from .loop import MustPark
 from .output_log import OutputWriter, Tip, read_items, read_tip
 from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim, pieces_of
 from .records import (
@@ -42,7 +42,7 @@ from .records import (
     RunHead,
     Status,
     encode,
-    past_records,
+    ordered_records,
     read_answers,
     read_head,
     read_journal,
@@ -120,14 +120,14 @@ class OwnedRun:
     async def load(self) -> None:
         """Read the records that earlier owners have stored."""
         self.payloads.has_pieces = True
-        self.records, entries = await self.answer(partial(read_records, self.runs, self.head))
+        self.records, entries = await self.retry_outages(partial(read_records, self.runs, self.head))
         self.journal.keys.update(entry.key for entry in entries)
         self._pages = int(any(_is_page(entry, self.journal.prefix) for entry in entries))
 
     async def arguments(self) -> bytes:
         """Return the encoded arguments of the run."""
         kept = self.head.arguments
-        return kept if is_verbatim(kept) else await self.answer(partial(self.payloads.read, kept))
+        return kept if is_verbatim(kept) else await self.retry_outages(partial(self.payloads.read, kept))
 
     # Records.
 
@@ -146,7 +146,7 @@ class OwnedRun:
         if not self.is_saved:
             await self.store({})
 
-    async def move(self, **changes: Any) -> None:
+    async def update_head(self, **changes: Any) -> None:
         """Change fields of the head, and commit it with all buffered records."""
         await self.store(changes)
 
@@ -156,7 +156,7 @@ class OwnedRun:
         also: Commit | None = None,
         new: tuple[str, StepRecord] | None = None,
     ) -> bool:
-        """Like `move`, but commit `also` and a `new` record too. Return False if a check fails.
+        """Like `update_head`, but commit `also` and a `new` record too. Return False if a check fails.
 
         If a check fails, nothing has changed. A `new` record is rejected if a transaction has already
         committed a record at its position.
@@ -208,9 +208,11 @@ class OwnedRun:
             async with self.writing:
                 await self._resolve_doubt()
         if self._pages and position not in self.records:
-            entry = await self.answer(partial(self.runs.store.get, self.journal.prefix + position))
+            entry = await self.retry_outages(partial(self.runs.store.get, self.journal.prefix + position))
             if entry is not None:
-                self.records |= read_journal(await self.answer(partial(self.payloads.read, entry.value)))
+                self.records |= read_journal(
+                    await self.retry_outages(partial(self.payloads.read, entry.value))
+                )
         return self.records.get(position)
 
     async def _draft(self, head: RunHead, new: tuple[str, StepRecord] | None) -> _Write:
@@ -276,7 +278,7 @@ class OwnedRun:
                 raise self._fail_to_create(error) from error
             if not isinstance(error, (asyncio.CancelledError, Conflict, *OUTAGES)):
                 raise
-        return await self.answer(partial(self._commit_again, commit))
+        return await self.retry_outages(partial(self._commit_again, commit))
 
     async def _commit_again(self, commit: Commit) -> int | None:
         with suppress(Conflict):  # The conflict may be with an earlier attempt whose response was lost.
@@ -301,9 +303,11 @@ class OwnedRun:
     async def _resolve_doubt(self) -> None:
         """Bump the head's version, so that a write in doubt has either been applied or never will be."""
         store, stored = self.runs.store, self.stored
-        while (entry := await self.answer(partial(store.get, self.key))) and entry.version == self.version:
+        while (
+            entry := await self.retry_outages(partial(store.get, self.key))
+        ) and entry.version == self.version:
             with suppress(Conflict):
-                await self.answer(
+                await self.retry_outages(
                     partial(store.commit, Commit((Put(self.key, entry.value),), (), self.checks))
                 )
         if entry is None or stored is None:
@@ -313,7 +317,8 @@ class OwnedRun:
             raise Lost
         if head.journal:
             self.records = (
-                read_journal(await self.answer(partial(self.payloads.read, head.journal))) | self.records
+                read_journal(await self.retry_outages(partial(self.payloads.read, head.journal)))
+                | self.records
             )
         self.adopt(head, entry.version)
         self.is_in_doubt = False
@@ -323,16 +328,20 @@ class OwnedRun:
     async def check_owned(self) -> None:
         """Raise `Lost` if this node does not own the run any more."""
         version = self.version
-        if version_of(await self.answer(partial(self.runs.store.get, self.key))) != version == self.version:
+        if (
+            version_of(await self.retry_outages(partial(self.runs.store.get, self.key)))
+            != version
+            == self.version
+        ):
             raise Lost
 
     async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
         """Await the end of the child run that is the step at `position`."""
         return await waiting
 
-    async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def retry_outages(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Call `ask` and return its result, retrying for as long as the Store is unavailable."""
-        return await patiently(ask, self.runs.entropy.random)
+        return await retry_during_outage(ask, self.runs.entropy.random)
 
     # Other entries.
 
@@ -345,7 +354,7 @@ class OwnedRun:
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete entries. Raises `Lost` if this node is not the owner, since the new owner may need them."""
         try:
-            await self.answer(partial(erase, self.runs.store, keys, self.checks))
+            await self.retry_outages(partial(erase, self.runs.store, keys, self.checks))
         except Conflict:
             raise Lost from None
 
@@ -366,12 +375,12 @@ class OwnedRun:
 
     async def reported(self, key: str, query: str) -> bytes | None:
         """Return the last answer that the step with this key has given to a query."""
-        entry = await self.answer(partial(self.runs.store.get, f"{key}{_REPORT}{query}"))
+        entry = await self.retry_outages(partial(self.runs.store.get, f"{key}{_REPORT}{query}"))
         return None if entry is None else (await self.journal.open(entry.value)).result
 
     async def load_answers(self) -> None:
         """Read the stored query answers. A replay cannot rebuild answers set by steps or earlier turns."""
-        entry = await self.answer(partial(self.runs.store.get, self.runs.keys.answers(self.path)))
+        entry = await self.retry_outages(partial(self.runs.store.get, self.runs.keys.answers(self.path)))
         if entry is not None:
             self.answers = {
                 name: self.runs.payload_hook.decode(kept) for name, kept in read_answers(entry.value).items()
@@ -383,12 +392,12 @@ class OwnedRun:
 
     async def load_output(self) -> None:
         """Reopen the run's outputs, and retract the items of unfinished steps. Call `load` first."""
-        entry = await self.answer(partial(self.runs.store.get, self.runs.keys.output_tip(self.path)))
+        entry = await self.retry_outages(partial(self.runs.store.get, self.runs.keys.output_tip(self.path)))
         if entry is not None:
             self.output = OutputWriter(self, tip := read_tip(entry.value))
             if tip.archive:
                 await self.output.begin_again(
-                    await self.answer(partial(read_items, self.runs, self.path, tip))
+                    await self.retry_outages(partial(read_items, self.runs, self.path, tip))
                 )
             else:
                 await self.output.retract()
@@ -404,24 +413,24 @@ class OwnedRun:
 
     async def _archive_output(self, tip: Tip, lease: int) -> Put:
         """Return the write that stores all of the run's outputs as one value that expires with `lease`."""
-        keys, items = self.runs.keys, await self.answer(partial(read_items, self.runs, self.path, tip))
+        keys, items = self.runs.keys, await self.retry_outages(partial(read_items, self.runs, self.path, tip))
         archive = await self._keep(encode(items), "the output", lease, keys.output_archive(self.path))
         return Put(keys.output_tip(self.path), encode(replace(tip, open=(), archive=archive)), lease)
 
     async def mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
         """Return the pending signals, and a check that fails if they change."""
         key = self.runs.keys.mail(self.path)
-        entry = await self.answer(partial(self.runs.store.get, key))
+        entry = await self.retry_outages(partial(self.runs.store.get, key))
         return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
 
     async def _keep(self, value: bytes, what: str, lease: int = 0, under: str = "") -> bytes:
-        """Return the stored form of a value; raise `Stuck` if the value is too large."""
+        """Return the stored form of a value; raise `MustPark` if the value is too large."""
         if self.payloads.is_plain(value):
             return value
         try:
-            return await self.answer(partial(self.payloads.keep, value, lease, under))
+            return await self.retry_outages(partial(self.payloads.keep, value, lease, under))
         except InvalidArgument as error:
-            raise Stuck(f"{what} cannot be stored: {error}") from error
+            raise MustPark(f"{what} cannot be stored: {error}") from error
         except Conflict:
             raise Lost from None
 
@@ -432,7 +441,7 @@ class OwnedRun:
         arguments = changes["arguments"] = await self._keep(changes["arguments"], "the new arguments")
         old, began = await self._garbage(arguments), self.runs.clock.time()
         self._unstored.clear()
-        await self.move(
+        await self.update_head(
             turn=self.head.turn + 1, began=began, journal=b"", pivot="", takeovers=0, recorded=0, **changes
         )
         self.records, self._pages, self.journal = {}, 0, self._open_journal()
@@ -442,7 +451,7 @@ class OwnedRun:
         """Return the encoded journal for a finished run's head, truncated if it is huge."""
         journal, count = encode(self.records), len(self.records)
         while len(journal) > MAX_BYTES // 2:
-            journal = encode(dict(past_records(self.records)[: (count := count // 2)]))
+            journal = encode(dict(ordered_records(self.records)[: (count := count // 2)]))
         return journal
 
     async def end(self, **changes: Any) -> None:
@@ -467,7 +476,7 @@ class OwnedRun:
             if is_unwanted and (ending := await self._discard(mailbox)):
                 later: Sequence[str] = ()
             else:
-                lease = retention.at_hand() or await self.answer(retention.lease)
+                lease = retention.lease_nowait() or await self.retry_outages(retention.lease)
                 ended, ending, later = await self._retain(ended, mailbox, lease)
             version = await self._commit_with_retries(ending)
         except LeaseLost:
@@ -495,13 +504,15 @@ class OwnedRun:
         """Return the final head in stored form, its commit, and the keys to delete afterwards."""
         keys, result, arguments = self.runs.keys, ended.result, ended.arguments
         if pieces_of(arguments):
-            whole = await self.answer(partial(self.payloads.read, arguments))
+            whole = await self.retry_outages(partial(self.payloads.read, arguments))
             arguments = await self._keep(whole, "the arguments of the run", lease)
         kept = await self._keep(result, "the result of the run", lease)
         journal = ended.journal and await self._keep(ended.journal, "the journal", lease)
         garbage = await self._garbage(arguments, kept, journal)
         if self.output is not None:
-            entries = await self.answer(partial(read_all, self.runs.store, keys.output_pages(self.path)))
+            entries = await self.retry_outages(
+                partial(read_all, self.runs.store, keys.output_pages(self.path))
+            )
             garbage += (entry.key for entry in entries)
         # While there may be pages to delete, `owner` stays set, so that the `own/` index entry can be found.
         ended = replace(
@@ -516,7 +527,7 @@ class OwnedRun:
         if mailbox.version != ABSENT:
             deletes += (mailbox.key,)
         if ended.parent is not None:
-            copy = await self.answer(partial(self._copy_to_parent, ended.parent, ended, result))
+            copy = await self.retry_outages(partial(self._copy_to_parent, ended.parent, ended, result))
             puts, checks = puts + copy.puts, checks + copy.checks
         room = self.runs.store.guarantees.max_commit_keys - len(puts) - len(deletes) - len(checks)
         if len(garbage) <= room or self.stored is None:
@@ -539,12 +550,12 @@ class OwnedRun:
         store, keys = self.runs.store, self.journal.keys
         if self.has_stray_keys:
             keys.update(
-                entry.key for entry in await self.answer(partial(read_all, store, self.journal.prefix))
+                entry.key for entry in await self.retry_outages(partial(read_all, store, self.journal.prefix))
             )
             self.has_stray_keys = False
         if not self.payloads.has_pieces:
             return sorted(keys)
-        pieces = await self.answer(partial(stale_pieces, store, self.runs.keys, self.path, *kept))
+        pieces = await self.retry_outages(partial(stale_pieces, store, self.runs.keys, self.path, *kept))
         return [*sorted(keys), *pieces]
 
 

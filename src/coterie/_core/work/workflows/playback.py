@@ -9,10 +9,10 @@ from typing import Any
 from ...errors import Diverged, InvalidArgument
 from ...kernel import StepRecord
 from ...kernel.error_registry import ErrorRegistry
-from ...kernel.executions import revive
+from ...kernel.executions import deserialize_error
 from .body import Body
 from .calls import Recorded, StepCall, UndoCall, WaitCall
-from .loop import Stuck
+from .loop import MustPark
 from .records import CANCEL, UNDO, Cause, RunHead, StepDetail, read_detail, step_numbers
 
 __all__ = ["Playback"]
@@ -43,7 +43,7 @@ class Playback:
         self.body: Body = make_body(details)
         self.past_pivot: bool = False
         """Whether a pivot step has succeeded."""
-        self.divergence: Stuck | None = None
+        self.divergence: MustPark | None = None
         """Describes the first record that does not match the body. Once this is set, no call may begin."""
         self.mismatch: str = ""
         """The position of the first mismatched record, if that is only the start record of a step."""
@@ -60,9 +60,9 @@ class Playback:
             self._match(position, record, details[position])
 
     @property
-    def problem(self) -> Stuck | None:
+    def problem(self) -> MustPark | None:
         """Why the body cannot continue, or None if it can."""
-        return self.divergence or self.body.mistake
+        return self.divergence or self.body.programming_error
 
     def begun(self) -> list[StepCall]:
         """Return the open steps that have a start record in the journal."""
@@ -77,7 +77,7 @@ class Playback:
     def deliver(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Give the body the record of an open call, or of the run's cancellation.
 
-        Raises `Stuck` if the result does not fit its type.
+        Raises `MustPark` if the result does not fit its type.
         """
         if position == CANCEL:
             self.body.cancel(detail.at, interrupt=detail.interrupted)
@@ -104,7 +104,7 @@ class Playback:
     def _error_of(self, cause: Cause) -> Exception:
         if cause.preserved:
             with suppress(Diverged):  # This version of the application no longer has the error's class.
-                return revive(cause.preserved)
+                return deserialize_error(cause.preserved)
         return self._errors.from_failure(cause.failure)
 
     def _match(self, position: str, record: StepRecord, detail: StepDetail) -> None:
@@ -123,7 +123,7 @@ class Playback:
                 )
             elif not detail.until:
                 self.deliver(target, record, detail)
-        except Stuck as stuck:
+        except MustPark as stuck:
             self.divergence = self.divergence or stuck
 
     def _note_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
@@ -156,9 +156,9 @@ class Playback:
                 f"If the code of {head.title} has changed, restore it and declare the new code with "
                 f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
             )
-            stuck = Stuck(f"{step}{difference}. {_UNFINISHED_STEP_ADVICE if detail.is_start else remedy}")
-            self.divergence = self.body.mistake or stuck
-            self.mismatch = position if detail.is_start and self.body.mistake is None else ""
+            stuck = MustPark(f"{step}{difference}. {_UNFINISHED_STEP_ADVICE if detail.is_start else remedy}")
+            self.divergence = self.body.programming_error or stuck
+            self.mismatch = position if detail.is_start and self.body.programming_error is None else ""
 
 
 def _result(call: Recorded, record: StepRecord) -> Any:
@@ -169,4 +169,4 @@ def _result(call: Recorded, record: StepRecord) -> Any:
             call.signal.codec.decode(record.result) if isinstance(call, WaitCall) and record.result else None
         )
     except InvalidArgument as error:
-        raise Stuck(f"the result of the step {call.name!r} no longer fits its type: {error}") from error
+        raise MustPark(f"the result of the step {call.name!r} no longer fits its type: {error}") from error

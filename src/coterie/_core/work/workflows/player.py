@@ -17,10 +17,10 @@ from .order import Order
 from .playback import Playback
 from .records import CANCEL, read_detail
 
-__all__ = ["Left", "Player"]
+__all__ = ["Player", "RunSuspended"]
 
 
-class Left(Exception):
+class RunSuspended(Exception):
     """Raised to stop working on a run here. The run continues later, or on another node."""
 
 
@@ -92,7 +92,7 @@ class Player:
         while self.order.next != call.position and not self.halted:
             await self.order.changed()
         if self.halted:
-            raise Left
+            raise RunSuspended
 
     async def drive(
         self, playback: Playback, *, adopted: bool, cancel: Coro[StepRecord] | None = None
@@ -109,9 +109,9 @@ class Player:
             if cancel is not None:
                 self._deliver(playback, CANCEL, await cancel)
             while body.ended is None:
-                if body.mistake is not None:
-                    self._halts.append(body.mistake)
-                    if (reason := await self._halt()) is not body.mistake:
+                if body.programming_error is not None:
+                    self._halts.append(body.programming_error)
+                    if (reason := await self._halt()) is not body.programming_error:
                         raise reason
                     return
                 calls = await self._take_changes(body)
@@ -241,4 +241,6 @@ class Player:
         self.order.notify()
         if self.tasks and not isinstance(self._halts[0], Lost):
             await asyncio.wait(self.tasks.values())
-        return min(self._halts, key=lambda error: (not isinstance(error, Lost), isinstance(error, Left)))
+        return min(
+            self._halts, key=lambda error: (not isinstance(error, Lost), isinstance(error, RunSuspended))
+        )

@@ -14,7 +14,7 @@ import msgspec
 
 from ...errors import InvalidArgument, Outcome, RemoteError
 from ...kernel import StepRecord
-from ...kernel.executions import preserve
+from ...kernel.executions import serialize_error
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import Carrier, RunInfo
@@ -40,7 +40,7 @@ __all__ = [
     "checked_id",
     "clipped",
     "encode",
-    "past_records",
+    "ordered_records",
     "path_of",
     "read_answers",
     "read_detail",
@@ -114,7 +114,7 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def preserving(self, error: Exception) -> Cause:
         """Return this cause with a serialized copy of `error`, unless the copy is too large."""
-        preserved = preserve(error)
+        preserved = serialize_error(error)
         return (
             msgspec.structs.replace(self, preserved=preserved)
             if len(preserved) <= _MAX_DETAIL_BYTES
@@ -454,7 +454,7 @@ def clipped(text: str) -> str:
     return text if len(text) <= _MAX_TEXT else f"{text[:_MAX_TEXT]}..."
 
 
-def past_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRecord]]:
+def ordered_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRecord]]:
     """Return the latest record of each call and each undo, paired with its position.
 
     The records are in the order in which the body receives them. Calls that have only a start record come
@@ -471,7 +471,7 @@ def _order_of(item: tuple[str, StepRecord]) -> tuple[bool, int, float, str]:
 
 
 def step_numbers(positions: Iterable[str]) -> dict[str, int]:
-    """Map the positions from `past_records` to the step numbers that are shown to users."""
+    """Map the positions from `ordered_records` to the step numbers that are shown to users."""
     calls = (each for each in positions if each != CANCEL and not each.endswith(UNDO))
     return {position: number for number, position in enumerate(calls, 1)}
 

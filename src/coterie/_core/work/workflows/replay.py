@@ -13,7 +13,7 @@ from ...kernel import StepRecord
 from ...kernel.error_registry import ErrorRegistry
 from .body import Continue
 from .definition import WorkflowDefinition
-from .loop import Stuck
+from .loop import MustPark
 from .playback import Playback
 from .records import TASK_STEP, UNDO, RunHead, Status, step_numbers
 from .task import Task
@@ -78,7 +78,7 @@ def _problem(workflow: WorkflowDefinition[..., Any], head: RunHead, playback: Pl
     try:
         if head.cause is None:
             workflow.ending(head, ended.value)
-    except Stuck as unfit:
+    except MustPark as unfit:
         return str(unfit)
     return ""
 

@@ -62,7 +62,7 @@ class Requeuer:
         """The runs that this node may own although it is not working on them. See `check`."""
         self._worked_at = -math.inf
 
-    def look_for_timers(self) -> None:
+    def wake_timer_loop(self) -> None:
         """Wake the timer loop, because a timer may be due before the next poll."""
         self._has_timers.set()
 

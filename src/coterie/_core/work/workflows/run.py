@@ -54,11 +54,11 @@ from .calls import FinalError, RunningStep, StepCall, StepKind
 from .definition import WorkflowDefinition
 from .failures import report_failure
 from .kinds import kind_of
-from .loop import Stuck
+from .loop import MustPark
 from .output_log import OutputWriter, Tip
 from .ownership import OwnedRun
 from .payloads import check_size
-from .player import Left
+from .player import RunSuspended
 from .queues import TICKS
 from .records import TASK_STEP, UNDO, Cause, RunHead, Status, StepDetail, clipped, encode, read_detail
 from .runs import Runs
@@ -67,7 +67,7 @@ from .task import Task
 from .tracing import playing, stepping
 from .workload import RunLoad
 
-__all__ = ["INTERRUPTED", "Run", "TaskRun", "text_of"]
+__all__ = ["INTERRUPTED", "Run", "TaskRun", "format_error"]
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -139,10 +139,10 @@ class Run(OwnedRun):
         """Release the sequence number of a call that has certainly committed no record with it."""
 
     async def suspend(self) -> None:
-        """Store the state that the next owner needs. Called after `Left` was raised."""
+        """Store the state that the next owner needs. Called after `RunSuspended` was raised."""
         await self.save()
 
-    def carry_on_cancelled(self, head: RunHead, version: int) -> bool:
+    def continue_after_cancel(self, head: RunHead, version: int) -> bool:
         """Adopt the cancelled `head` if a step must finish first. Return False to stop the run now."""
         return False
 
@@ -171,14 +171,16 @@ class Run(OwnedRun):
                     await self._recover()
                 while await self._play_traced():
                     self.adopted = False
-            except Left:
+            except RunSuspended:
                 await self.suspend()
             except Lost:
                 raise
-            except (Exception, Stuck) as error:  # noqa: BLE001 - whatever it is, a person has to see it
-                why = text_of(error)
-                await self.move(status=Status.PARKED, error=why, mismatch=self.mismatch, owner="", slot="")
-                cause = error.__cause__ if isinstance(error, Stuck) else error
+            except (Exception, MustPark) as error:  # noqa: BLE001 - whatever it is, a person has to see it
+                why = format_error(error)
+                await self.update_head(
+                    status=Status.PARKED, error=why, mismatch=self.mismatch, owner="", slot=""
+                )
+                cause = error.__cause__ if isinstance(error, MustPark) else error
                 text = f"the run {self.path} is parked: {why}"
                 await report_failure(self._runtime, self.head, 1, text, cause or Parked(text))
         except Lost:
@@ -195,7 +197,7 @@ class Run(OwnedRun):
         """Load the state that earlier owners stored, and finish any work that they left half done."""
         if self.head.turn:
             previous = self.runs.keys.journal(self.path, self.head.turn - 1)
-            entries = await self.answer(partial(read_all, self.runs.store, previous))
+            entries = await self.retry_outages(partial(read_all, self.runs.store, previous))
             await self.delete([entry.key for entry in entries])
         if self.runs.queries:
             await self.load_answers()
@@ -204,8 +206,8 @@ class Run(OwnedRun):
             await self.load_output()
         if self.head.takeovers > _MAX_TAKEOVERS:
             if (recorded := len(self.records) + len(self.journal.keys)) <= self.head.recorded:
-                raise Stuck(f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run")
-            await self.move(takeovers=1, recorded=recorded)
+                raise MustPark(f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run")
+            await self.update_head(takeovers=1, recorded=recorded)
         for record in self.records.values():
             await self._conclude_pending(record)
 
@@ -214,7 +216,7 @@ class Run(OwnedRun):
             self._trace = span.carrier
             try:
                 continued = await self.play()
-            except Stuck:
+            except MustPark:
                 span.fail("Parked")
                 raise
             if self.head.cause is not None:
@@ -232,7 +234,7 @@ class Run(OwnedRun):
         """Report a final error. A declared error is an expected outcome, so it is only logged at INFO."""
         if self.stored is None:  # Saving may reveal that another run already has this id.
             await self.save()
-        text = f"{subject} failed: {text_of(error)}"
+        text = f"{subject} failed: {format_error(error)}"
         if self._is_declared(error):
             _log.info("%s", text)
         else:
@@ -243,16 +245,16 @@ class Run(OwnedRun):
         # A newer version of the application may no longer have such a resource.
         if record.pending and (commits := self._runtime.bindings.get(PendingCommits)) is not None:
             try:
-                await self.answer(partial(commits.conclude, record.pending))
+                await self.retry_outages(partial(commits.conclude, record.pending))
             except CoterieError as error:
-                raise Stuck(str(error)) from error
+                raise MustPark(str(error)) from error
         return record
 
     async def pause(self, seconds: float) -> None:
-        """Save the run and sleep in memory. Raises `Left` if the node is shutting down."""
+        """Save the run and sleep in memory. Raises `RunSuspended` if the node is shutting down."""
         await self.save()
         if self.is_leaving:
-            raise Left
+            raise RunSuspended
         try:
             await self._runtime.ports.clock.sleep(seconds)  # The test helper `run_workflow` skips this.
         except asyncio.CancelledError:
@@ -271,7 +273,7 @@ class Run(OwnedRun):
         self.output = self.output or OutputWriter(self, Tip())
         while self.output.is_full:
             await self.output.flush()
-        if step.execution is None or step.execution.has_left or position in self.records:
+        if step.execution is None or step.execution.has_exited or position in self.records:
             raise InvalidArgument(f"the step {step.call.name!r} has ended, so it cannot write to {output!r}")
         self.output.write(output, self.step_id(position), value)
 
@@ -294,7 +296,7 @@ class Run(OwnedRun):
         policy = _UNDO if undoes else _RETRY if call.retry is None else call.retry.applied_to(_RETRY)
         while True:
             if self.workload.leaving:
-                raise Left
+                raise RunSuspended
             if self.must_save or not kind.records_itself:
                 await self.save()
             if self.answers:
@@ -311,7 +313,7 @@ class Run(OwnedRun):
                 if self.is_branching:  # With one branch, the record can wait for the body's next commit.
                     await self.save()
                 return verdict
-            if isinstance(error := verdict.error, Lost | Left | Stuck):
+            if isinstance(error := verdict.error, Lost | RunSuspended | MustPark):
                 raise error
             await self._retract_output(position)
             self.has_stray_keys |= execution.has_called
@@ -372,7 +374,9 @@ class Run(OwnedRun):
         if (error := verdict.error) is not None:
             level = logging.INFO if 0 < verdict.tries.outages < _MANY_FAILURES else logging.WARNING
             text = "%s of %s failed and will be retried: %s"
-            _log.log(level, text, attempt.call.name, self.path, text_of(error), exc_info=unexpected(error))
+            _log.log(
+                level, text, attempt.call.name, self.path, format_error(error), exc_info=unexpected(error)
+            )
         await self.before_retry(attempt.execution, verdict)
         await self.check_owned()  # Otherwise the retry could run after another node has undone the step.
 
@@ -381,7 +385,7 @@ class Run(OwnedRun):
         await self.workload.rest(self.head, self.pause(verdict.pause_s))
 
     async def _give_up(self, attempt: _Attempt, verdict: Failed, *, unsure: bool) -> StepRecord | None:
-        """Record a step's final error, or raise `Stuck` if the run must be parked.
+        """Record a step's final error, or raise `MustPark` if the run must be parked.
 
         Returns None if the step turns out to have committed in another database. One more attempt then
         fetches its result.
@@ -390,14 +394,16 @@ class Run(OwnedRun):
         failure = verdict.error.error if isinstance(verdict.error, FinalError) else verdict.error
         if kind.parks(verdict, has_effects=attempt.execution.has_effects):
             if isinstance(failure, Parked) and not verdict.tries.deaths:
-                raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
+                raise MustPark(f"{failure.message}. Resume that run, and then this one") from None
             remedy = (
                 ". If no change of the code can make it match, `coterie workflows restart` starts it over"
             )
-            why = text_of(failure) + remedy * isinstance(failure, Diverged)
-            raise Stuck(f"the step {call.name!r} cannot go on: {why}") from failure
+            why = format_error(failure) + remedy * isinstance(failure, Diverged)
+            raise MustPark(f"the step {call.name!r} cannot go on: {why}") from failure
         if attempt.undoes:
-            raise Stuck(f"the step {call.name!r} could not be undone: {text_of(failure)}") from failure
+            raise MustPark(
+                f"the step {call.name!r} could not be undone: {format_error(failure)}"
+            ) from failure
         cause = self._cause(call, kind, failure, unsure=unsure)
         if isinstance(verdict.error, FinalError):
             cause = cause.preserving(verdict.error.error)
@@ -447,7 +453,7 @@ class Run(OwnedRun):
         kind, step = kind_of(call.function), RunningStep(self.journal.prefix + call.position, self, call)
         if kind.commits_elsewhere:  # Only the owner may prevent the step from ever committing.
             await self.check_owned()
-        return await self.answer(partial(kind.settle, step, cause))
+        return await self.retry_outages(partial(kind.settle, step, cause))
 
     async def _record_failure(
         self,
@@ -475,7 +481,7 @@ class Run(OwnedRun):
         return record
 
     def _cause(self, call: StepCall, kind: StepKind, failure: BaseException, *, unsure: bool) -> Cause:
-        """Return a step's final error in stored form. Raises `Stuck` if a pivot forbids undoing."""
+        """Return a step's final error in stored form. Raises `MustPark` if a pivot forbids undoing."""
         is_atomic = kind.records_itself or kind.commits_elsewhere
         # An error from a handle gives the outcome of that one operation. It says nothing about what the
         # function did before.
@@ -483,9 +489,9 @@ class Run(OwnedRun):
         unsure = (unsure and not is_atomic) or (after_effect and not self._is_declared(failure))
         pivot_did_nothing = call.pivot and not self.past_pivot and not unsure
         if self.head.pivot and not pivot_did_nothing and not self._is_declared(failure):
-            raise Stuck(
+            raise MustPark(
                 f"the step {call.name!r} failed, and after the pivot {self.head.pivot!r} there is no "
-                f"way back: {text_of(failure)}. Fix the cause, and resume the run to retry the step"
+                f"way back: {format_error(failure)}. Fix the cause, and resume the run to retry the step"
             ) from failure
         cause = replace(
             Cause.of(self.runs.errors.to_failure_with_traceback(failure)), after_effect=after_effect
@@ -554,7 +560,7 @@ class _Attempt:
         try:
             check_size(encoded := b"" if self.undoes else encode_result(call.result, result))
         except (*UNENCODABLE, InvalidArgument) as error:
-            raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
+            raise MustPark(f"the result of the step {call.name!r} cannot be stored: {error}") from error
         if self.kind.records_itself:
             record = run.records[self.position] = StepRecord(
                 self.name, encoded, run.records[self.position].detail
@@ -575,11 +581,15 @@ class _Attempt:
         return DeadlineExceeded(f"the step {self.call.name!r} took longer than {self.call.timeout_s:g} s")
 
     def _is_answer(self, error: BaseException) -> bool:
-        return self.is_final(error) and not isinstance(error, Lost | Left | Parked)
+        return self.is_final(error) and not isinstance(error, Lost | RunSuspended | Parked)
 
     def is_final(self, error: BaseException) -> bool:
         """Return whether a retry would fail in the same way. Every error from a child run is final."""
-        if isinstance(error, Lost | Left | Stuck) or self.kind.is_a_run or self.run.runs.errors.find(error):
+        if (
+            isinstance(error, Lost | RunSuspended | MustPark)
+            or self.kind.is_a_run
+            or self.run.runs.errors.find(error)
+        ):
             return True
         if isinstance(error, RemoteError | FinalError):
             return isinstance(error, FinalError)
@@ -662,15 +672,15 @@ class TaskRun(Run):
             return
         await self._runtime.supervisor.postpone(execution, verdict)
         due = await self.runs.clock.after(verdict.pause_s)
-        await self.move(status=Status.DUE, due=due, owner="", slot="", takeovers=0)
-        raise Left
+        await self.update_head(status=Status.DUE, due=due, owner="", slot="", takeovers=0)
+        raise RunSuspended
 
 
-def text_of(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Format an error for logs and heads, with secrets redacted and long messages truncated."""
     if isinstance(error, RemoteError) and error.type_name:
         return clipped(redact(f"{error.type_name}: {error.message}"))
-    return clipped(redact(str(error) if isinstance(error, Stuck) else f"{type(error).__name__}: {error}"))
+    return clipped(redact(str(error) if isinstance(error, MustPark) else f"{type(error).__name__}: {error}"))
 
 
 async def _awaited(working: Awaitable[Any]) -> Any:

@@ -173,7 +173,7 @@ class Runner(NodeRuns):
         if head.queue:
             self.share(head.ready_queue, head.workflow)
         else:
-            self._dispatcher.look_at(head.ready_queue)
+            self._dispatcher.schedule_check(head.ready_queue)
             if not (head.workflow in self.workflows and self.workload.room_in(head.ready_queue) > 0):
                 self.notify(head.ready_queue, head.workflow, but=self.runtime.id)
 
@@ -181,11 +181,11 @@ class Runner(NodeRuns):
         """Offer a ready queue to any node, to spread the load. This node checks it a moment later."""
         if not self.workload.leaving:
             self.notify(ready_queue, workflow)
-            self._dispatcher.look_later(ready_queue)
+            self._dispatcher.check_later(ready_queue)
 
     def _wake_timekeeper(self) -> None:
         if self.timekeeping.is_mine:
-            self._requeuer.look_for_timers()
+            self._requeuer.wake_timer_loop()
         else:
             super()._wake_timekeeper()
 
@@ -195,9 +195,9 @@ class Runner(NodeRuns):
     def wake(self, ready_queue: str = "", workflow: str = "") -> bool:
         """Check a ready queue, and return whether this node has room for its runs. See `WAKE`."""
         if not ready_queue:
-            self._requeuer.look_for_timers()
+            self._requeuer.wake_timer_loop()
             return not self.workload.leaving
-        self._dispatcher.look_at(ready_queue)
+        self._dispatcher.schedule_check(ready_queue)
         return self._dispatcher.has_room_for(ready_queue, workflow)
 
     # The lifecycle of the node.
@@ -207,7 +207,7 @@ class Runner(NodeRuns):
         WAKE.answer(self.runtime, lambda wanted: self.wake(*wanted))
         REFRESH.answer(self.runtime, self.refresh)
         PACE.answer(self.runtime, self.workload.pace)
-        self.workload.on_room = self._dispatcher.wake
+        self.workload.on_slot_free = self._dispatcher.wake
         self._membership.followers.append(self._requeuer.note_event)
 
     def run(self) -> None:
@@ -404,7 +404,7 @@ class Runner(NodeRuns):
                     return
                 if head.has_claim_of(run.stored) and (
                     head.cause == run.stored.cause  # The run's own write, whose response was lost.
-                    or (not run.is_in_doubt and run.carry_on_cancelled(head, entry.version))
+                    or (not run.is_in_doubt and run.continue_after_cancel(head, entry.version))
                 ):
                     return
             run.task.cancel()

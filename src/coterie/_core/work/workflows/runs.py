@@ -449,7 +449,7 @@ class Runs:
             return self.errors.from_failure(msgspec.structs.replace(cause, code=TimedOut.code).failure)
         return error
 
-    async def is_on_its_way(self, path: str) -> bool:
+    async def is_in_outbox(self, path: str) -> bool:
         """Return whether a run does not exist yet, because its start is still in an outbox."""
         if not self.outboxes:
             return False
@@ -462,7 +462,7 @@ class Runs:
 
     async def fetch_from_outbox(self, path: str) -> None:
         """Apply a run's start if it is still in an outbox, so that cancelling works without a node."""
-        if await self.is_on_its_way(path):
+        if await self.is_in_outbox(path):
             for outbox in self.outboxes:
                 await outbox.apply_start(path)
 
@@ -471,7 +471,7 @@ class Runs:
 
         async def poll() -> None:
             polls = 0
-            while await self.is_on_its_way(path):  # noqa: ASYNC110
+            while await self.is_in_outbox(path):  # noqa: ASYNC110
                 await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.002, longest_s=0.5))
 
         until = min(current().deadline or math.inf, asyncio.get_running_loop().time() + _OUTBOX_TIMEOUT_S)
@@ -706,7 +706,7 @@ class Runs:
             head, version = await self.find(path)
             changed = change(head)
             if changed is None:
-                await step.saw(b"")
+                await step.record_read(b"")
                 return False
             await self._check_cleaned_up(head)
             # Mark the index entry too, so that an owner that misses the hint notices when it polls.
@@ -717,7 +717,7 @@ class Runs:
                 commit = self.keys.change(head, version, changed := changed.released(self.clock.time()))
             with suppress(Conflict):
                 await step.commit(commit, self.store.commit)
-                await self.tell_owner(changed)
+                await self.notify_owner(changed)
                 self.announce(changed)
                 return True
         raise Conflict(f"the run {path} changed during each attempt to change its state")
@@ -742,7 +742,7 @@ class Runs:
 
     # Notifying nodes of work. These are hints: a lost message only delays the work until the next poll.
 
-    async def tell_owner(self, head: RunHead) -> None:
+    async def notify_owner(self, head: RunHead) -> None:
         """Notify the owner named in `head`, if there is one, that the run has changed."""
         for node in self.nodes:
             if node.id == head.owner:

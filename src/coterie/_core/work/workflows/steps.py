@@ -24,7 +24,7 @@ from ...ports.codec import (
     canonical_digest,
     codec_for,
     result_codec,
-    written_out,
+    with_explicit_defaults,
 )
 from ...ports.context import CURRENT, RunInfo
 from ..processes import WorkerStep
@@ -428,7 +428,7 @@ def _digests(name: str, key: object, target: tuple[object, ...], given: Argument
     first = digest(name, identity)
     if _SCALARS.issuperset(map(type, (key, *positional, *keywords.values()))):
         return (first,)
-    return first, canonical_digest(ENCODER.encode(written_out(identity)))
+    return first, canonical_digest(ENCODER.encode(with_explicit_defaults(identity)))
 
 
 def digest(what: str, arguments: Any) -> bytes:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from ...kernel.claims import Lost
 from ...kernel.telemetry.tracing import Attributes, Span, child_span, resumed_span
 from ...ports.context import Carrier
-from .player import Left
+from .player import RunSuspended
 from .records import RunHead
 
 __all__ = ["playing", "starting", "stepping"]
 
-_EXPECTED = (Left, Lost)
+_EXPECTED = (RunSuspended, Lost)
 
 
 def _attributes(workflow: str, id_: str) -> Attributes:

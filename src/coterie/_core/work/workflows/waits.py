@@ -12,7 +12,7 @@ from ...kernel import StepRecord
 from ...ports.background import cancel_and_wait
 from ...ports.store import ABSENT, Check, Commit, Put, Store
 from .calls import Recorded, SleepCall, WaitCall
-from .player import Left, Player
+from .player import Player, RunSuspended
 from .records import FOREVER_S, UNTIL, Status, StepDetail, encode, read_detail
 from .run import Run
 from .runs import POLL_S
@@ -37,7 +37,7 @@ class _Wait(NamedTuple):
 
 
 class Waits:
-    """The waits of one run. Once all branches are only waiting, each raises `Left`, and `suspend` runs."""
+    """The waits of one run. Once all branches only wait, each raises `RunSuspended`, and `suspend` runs."""
 
     def __init__(self, run: Run, player: Player) -> None:
         self._run = run
@@ -74,8 +74,8 @@ class Waits:
             detail = StepDetail(until - seconds, until=until, delay_s=seconds)
             run.add(position, StepRecord(call.name, b"", encode(detail)))
         if may_suspend and seconds > _MAX_IDLE_S:  # One commit stores the deadline and suspends the run.
-            await run.move(status=Status.DUE, due=until, owner="", takeovers=0)
-            raise Left
+            await run.update_head(status=Status.DUE, due=until, owner="", takeovers=0)
+            raise RunSuspended
         await run.save()
         return until
 
@@ -162,7 +162,7 @@ class Waits:
                 return
 
     async def _idle(self, position: str, wait: _Wait) -> None:
-        """Sleep briefly, or raise `Left` if the whole run has nothing to do."""
+        """Sleep briefly, or raise `RunSuspended` if the whole run has nothing to do."""
         self._open[position] = wait
         try:
             self._leave_if_idle()
@@ -170,7 +170,7 @@ class Waits:
         finally:
             del self._open[position]
         if self._suspended:
-            raise Left
+            raise RunSuspended
 
     def _leave_if_idle(self) -> None:
         waits = self._open.values()
@@ -179,7 +179,7 @@ class Waits:
             if first.until - self._clock.time() > _MAX_IDLE_S or (first.signal and len(waits) == 1):
                 self._suspended = tuple(waits)
         if self._suspended or self._player.halted:
-            raise Left
+            raise RunSuspended
 
 
 async def _wait_for_change(store: Store, check: Check) -> bool:

@@ -39,7 +39,7 @@ from ...kernel.synchronous import Presence, Synchronous, counts_as_async, forms
 from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, principal_in
-from ...state.strong.draft import Chore, Draft
+from ...state.strong.draft import DeferredWork, Draft
 from .body import body_here
 from .calls import Coro
 from .definition import WorkflowDefinition
@@ -135,7 +135,7 @@ class Handle(Synchronous, Generic[R]):
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
 
         async def read() -> RunStatus:
-            if await (runs := self.workflow.runs()).is_on_its_way(self.path):
+            if await (runs := self.workflow.runs()).is_in_outbox(self.path):
                 await runs.check_access(self.workflow.name, self.path, self.id)
                 name, now = self.workflow.name, runs.clock.time()
                 due = RunHead(
@@ -600,7 +600,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         return runs
 
 
-def defer_as_caller(draft: Draft, chore: Chore) -> None:
+def defer_as_caller(draft: Draft, chore: DeferredWork) -> None:
     """Run `chore` before `draft` commits, with the principal and the trace of the calling code."""
     here, trace = current(), current_carrier()
 

@@ -15,11 +15,11 @@ from ...kernel import StepRecord
 from ...ports.context import Metadata
 from .body import Continue, Ended
 from .calls import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
-from .loop import Stuck
+from .loop import MustPark
 from .playback import Playback
 from .player import Player
-from .records import CANCEL, FOREVER_S, UNTIL, Cause, RunHead, Status, StepDetail, encode, past_records
-from .run import INTERRUPTED, Run, text_of
+from .records import CANCEL, FOREVER_S, UNTIL, Cause, RunHead, Status, StepDetail, encode, ordered_records
+from .run import INTERRUPTED, Run, format_error
 from .waits import Waits
 from .workflow import Workflow
 
@@ -77,7 +77,7 @@ class WorkflowRun(Run, Player):
     async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
         return await self.waits.child(position, waiting)
 
-    def carry_on_cancelled(self, head: RunHead, version: int) -> bool:
+    def continue_after_cancel(self, head: RunHead, version: int) -> bool:
         # A pivot that is not stored yet has lost to the cancellation, and must not commit.
         if not self._uninterruptible or self.halted or self.head.cause or self.head is not self.stored:
             return False
@@ -133,7 +133,7 @@ class WorkflowRun(Run, Player):
             errors=errors,
         )
         self._playback = Playback(
-            make_body, errors, head, dict(past_records(self.records)) if self.records else {}
+            make_body, errors, head, dict(ordered_records(self.records)) if self.records else {}
         )
         return self._playback
 
@@ -159,12 +159,12 @@ class WorkflowRun(Run, Player):
         if playback.stranded:
             for step in playback.body.to_undo():
                 await self.execute(step, undoes=True)
-            raise Stuck(
+            raise MustPark(
                 f"all is undone except for {'; '.join(playback.stranded)}. Restore the code and resume the "
                 f"run, or undo the rest by hand and terminate it. The reason: {playback.divergence}"
             )
         if stuck is not None:
-            told = f"Its body was stuck, so steps in a `finally` may not have run: {text_of(stuck)}"
+            told = f"Its body was stuck, so steps in a `finally` may not have run: {format_error(stuck)}"
             _log.warning("the run %s is being undone. %s", self.path, told)
             if cause.code == Cancelled.code:
                 cause = replace(cause, message=f"{cause.message}. {told}")
@@ -175,13 +175,15 @@ class WorkflowRun(Run, Player):
     ) -> None:
         """Undo `steps` and end the run. `error` is the exception behind `cause`, if it was raised here."""
         if self.head.pivot:
-            raise Stuck(
+            raise MustPark(
                 f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
                 f"{cause}. Handle the error in the body and resume the run, "
                 "or terminate it"
             )
         if self.head.cause is None and steps:
-            await self.move(cause=cause)  # From now on the run can only be undone, even under new code.
+            await self.update_head(
+                cause=cause
+            )  # From now on the run can only be undone, even under new code.
         for step in steps:
             await self.execute(step, undoes=True)
         last, original = self._last_step_error or (None, None)
@@ -192,7 +194,7 @@ class WorkflowRun(Run, Player):
     async def _continue(self, call: Continue) -> None:
         workflow: Workflow[..., Any] = call.workflow
         if workflow.base != self.workflow.base or self.runs.workflows.get(workflow.name) is not workflow:
-            raise Stuck(
+            raise MustPark(
                 f"the run cannot continue as {workflow.name!r}, which is not a version of "
                 f"{self.workflow.base!r} in this program. Start that workflow in a step instead"
             )

@@ -75,9 +75,9 @@ class RunLoad:
             pool: deque() for pool in (ASYNC, THREADS, WORKERS)
         }
         """By pool, the tasks that need a slot again after a backoff. They go before any new run."""
-        self.on_room: Callable[[], None] = lambda: None
+        self.on_slot_free: Callable[[], None] = lambda: None
         """Called when a pool or a queue that was full has room again."""
-        self._threads.on_room = partial(self.count, (THREADS,), 0)
+        self._threads.on_slot_free = partial(self.count, (THREADS,), 0)
         names = dict.fromkeys((DEFAULT, *runtime.app.declared(Queue)))
         if unknown := [
             name for name in self._config.queue_names if name != DEFAULT and name not in self._queues
@@ -161,7 +161,7 @@ class RunLoad:
                     turn.set_result(None)
                     self._used[name] += 1
             if was_full and self.free(name) > 0:
-                self.on_room()
+                self.on_slot_free()
 
     def pace(self, names: Iterable[str]) -> list[tuple[float, float]]:
         """For each pool or queue, return the seconds since a run began or ended, and the start rate.

@@ -11,7 +11,7 @@ from coterie._core.ports.codec import fields_of
 from coterie.services import Policy
 from coterie.services.clients import ClientSpec, called_by
 from coterie.services.contracts import Export
-from coterie.services.fallbacks import falls_back
+from coterie.services.fallbacks import has_fallback
 from coterie.services.lowlevel import services_of
 from coterie.services.methods import method_of
 from coterie.services.policies import policy_of
@@ -63,7 +63,7 @@ class _Services(Support):
             attempts=attempts_of(policy),
             timeout_s=policy.timeout_s,
             has_default_timeout=policy.timeout_s == Policy().timeout_s,
-            has_fallback=falls_back(target),
+            has_fallback=has_fallback(target),
         )
 
     def findings(self, program: ReviewedProgram) -> Iterable[DesignFinding]:

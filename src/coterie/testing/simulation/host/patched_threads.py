@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from coterie._core.kernel.synchronous import follow_threads, presence
+from coterie._core.kernel.synchronous import patch_thread_pool_submit, presence
 from coterie._core.ports import threads as pools
 
 from ..errors import refuse
@@ -42,7 +42,7 @@ _LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
 
 def patch(patches: Patches) -> None:
     """Let threads take turns, and adapt the libraries that have threads in C."""
-    follow_threads()  # Now, or closing the patches would undo it.
+    patch_thread_pool_submit()  # Now, or closing the patches would undo it.
     patches.simulate(threading.Thread, {"start": _start, "join": _join})
     patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _RAW))
     patches.simulate(ThreadPoolExecutor, {"submit": _submit})

@@ -22,7 +22,7 @@ from coterie._core.kernel import Observer, Operation
 from coterie._core.kernel.executions import is_outage
 from coterie._core.kernel.telemetry.logs import exception_of
 from coterie._core.node import App
-from coterie._core.work.tables.connector import Trouble, trouble_of
+from coterie._core.work.tables.connector import DriverErrorKind, classify_error
 from coterie.errors import CoterieError, InvalidArgument
 
 from ...declarations import SimulationDeclarations
@@ -114,7 +114,7 @@ class Exceptions(Observer):
             return all(self.is_expected(each, retried=retried) for each in error.exceptions)
         return (
             any((cls.__module__, cls.__qualname__) in self._declared for cls in type(error).__mro__)
-            or (retried and trouble_of(error) is Trouble.CONTENTION)
+            or (retried and classify_error(error) is DriverErrorKind.CONTENTION)
             or self.is_of_fault(error)
         )
 
@@ -260,7 +260,7 @@ def _is_outage(error: BaseException) -> bool:
         is_outage(error)
         or not _OF_FAULTS.isdisjoint(names)
         or (isinstance(error, OSError) and error.errno in _ERRNOS)
-        or trouble_of(error) is Trouble.AWAY
+        or classify_error(error) is DriverErrorKind.AWAY
         or any(code.startswith(_SQL_CODES) for code in codes)
         or getattr(answer, "status_code", getattr(answer, "status", None)) in _UNAVAILABLE
     )
