@@ -12,7 +12,7 @@ from pathlib import Path
 
 from coterie._core.kernel.detection.config import DetectionConfig
 from coterie._core.kernel.detection.gossip import Gossip, OutgoingMessage
-from coterie._core.kernel.detection.messages import Ack, Message, Nack, PingRequest, Ping, Rumor
+from coterie._core.kernel.detection.messages import Ack, Message, Nack, Ping, PingRequest, Rumor
 from coterie._core.kernel.detection.table import Peer
 
 GOLDEN = Path(__file__).with_name("transcript.txt")

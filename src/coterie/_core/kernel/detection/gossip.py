@@ -30,7 +30,7 @@ import msgspec
 
 from .config import DetectionConfig
 from .loads import LoadTable
-from .messages import MAX_COUNT, Ack, Heartbeat, Message, Nack, NodeHealth, PingRequest, Ping, Rumor
+from .messages import MAX_COUNT, Ack, Heartbeat, Message, Nack, NodeHealth, Ping, PingRequest, Rumor
 from .phi import PhiAccrual, deviations_of
 from .rumors import Rumors
 from .suspicion import LocalHealth, Suspicion
