@@ -1,5 +1,5 @@
 # What Istio needs besides kubernetes.yaml. An API server has accepted it, but it has never run in a mesh:
-# see docs/meshes.md.
+# see docs/services.md.
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
 metadata:

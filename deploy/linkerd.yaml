@@ -1,5 +1,5 @@
 # What Linkerd needs besides kubernetes.yaml. An API server has accepted it, but it has never run in a mesh:
-# see docs/meshes.md.
+# see docs/services.md.
 apiVersion: policy.linkerd.io/v1beta3
 kind: Server
 metadata:

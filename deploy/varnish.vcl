@@ -1,4 +1,4 @@
-# Varnish in front of a node; docs/caching.md explains it.
+# Varnish in front of a node; docs/services.md explains it.
 #
 #   varnishd -f $PWD/varnish.vcl -a :8080 -a purges=127.0.0.1:8081
 #

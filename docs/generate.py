@@ -11,8 +11,8 @@ import asyncio
 import inspect
 import re
 import sys
+import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from importlib import import_module
 from pathlib import Path
 from typing import TypeGuard
 
@@ -91,15 +91,7 @@ def guarantee_tables() -> str:
         (
             "Store:\n",
             table(
-                [
-                    "engine",
-                    "reads",
-                    "writes survive",
-                    "clients share a",
-                    "shortest lease",
-                    "largest value",
-                    "notes",
-                ],
+                ["engine", "reads", "writes survive", "clients share a", "shortest lease", "largest value"],
                 (
                     (
                         name,
@@ -108,7 +100,6 @@ def guarantee_tables() -> str:
                         g.scope,
                         f"{g.min_lease_s:g} s",
                         f"{g.max_value_bytes // 1024} KiB",
-                        " ".join(g.notes),
                     )
                     for name, g in rows
                     if isinstance(g, StoreGuarantees)
@@ -116,18 +107,14 @@ def guarantee_tables() -> str:
             ),
             "Log:\n",
             table(
-                ["engine", "records survive", "clients share a", "notes"],
-                (
-                    (name, g.durability, g.scope, " ".join(g.notes))
-                    for name, g in rows
-                    if isinstance(g, LogGuarantees)
-                ),
+                ["engine", "records survive", "clients share a"],
+                ((name, g.durability, g.scope) for name, g in rows if isinstance(g, LogGuarantees)),
             ),
             "Wire:\n",
             table(
-                ["wire", "nodes share a", "largest body", "notes"],
+                ["wire", "nodes share a", "largest body"],
                 (
-                    (name, g.scope, f"{g.max_body_bytes // 1024:,} KiB", " ".join(g.notes))
+                    (name, g.scope, f"{g.max_body_bytes // 1024:,} KiB")
                     for name, g in asyncio.run(wires()).items()
                 ),
             ),
@@ -198,10 +185,10 @@ def metric_table() -> str:
     """Return the metrics of each kind of work, and all that the sources create with a literal name."""
     blocks: list[type[Block]] = [WorkflowBlock, *installed_extensions()]
     rows = [
-        (f"`{name}`", kind, ", ".join(f"`{each}`" for each in work.labels), meaning)
+        (f"`{name}`", kind, ", ".join(f"`{each}`" for each in work.labels))
         for block in blocks
         for work in block.work
-        for kind, (name, meaning) in (
+        for kind, (name, _) in (
             ("counter", work.count),
             ("counter", work.errors),
             ("histogram", work.duration),
@@ -221,41 +208,32 @@ def metric_table() -> str:
                 case ast.Call(ast.Name(maker), [ast.Constant(str(name)), *arguments]):
                     kind = maker.lower().removesuffix("s").removeprefix("metric")
                     if kind in {"counter", "gauge", "histogram"} and arguments:
-                        given = (assigned.get(ast.unparse(each), each) for each in arguments)
-                        meaning = next(literals := map(ast.literal_eval, given))
-                        labels = () if maker == kind else next(literals, ())
-                        rows.append((f"`{name}`", kind, ", ".join(f"`{each}`" for each in labels), meaning))
-    return table(["metric", "kind", "labels", "meaning"], sorted(rows))
+                        given = (assigned.get(ast.unparse(each), each) for each in arguments[1:])
+                        labels = () if maker == kind else next(map(ast.literal_eval, given), ())
+                        rows.append((f"`{name}`", kind, ", ".join(f"`{each}`" for each in labels)))
+    return table(["metric", "kind", "labels"], sorted(rows))
 
 
 def lowlevel_tables() -> str:
-    """Return the names of `coterie.lowlevel` in its own sections, each with the start of its docstring."""
+    """Return the names of `coterie.lowlevel` as lists, grouped by its own sections and then by module."""
     source = inspect.getsource(lowlevel)
     titles = {number: line.strip(" #") for number, line in enumerate(source.splitlines(), 1) if "# " in line}
-    sections: dict[str, list[list[str]]] = {}
+    sections: dict[str, dict[str, list[str]]] = {}
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom) and node.level:
             title = titles[max(number for number in titles if number < node.lineno)]
-            summaries = summaries_in(f"coterie.{node.module}")
-            place = str(node.module).removeprefix("_core.")
-            rows = ([f"`{each.name}`", f"`{place}`", summaries.get(each.name, "")] for each in node.names)
-            sections.setdefault(title, []).extend(rows)
-    parts = (
-        f"## {title}\n\n{table(['name', 'module', 'summary'], rows)}" for title, rows in sections.items()
-    )
-    return "\n".join((f"There are {len(lowlevel.__all__)} names.\n", *parts))
-
-
-def summaries_in(module: str) -> dict[str, str]:
-    """Return the first line of the docstring of each class, function and variable of a module."""
-    body, found = ast.parse(inspect.getsource(import_module(module))).body, {}
-    for node, following in zip(body, [*body[1:], None], strict=True):
-        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            found[node.name] = ast.get_docstring(node) or ""
-        elif isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(following, ast.Expr):
-            name = ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
-            found[name] = str(getattr(following.value, "value", ""))
-    return {name: text.partition("\n")[0].replace("|", r"\|") for name, text in found.items()}
+            names = sections.setdefault(title, {}).setdefault(str(node.module).removeprefix("_core."), [])
+            names.extend(f"`{each.name}`" for each in node.names)
+    lines = []
+    for title, modules in sections.items():
+        items = (f"- {module}: {', '.join(names)}" for module, names in sorted(modules.items()))
+        lines += [
+            f"## {title}",
+            "",
+            *(textwrap.fill(item, 120, subsequent_indent="  ") for item in items),
+            "",
+        ]
+    return "\n".join(lines)
 
 
 TABLES: dict[str, Callable[[], str]] = {

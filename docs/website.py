@@ -23,7 +23,8 @@ FILES = (
     "docs/**/*.md",
     "docs/*.svg",
     "docs/images/*",
-    "examples/*.py",
+    "examples/README.md",
+    "examples/**/*.py",
     "tests/testing/simulation/bugs/*.py",
 )
 """The pages, and what they link to. They keep their places, so that their links work on the site too."""
