@@ -1,6 +1,6 @@
 """Draws a saved run of the benchmark `shop` as bars, for docs/benchmarks.md.
 
-python -m benchmarks.chart benchmarks/results/published-shop.json > docs/shop.svg
+python -m benchmarks.chart benchmarks/results/published.json > docs/shop.svg
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ def _panel(title: str, values: Mapping[str, float], left: int) -> Iterator[str]:
 def chart(report: Path) -> str:
     """Return the SVG for a file that `python -m benchmarks shop --save FILE` has written."""
     rows = json.loads(report.read_text(encoding="utf-8"))["benchmarks"]["shop"]["rows"]
+    busiest = max(row["in_flight"] for row in rows)
+    rows = [row for row in rows if row["in_flight"] == busiest]
     shapes: list[str] = []
     for place, (part, title) in enumerate(PANELS.items()):
         values = {row["name"]: row["median"] for row in rows if row["part"] == part}
