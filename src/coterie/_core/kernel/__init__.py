@@ -8,7 +8,7 @@ implements each of these once, so that all blocks behave alike. Extensions impor
 A piece of work has one owner at a time. An entry in the Store names the owner, and each of the owner's
 commits checks the version of that entry, so a node that has been replaced cannot write, however long it was
 frozen. A block takes such a claim, passes the user's code to the `Supervisor` as an `Execution`, and stores
-the result.
+the result. Runs keep the same kind of fence in their own head: see `work/workflows/ownership.py`.
 
 Read `runtime` first, then `claims` and the `executions` package. `membership` and `detection` track which
 nodes are alive, `partitions` spreads work over them, and `synchronous` lets threads use handles.

@@ -233,7 +233,13 @@ def test_options_that_make_no_sense_are_refused() -> None:
 
     async def job() -> None: ...
 
-    wrong: list[dict[str, Any]] = [{"keep_s": -1}, {"crashed": "leave"}, {"former_names": "old"}]
+    wrong: list[dict[str, Any]] = [
+        {"keep_s": -1},
+        {"expires": "soon"},
+        {"crashed": "leave"},
+        {"crashed": []},
+        {"former_names": "old"},
+    ]
     for options in wrong:
         with pytest.raises(InvalidConfiguration, match=next(iter(options))):
             app.task(**options)(job)

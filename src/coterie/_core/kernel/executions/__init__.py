@@ -1,4 +1,4 @@
-"""Executions: code that is run again after a crash or an error, but whose effects happen only once.
+"""Executions: code that runs again after a crash or an error, but whose writes through handles happen once.
 
 Tasks, workflow steps and schedule ticks are executions, and so are the handlers that extensions run. They all
 get the same guarantee: after any interruption, code that reads only Coterie's data leaves the same state as

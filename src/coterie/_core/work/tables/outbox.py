@@ -37,6 +37,7 @@ __all__ = [
     "of_message",
     "of_signal",
     "of_start",
+    "stage",
 ]
 
 D = TypeVar("D")

@@ -8,11 +8,14 @@ run with one step and no body. If a run fails or is cancelled, its steps are und
 
 A run survives a crash as follows:
 
-1. The owner dies, its lease expires, and it drops out of the cluster. Another node finds the runs that are
-   indexed under the dead owner, and moves them to a ready queue (`requeuer.py`).
+1. The owner dies and drops out of the cluster: at once if its address refuses connections, and otherwise when
+   its lease expires. Another node finds the runs that are indexed under the dead owner, and moves them to a
+   ready queue (`requeuer.py`). It first waits a while for an owner that may only be stalled
+   (`predecessors.py`).
 2. A node with room claims the run by writing itself into the head (`dispatcher.py`, `runner.py`). Every
    commit of an owner checks the head's version, so if the old owner was only slow, it can no longer write
-   (`ownership.py`).
+   (`ownership.py`). This fence protects only the Store, so an external call needs `step_key()` as its
+   idempotency key.
 3. The new owner calls the body again from the top, and feeds it the records in their original order
    (`playback.py`). A recorded step is not executed again: it returns its recorded result. The body runs on a
    deterministic event loop (`loop.py`), so it reaches the state that it had before the crash. If its calls do

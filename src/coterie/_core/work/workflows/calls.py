@@ -113,7 +113,7 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     repeatable: bool
     interruptible: bool
     is_of_a_task: bool = False
-    """Whether the step belongs to a task, which makes the same steps in every replay."""
+    """Whether this is a task's only step, which needs no start record and always reports its last error."""
 
     @property
     def is_transaction(self) -> bool:

@@ -42,6 +42,7 @@ class TaskOptions(TypedDict, total=False):
     expires: float | None
     """The number of seconds after which a run is dropped if no node has begun it."""
     queue: Queue | None
+    """The queue that limits the task's concurrency and rate. See `App.queue`."""
     process: bool
     """Whether the task runs in a worker process, which is killed on timeout, cancellation or node death."""
     memory_mb: int | None

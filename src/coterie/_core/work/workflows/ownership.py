@@ -181,7 +181,7 @@ class OwnedRun:
     ) -> int:
         """Store a transaction's record. `send` adds the transaction's own writes and commits once."""
         # The head does not change, so transactions can commit concurrently.
-        if self._pages and self.is_saved:
+        if self._pages and self.is_saved and not self.head.takeovers:
             return await self._transact(position, record, send)
         async with self.writing:
             return await self._transact(position, record, send)
@@ -222,6 +222,8 @@ class OwnedRun:
             records[new[0]] = new[1]
         if not records:
             return _Write(change(self.stored, self.version, head), head, records)
+        if head.takeovers and not all(position.endswith(UNTIL) for position in records):
+            head = replace(head, takeovers=0)  # A step has finished, so the run is making progress.
         if not self._pages and not self.is_branching:
             journal = encode(self.records | records)
             if len(journal) + len(head.arguments) <= _MAX_INLINE_BYTES:
@@ -328,11 +330,9 @@ class OwnedRun:
     async def check_owned(self) -> None:
         """Raise `Lost` if this node does not own the run any more."""
         version = self.version
-        if (
-            version_of(await self.retry_outages(partial(self.runs.store.get, self.key)))
-            != version
-            == self.version
-        ):
+        stored = version_of(await self.retry_outages(partial(self.runs.store.get, self.key)))
+        # If this owner has committed during the read, a different version proves nothing.
+        if stored != version and version == self.version:
             raise Lost
 
     async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:

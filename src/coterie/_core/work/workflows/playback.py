@@ -28,7 +28,7 @@ _UNFINISHED_STEP_ADVICE = (
 class Playback:
     """A body that has been fed the `records` of its run, as far as they match its calls.
 
-    `records` maps positions to records, in the order of `past_records`. `make_body` is called with the
+    `records` maps positions to records, in the order of `ordered_records`. `make_body` is called with the
     records' details.
     """
 

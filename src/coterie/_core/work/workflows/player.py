@@ -86,7 +86,7 @@ class Player:
         """Record a timer's deadline, unless it is already recorded, and return the deadline."""
         raise NotImplementedError
 
-    async def take_turn(self, call: Recorded) -> None:
+    async def wait_for_earlier_records(self, call: Recorded) -> None:
         """Wait until the body has received all earlier records, after which it cannot withdraw `call`."""
         self.order.number(call.position)
         while self.order.next != call.position and not self.halted:

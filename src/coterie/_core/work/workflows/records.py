@@ -304,7 +304,7 @@ class RunHead(
     takeovers: int = 0
     """How many owners in a row have died without recording a step."""
     recorded: int = 0
-    """How many records the run had when the count in `takeovers` last restarted."""
+    """How many journal entries the run had when `takeovers` last reached its limit."""
 
     # Progress and outcome.
     idle: bool = False

@@ -41,7 +41,7 @@ def replay(
     """Replay the body of a run as far as its records go.
 
     `head.arguments` must be the arguments themselves, not their stored payload. `records` holds the results,
-    in the order of `past_records`.
+    in the order of `ordered_records`.
     """
     if head.workflow not in workflows:
         return Replayed(f"the program does not declare {head.title} any more")

@@ -78,7 +78,7 @@ _UNDO = RetryPolicy(attempts=100, longest_s=60.0)
 _MANY_FAILURES = 5
 """After this many outages, the retries of a step are logged as warnings."""
 _MAX_TAKEOVERS = 20
-"""A run is parked after this many takeovers in a row without a new record.
+"""A run is parked after this many takeovers in a row, unless its journal has grown since the last such check.
 
 This limit catches a body that kills its node. The supervisor detects a step that kills its node much sooner.
 """

@@ -1,13 +1,16 @@
 """Tasks, declared with `@app.task`.
 
 A task has the methods of a workflow, and its function is the only step.
+
+An option is declared and documented in `declarations.TaskOptions`, and checked in `Task.__init__`. If it
+concerns an attempt, `Task.as_step` copies it into a `StepCall`, which `run.py` executes. Two other paths call
+the function without a run of its own: `Task.local`, and the chunks of `Task.map` (`chunks.py`).
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from datetime import datetime
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, get_args
 
@@ -53,7 +56,7 @@ class Task(Workflow[P, R]):
         *,
         retry: Retry | None = None,
         timeout_s: float | None = None,
-        expires: float | datetime | None = None,
+        expires: float | None = None,
         repeatable: bool = False,
         process: bool = False,
         memory_mb: int | None = None,
@@ -68,13 +71,15 @@ class Task(Workflow[P, R]):
             raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
         if timeout_s is not None:
             Range(above=0, most=FOREVER_S).number(f"timeout_s of the task {name}", timeout_s)
+        if expires is not None:
+            Range(0, FOREVER_S).number(f"expires of the task {name}", expires)
         if memory_mb is not None:
             Range(16, 1 << 24, unit="MiB").whole(f"memory_mb of the task {name}", memory_mb)
             if not process:
                 raise InvalidConfiguration("memory_mb limits a worker process", hint="add process=True")
         if keep_s is not None:
             Range(0, FOREVER_S).number(f"keep_s of the task {name}", keep_s)
-        if crashed not in {"again", "fail"}:
+        if crashed not in ("again", "fail"):
             raise InvalidConfiguration(
                 f'crashed of the task {name} is "again" or "fail", not {crashed!r:.60}'
             )

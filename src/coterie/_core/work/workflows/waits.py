@@ -53,7 +53,8 @@ class Waits:
         until = await self.deadline(call, call.seconds, may_suspend=self._player.is_alone)
         while await self._clock.now() < until:
             await self._idle(call.position, _Wait(until))
-        await self._player.take_turn(call)  # An earlier record may make the body cancel the timer.
+        # An earlier record may make the body cancel the timer.
+        await self._player.wait_for_earlier_records(call)
         now = max(until, self._clock.time())
         detail = StepDetail(
             now, took_s=now - until + call.seconds, number=order.number(call.position), delay_s=call.seconds
@@ -98,7 +99,7 @@ class Waits:
                     await self._idle(call.position, _Wait(until, call.signal.name))
                 continue
             # Wait for the turn first, so that the wait cannot consume the signal and then lose in `first`.
-            await self._player.take_turn(call)
+            await self._player.wait_for_earlier_records(call)
             value, taking = b"", Commit()
             if first is not None:
                 mail.remove(first)
