@@ -78,7 +78,7 @@ CASES = [
     ),
     case(
         "protobuf",
-        "confluent-kafka[avro,protobuf] grpcio-tools<1.65",  # Later ones generate code for a later protobuf.
+        "confluent-kafka[avro,protobuf] grpcio-tools<1.77",  # Later ones generate code for a later protobuf.
         "events/integration/topics/test_formats.py -k protobuf",
     ),
     case("sqlalchemy", "aiosqlite greenlet", "core/integration/tables/test_sql_steps.py -k sqlite"),
