@@ -1,4 +1,7 @@
-"""Takes the screenshots of docs/operations.md. Given a folder, it saves all views there instead."""
+"""Takes the screenshots of the console for the docs. Given a folder, it saves all views there instead.
+
+Run it from the top of the repository: `PYTHONPATH=.:tests python tests/console/screenshots.py`.
+"""
 
 from __future__ import annotations
 
