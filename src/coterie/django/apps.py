@@ -15,7 +15,7 @@ from coterie.errors import InvalidConfiguration
 
 from .project import SIMULATED, app, app_name
 
-__all__ = ["CoterieConfig"]
+__all__ = ["CoterieConfig", "uses_celery"]
 
 
 class CoterieConfig(AppConfig):
@@ -36,7 +36,7 @@ class CoterieConfig(AppConfig):
                 hint="import it later, and not in the settings",
             )
         autodiscover_modules("tasks")
-        if _uses_celery():
+        if uses_celery():
             import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
         elif "celery" in sys.modules:
@@ -46,7 +46,7 @@ class CoterieConfig(AppConfig):
             import_module(backend).declare_queues()
 
 
-def _uses_celery() -> bool:
+def uses_celery() -> bool:
     """Return whether Celery's broker is Coterie, according to the environment or Django's settings."""
     urls = (getattr(settings, name, "") for name in ("CELERY_BROKER_URL", "BROKER_URL"))
     if url := os.environ.get("CELERY_BROKER_URL") or next(filter(None, urls), ""):

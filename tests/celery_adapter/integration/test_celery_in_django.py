@@ -46,7 +46,7 @@ class Site:
             command, cwd=self.folder, env=self._environment, capture_output=True, text=True, check=False
         )
         assert ran.returncode == status, ran.stdout + ran.stderr
-        return ran.stdout
+        return ran.stdout + ran.stderr
 
     @contextmanager
     def started(self, *words: str, fds: tuple[int, ...] = ()) -> Iterator[None]:
@@ -64,6 +64,12 @@ class Site:
 
 def test_the_tests_of_the_project_pass(tmp_path: Path) -> None:
     Site(tmp_path).manage("test", "library")
+
+
+@pytest.mark.parametrize(("broker", "is_told"), [("redis://localhost", True), ("coterie://", False)])
+def test_a_node_says_if_celery_uses_another_broker(tmp_path: Path, broker: str, is_told: bool) -> None:
+    said = Site(tmp_path, CELERY_BROKER_URL=broker).manage("coterie", "run", "--help")
+    assert ("Celery's tasks do not run here" in said) == is_told
 
 
 @pytest.mark.parametrize(("task", "status"), [("shelve_once", 0), ("shelve_at_least_once", 1)])

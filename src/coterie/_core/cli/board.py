@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -21,6 +23,14 @@ __all__ = ["Board"]
 _COLORS = {"ready": "green", "dead": "red", "given up": "red", "draining": "yellow"}
 
 
+def _in_background() -> bool:
+    """Return whether this is a shell's background job, where a live table would overwrite the prompt."""
+    try:
+        return os.tcgetpgrp(sys.stdout.fileno()) != os.getpgrp()
+    except OSError:  # The output is not this process's controlling terminal, so no shell has job control.
+        return False
+
+
 class Board:
     """Displays what happens to the nodes. Its methods raise `OSError` once the output has no reader."""
 
@@ -32,7 +42,7 @@ class Board:
         if as_json:
             return
         echo(title)
-        if on_terminal():
+        if on_terminal() and not _in_background():
             self._live = Live(self._table(running=True), console=console(), refresh_per_second=8)
             self._live.start()
 
@@ -91,6 +101,6 @@ class Board:
             pid = str(child.pid) if child.running else ""
             table.add_row(child.name, state, child.url, pid, str(child.starts), Text(child.problem))
         if running:
-            table.caption = "Ctrl-C drains them all; twice hurries"
+            table.caption = "Ctrl-C drains the nodes. Press it twice to stop them now"
             table.caption_justify = "left"
         return table

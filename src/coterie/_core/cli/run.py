@@ -184,11 +184,12 @@ def _event_message(node: Node, event: str, facts: dict[str, Any]) -> str:
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"
         for protocol, address in node.runtime.addresses.items():
             where += f", {protocol} at {click.style(address, fg='cyan')}"
-        others = f"other nodes: {facts['wire']}, pid {os.getpid()}"
+        others = f"listens for nodes at {facts['wire']}, pid {os.getpid()}"
         console = facts["console"] and f"\nconsole: {click.style(facts['console'], fg='cyan')}"
         return f"{name} is ready: {where}  (data: {facts['engine']}, {others}){console}"
     if event == "draining":
-        return f"{node.name} finishes what it accepted ({facts['pending']} under way); once more to hurry"
+        pending = f"{facts['pending']} in progress"
+        return f"{node.name} finishes what it accepted ({pending}); press Ctrl-C again to stop now"
     left = facts["unfinished"]
     cut_off = f"; {left} call{'' if left == 1 else 's'} cut off" if left else ""
     return f"{node.name} has left{cut_off}"

@@ -13,6 +13,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from ..errors import InvalidConfiguration, Outcome, Unavailable
+from ..gateway.admin.text import counted
 from ..kernel.settings.addresses import is_loopback, parse_advertise
 from ..kernel.settings.config import OPTIONS, options_of
 from ..node import App, NodeConfig, check_guarantees, open_engine
@@ -161,7 +162,7 @@ class Up:
         children, config = self._children, self._config
         url = config.store or config.engine_url(self._app.name)
         await _check_engine(self._app, url, len(children))
-        title = f"{len(children)} nodes of {self._app.name} on {mask_url(url)}"
+        title = f"{counted(len(children), 'node')} of {self._app.name} on {mask_url(url)}"
         if self._sources is not None:
             title += f"\nthey restart when a Python file in {self._sources.folder} changes"
         board = Board(title, children, as_json=self._as_json)

@@ -75,7 +75,7 @@ class TextReport:
         self._update(progress.done, facts)
 
     def shrinking(self, budget: int) -> contextlib.AbstractContextManager[None]:
-        return self._progress("making it small", budget)
+        return self._progress("shrinking the failure", budget)
 
     def shrunk(self, runs: int, best: Result) -> None:
         self._update(runs, f"{len(best.fired)} faults")

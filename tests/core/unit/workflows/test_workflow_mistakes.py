@@ -123,6 +123,10 @@ async def calls_with_too_little() -> None:
     await step(double)  # type: ignore[call-arg]
 
 
+async def passes_a_result() -> None:
+    await step(abs(-3))  # type: ignore[arg-type]
+
+
 async def cannot_undo() -> None:
     await step(double, 1, undo=undo_nothing)  # type: ignore[arg-type]
 
@@ -151,6 +155,7 @@ MISTAKES = {
     declared(hides_an_item_in_an_object): "'str.upper' is a bound method.* a key that names the item",
     declared(hides_a_read): "used StrongMap.* directly",
     declared(calls_with_too_little): "double does not take the arguments of the step: missing",
+    declared(passes_a_result): "step got 3, not a function",
     declared(cannot_undo): "undo_nothing does not take the arguments of the step: too many",
     declared(becomes_another): "cannot continue as 'other'",
 }

@@ -165,7 +165,7 @@ def test_a_terminal_shows_a_live_table(tmp_path: Path) -> None:
     with Terminal(tmp_path, "up", str(SAMPLE), "--nodes", "2", "--http", "127.0.0.1:0") as up:
         up.wait_for(lambda words: words.count("ready") == 2)
         assert f"2 nodes of sample on sqlite:///{tmp_path}/.coterie/sample.db" in up.shown
-        assert "Ctrl-C drains them all; twice hurries" in up.shown
+        assert "Ctrl-C drains the nodes" in up.shown
         pids = [int(word) for word in up.table() if word.isdigit() and int(word) > 9]
         assert len(pids) == 2
         os.kill(pids[0], signal.SIGKILL)
@@ -177,17 +177,28 @@ def test_a_terminal_shows_a_live_table(tmp_path: Path) -> None:
     assert not any(map(alive, pids))
 
 
+def test_a_background_job_prints_lines_and_leaves_the_prompt_alone(tmp_path: Path) -> None:
+    shell = "/bin/bash", "-mc", '"$@" & read; kill $!; wait $!', "bash"
+    with Terminal(tmp_path, "up", str(SAMPLE), "--nodes", "1", "--http", "127.0.0.1:0", shell=shell) as up:
+        up.wait_for(lambda words: "ready" in words)
+        up.type(b"\n")
+        assert up.wait() == 0
+    assert "1 node of sample" in up.shown
+    assert "\x1b[1A" not in up.shown, "the cursor has moved up"
+
+
 class Terminal:
     """A command on a terminal of its own."""
 
-    def __init__(self, folder: Path, *words: str) -> None:
+    def __init__(self, folder: Path, *words: str, shell: tuple[str, ...] = ()) -> None:
         self.shown = ""
         self._pid, self._fd = pty.fork()
         if self._pid == 0:
             os.chdir(folder)
             environment = clean_environment(folder, {"TERM": "xterm-256color", "COLUMNS": "120"})
             environment.pop("NO_COLOR", None)
-            os.execve(COTERIE[0], (*COTERIE, *words), environment)
+            command = (*shell, *COTERIE, *words)
+            os.execve(command[0], command, environment)
 
     def __enter__(self) -> Terminal:
         return self

@@ -157,6 +157,10 @@ def step(  # type: ignore[misc] # it takes them all
         _check_signature(undo, len(for_undo.positional), tuple(for_undo.keywords))
     name = name or described.name
     if not name:
+        if not callable(fn):
+            raise InvalidArgument(
+                f"step got {fn!r:.60}, not a function", hint="write step(f, x), not step(f(x))"
+            )
         raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
     if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
         raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
