@@ -1,4 +1,4 @@
-"""Handlers that were written for AWS Lambda, as tasks."""
+"""Runs handlers that were written for AWS Lambda as tasks."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from coterie.lowlevel import SystemClock, SystemEntropy, running_step_key
 __all__ = ["invoke"]
 
 _LONGEST_S = 900
-"""How long Lambda lets a function run."""
+"""Lambda's maximum run time for a function, in seconds."""
 
 
 @dataclass(frozen=True)
 class _Context:
-    """What Lambda gives a handler as its second argument."""
+    """The context object that Lambda passes to a handler as its second argument."""
 
     function_name: str
     aws_request_id: str
@@ -38,7 +38,7 @@ class _Context:
 
 
 def invoke(handler: str, event: Any, *, timeout_s: float = _LONGEST_S) -> Any:
-    """Call a Lambda handler such as `"orders.handler"` with an event, and return its answer. Both are JSON.
+    """Call a Lambda handler such as `"orders.handler"` with an event, and return its result. Both are JSON.
 
     Use it in a task with `process=True`. The module is imported at the first call, so only workers load it.
     The context counts down from `timeout_s`; the task's own `timeout_s` enforces that. Its `aws_request_id`
@@ -60,6 +60,6 @@ def invoke(handler: str, event: Any, *, timeout_s: float = _LONGEST_S) -> Any:
 
 
 def _number(value: object) -> float:
-    if not isinstance(value, Decimal):  # Lambda takes those, since DynamoDB returns them.
+    if not isinstance(value, Decimal):  # Lambda accepts decimals, because DynamoDB returns them.
         raise TypeError(f"the handler has returned a {type(value).__name__}, which is not JSON")
     return float(value)

@@ -1,4 +1,4 @@
-"""Calls to foreign gRPC services, under a policy and with the deadline and the trace of the running code."""
+"""Calls external gRPC services under a policy, and propagates the caller's deadline and trace context."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ def channel(
     idempotent: Collection[str] = (),
     options: Sequence[tuple[str, object]] = (),
 ) -> aio.Channel:
-    """Return a channel for generated stubs. Make it on the event loop, and close it when you are done.
+    """Return a channel for generated stubs. Create it on the event loop, and close it when you are done.
 
-    Calls with one request and one response run under `policy`. Those whose paths are `idempotent`, such as
-    `/prices.Prices/Get`, are repeated even if they may have had their effect. They raise `Unavailable` and
-    `DeadlineExceeded` for these codes, `Overloaded` if told to come back later, and `AioRpcError` otherwise.
-    Streams get only the deadline and the trace. Without `credentials` there is no TLS.
+    Unary calls run under `policy`. A call whose path is in `idempotent`, such as `/prices.Prices/Get`, is
+    retried even if it may have taken effect. Calls raise `Unavailable` and `DeadlineExceeded` for the status
+    codes of those names, `Overloaded` if the server asks for a later retry, and `AioRpcError` otherwise.
+    Streaming calls get only the deadline and the trace context. Without `credentials` there is no TLS.
     """
     guarded = _Guarded(Guard(policy, name=address), frozenset(idempotent))
     interceptors = [guarded, _ServerStream(), _ClientStream(), _BothStreams()]
-    options = [*options, ("grpc.enable_retries", 0)]  # Otherwise two layers would each repeat a call.
+    options = [*options, ("grpc.enable_retries", 0)]  # The policy retries, so gRPC must not.
     if credentials is None:
         return aio.insecure_channel(address, options, interceptors=interceptors)
     return aio.secure_channel(address, credentials, options, interceptors=interceptors)
@@ -57,14 +57,14 @@ class _Guarded(aio.UnaryUnaryClientInterceptor):  # type: ignore[misc]
         until = None if details.timeout is None else time() + details.timeout
 
         async def attempt() -> aio.UnaryUnaryCall:
-            left_s = None if until is None else until - time()  # The stub's timeout is for all attempts.
+            left_s = None if until is None else until - time()  # The stub's timeout covers all attempts.
             call = await _passing_on(None, continuation, details._replace(timeout=left_s), request)
             try:
                 await call
             except aio.AioRpcError as error:
                 if (ours := _translated(path, error)) is not None:
                     raise ours from error
-                if error.code() in _FAULTS:  # Any other code is an answer, which must not open the breaker.
+                if error.code() in _FAULTS:  # Other codes must not open the circuit breaker.
                     raise
             return call
 
@@ -74,7 +74,7 @@ class _Guarded(aio.UnaryUnaryClientInterceptor):  # type: ignore[misc]
 async def _passing_on(
     _: object, continuation: _Continuation, details: aio.ClientCallDetails, request: object
 ) -> Any:
-    """Begin a call with the deadline and the trace of the running code."""
+    """Start a call with the current deadline and trace context."""
     if (here := CURRENT.get(None)) is not None:
         metadata = aio.Metadata(*(details.metadata or ()))
         for name, value in (current_carrier() or {}).items():
@@ -86,7 +86,7 @@ async def _passing_on(
     return await continuation(details, request)
 
 
-# grpcio takes an interceptor for one kind of call only.
+# grpcio applies each interceptor to only one kind of call.
 class _ServerStream(aio.UnaryStreamClientInterceptor):  # type: ignore[misc]
     intercept_unary_stream = _passing_on
 
@@ -100,7 +100,7 @@ class _BothStreams(aio.StreamStreamClientInterceptor):  # type: ignore[misc]
 
 
 def _translated(path: str, error: aio.AioRpcError) -> CoterieError | None:
-    """Return the error that a policy knows. Only a server of Coterie says that a call has had no effect."""
+    """Convert a gRPC error for the policy. Only a Coterie server can report that a call had no effect."""
     trailers = error.trailing_metadata() or aio.Metadata()
     had_none = trailers.get("coterie-outcome") == Outcome.NOT_APPLIED.value
     outcome, message = Outcome.NOT_APPLIED if had_none else Outcome.UNKNOWN, f"{path}: {error.details()}"

@@ -1,4 +1,4 @@
-"""Strong maps and topics as tables of Apache Spark.
+"""Exposes strong maps and topics as Apache Spark tables.
 
     spark.dataSource.register(CoterieSource)
     orders = spark.read.format("coterie").options(app="shop:app", engine=URL, map="orders").load()
@@ -52,12 +52,12 @@ _SCALARS: dict[type, types.DataType] = {
 }
 
 _DECIMAL = types.DecimalType(38, 18)
-"""Spark's own choice for a decimal whose precision is not known."""
+"""Spark's default type for a decimal of unknown precision."""
 _TEXTS = (inspect.EnumType, inspect.LiteralType, inspect.TimeType, inspect.UUIDType)
 
 
 class CoterieSource(DataSource):
-    """The format `coterie`. Its options are:
+    """The Spark data source for the format `coterie`. Its options are:
 
     app             the program, as on the command line: `shop:app`
     map, topic      the name of what to read; give one of them
@@ -90,11 +90,11 @@ class CoterieSource(DataSource):
 
 
 class _Reader(DataSourceReader):
-    """Spark pickles it, so it holds nothing but the options."""
+    """The map or topic to read. Spark pickles this object, so it holds only the options."""
 
     kind: str
     details: tuple[types.StructField, ...] = ()
-    """The columns after the key and the value."""
+    """The columns that follow the key and the value."""
 
     def __init__(self, options: Mapping[str, str]) -> None:
         self.options = options
@@ -128,7 +128,7 @@ class _Reader(DataSourceReader):
         return declared[name]
 
     def _engine(self) -> str:
-        """Return its URL. There is no default: each executor would create an empty engine of its own."""
+        """Return the engine's URL. There is no default, or each executor would create an empty engine."""
         if not (url := self.options.get("engine") or os.environ.get("COTERIE_ENGINE")):
             raise InvalidConfiguration("a process of Spark does not know the engine", hint=_SAME_ENGINE)
         return url
@@ -141,14 +141,14 @@ class _Reader(DataSourceReader):
 
     @abstractmethod
     async def _split(self, declared: Any) -> list[Any]:
-        """Return where each partition is. There may be none, although Spark needs one."""
+        """Return the bounds of each partition. The result may be empty, although Spark needs one."""
 
     @abstractmethod
     def _pages(self, declared: Any, where: Any) -> AsyncIterator[Rows]: ...
 
 
 class _MapReader(_Reader):
-    """A partition is a range of keys. The first and the last are open, so each key is in exactly one."""
+    """Reads a map. Partitions are key ranges, and the outer ones are open, so each key is in exactly one."""
 
     kind = "map"
 
@@ -176,7 +176,7 @@ class _MapReader(_Reader):
 
 
 class _TopicReader(_Reader):
-    """A partition is one of the topic, up to where it ended when Spark planned the query."""
+    """Reads a topic's partitions, each up to the offset that it had when Spark planned the query."""
 
     kind = "topic"
     details = (
@@ -189,7 +189,7 @@ class _TopicReader(_Reader):
     async def _split(self, declared: Topic[Any]) -> list[tuple[int, int, int]]:
         tail = declared.binding().tail
         firsts, ends = await tail.positions("earliest"), await tail.positions("latest")
-        # A partition that was added in between begins at 0.
+        # A partition that was added meanwhile starts at offset 0.
         return [(at, firsts[at].offset if at < len(firsts) else 0, end.offset) for at, end in enumerate(ends)]
 
     async def _pages(self, declared: Topic[Any], where: tuple[int, int, int]) -> AsyncIterator[Rows]:
@@ -217,11 +217,11 @@ class _TopicReader(_Reader):
 class _Column(NamedTuple):
     type: types.DataType
     convert: Callable[[Any], Any]
-    """Turns a value of the program into one that Spark takes."""
+    """Converts an application's value into one that Spark accepts."""
 
 
 def _column(info: inspect.Type, within: tuple[type, ...] = ()) -> _Column:
-    """Return how values of a type are shown. `within` are the classes around it: one may hold itself."""
+    """Return a type's Spark type and converter. `within` holds the enclosing classes, to detect recursion."""
     if isinstance(info, inspect.Metadata):
         return _column(info.type, within)
     if isinstance(info, inspect.UnionType) and info.includes_none and len(info.types) == 2:
@@ -276,7 +276,7 @@ def _exactly(value: Decimal) -> Decimal:
 
 
 def _in_utc(value: object) -> object:
-    """Give a time without a zone that of UTC. Spark would take the zone of each executor."""
+    """Treat a naive datetime as UTC. Spark would use the time zone of each executor."""
     return value.replace(tzinfo=UTC) if isinstance(value, datetime) and value.tzinfo is None else value
 
 

@@ -1,4 +1,4 @@
-"""Spark and Hadoop jobs as steps of a workflow. A tag finds a job again after a crash.
+"""Runs Spark and Hadoop jobs as workflow steps. After a crash, a job is found again by its YARN tag.
 
 Source: the REST API of YARN's ResourceManager.
 """
@@ -38,7 +38,7 @@ _TAGGING = (
     "and a MapReduce program that uses ToolRunner -Dmapreduce.job.tags={tags}"
 )
 _LEASH = 'exec 3<&0; (cat <&3; kill -KILL 0) & exec "$@" </dev/null 3<&-'
-"""Runs a command, and kills its process group when the input ends. So a submitter dies with its node."""
+"""A script that runs a command and kills its process group at EOF, so that it dies with its node."""
 _IN_CLUSTER = re.compile(r"(--deploy-mode=|.*deployMode=)?cluster").fullmatch
 _OUTPUT_BYTES = 2000
 _POLL_S = 2.0
@@ -49,16 +49,16 @@ class JobFailed(Exception):
 
 
 class Application(msgspec.Struct, frozen=True):
-    """A job as YARN knows it."""
+    """The state of a job, as YARN reports it."""
 
     id: str
     state: str
-    """Such as `ACCEPTED` or `RUNNING`, and in the end `SUCCEEDED`, `FAILED` or `KILLED`."""
+    """For example `ACCEPTED` or `RUNNING`, and finally `SUCCEEDED`, `FAILED` or `KILLED`."""
     percent: int
     url: str
-    """Its page at the ResourceManager."""
+    """The URL of the job's page at the ResourceManager."""
     logs: str
-    """The URL of its master's logs; empty until that has started."""
+    """The URL of the ApplicationMaster's logs. It is empty until the master has started."""
 
 
 class _Report(msgspec.Struct, frozen=True, rename="camel"):
@@ -71,7 +71,7 @@ class _Report(msgspec.Struct, frozen=True, rename="camel"):
     am_container_logs: str = ""
     diagnostics: str = ""
     manager: str = ""
-    """The URL of the ResourceManager that has sent it."""
+    """The URL of the ResourceManager that sent this report."""
 
     @property
     def has_ended(self) -> bool:
@@ -86,8 +86,8 @@ class _Report(msgspec.Struct, frozen=True, rename="camel"):
 class Yarn:
     """The YARN cluster whose ResourceManager is at `url`, such as `http://manager:8088`, or at `standbys`.
 
-    `user` is the name for Hadoop's simple authentication, and `auth` anything else that httpx takes, such as
-    Kerberos. Submitters inherit the node's environment, with `environment` on top.
+    `user` is the name for Hadoop's simple authentication. For other schemes, such as Kerberos, pass an httpx
+    `auth`. Submit commands inherit the node's environment, overridden by `environment`.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class Yarn:
         if not app.errors.declares(JobFailed.__name__):  # An app may use several clusters.
             app.error(JobFailed)
         self.progress: Query[Application] = app.declared(Query).get("yarn") or app.query("yarn", Application)
-        """The latest news of a run's job: `await run.query(yarn.progress)`."""
+        """The query for the latest state of a run's job: `await run.query(yarn.progress)`."""
         self._urls = tuple(each.rstrip("/") for each in (url, *standbys))
         self._user = {"user.name": user} if user else {}
         self._auth = auth
@@ -158,7 +158,7 @@ class Yarn:
         return known
 
     async def _only_job(self, known: Application | None, tag: str) -> _Report | None:
-        """Return the job of the step, and kill any other: a node that was frozen may have submitted one."""
+        """Return the step's job, and kill any duplicate that a frozen node may have submitted."""
         found = await self._find()
         if sum(tag in each.application_tags for each in found) > 1:
             await self._kill(found)
@@ -184,7 +184,7 @@ class Yarn:
     async def _find_at(self, url: str) -> list[_Report]:
         answer = await self._ask(url, "GET", "", {"applicationTags": step_key()})
         found = [each | {"manager": url} for each in (answer["apps"] or {}).get("app", [])]
-        # If a proxy dropped the query, the jobs of others would be taken for twins, and killed.
+        # If a proxy dropped the query, other people's jobs would be killed as duplicates.
         ours = (each for each in msgspec.convert(found, list[_Report]) if step_key() in each.application_tags)
         return sorted(ours, key=lambda each: (each.started_time, each.id))
 
@@ -194,12 +194,12 @@ class Yarn:
                 await self._ask(job.manager, "PUT", f"/{job.id}/state", {}, {"state": "KILLED"})
 
     async def _ask(self, url: str, method: str, path: str, query: dict[str, str], body: object = None) -> Any:
-        """Return the answer. All but a refusal is an outage: it must not end a job that is running well."""
+        """Send a request. Every error but a refusal counts as an outage, so it cannot end a healthy job."""
         name, timeout = f"YARN at {mask_url(url)}", httpx.Timeout(30, connect=5)
         try:
             async with httpx.AsyncClient(auth=self._auth, verify=_trust(), timeout=timeout) as client:
                 where = f"{url}/ws/v1/cluster/apps{path}"
-                # One on standby redirects to the active one, or to nowhere during an election.
+                # A standby redirects to the active manager, or to nowhere during an election.
                 reply = await client.request(
                     method, where, params=query | self._user, json=body, follow_redirects=True
                 )
@@ -214,11 +214,11 @@ class Yarn:
 
 @cache
 def _trust() -> ssl.SSLContext:
-    return httpx.create_ssl_context()  # That blocks for some 50 ms.
+    return httpx.create_ssl_context()  # Creating it blocks for about 50 ms.
 
 
 class _Submitter:
-    """A command that ends with this process, or when it is closed. Only its jobs have the `tag`."""
+    """A submit command, which is killed when it is closed or this process ends. `tag` marks its jobs."""
 
     def __init__(self, tag: str) -> None:
         self.tag = tag
