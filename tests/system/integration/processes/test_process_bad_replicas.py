@@ -20,7 +20,7 @@ from coterie.services import service
 from coterie.replicated import CausalMap, EventualMap, PNCounter, Record, Register, RemoveWinsSet
 from coterie._core.ports.context import bound
 from coterie.replicated.merged import keeper, replica
-from coterie.replicated.merged.access import Access
+from coterie.replicated.merged.access import MergedBinding
 
 if "NO_HORIZON" in os.environ:
     keeper.MARK_S, keeper.TIDY_S = 0, 0.05
@@ -45,7 +45,7 @@ class Teams:
         await teams.update("k", lambda team: team.members.remove(who))
 
     async def collected(self) -> bool:
-        return not await bound(Access, teams).read(teams, "teams/k", fresh=True)
+        return not await bound(MergedBinding, teams).read(teams, "teams/k", fresh=True)
 
     async def read(self) -> Team:
         return await teams.get("k")

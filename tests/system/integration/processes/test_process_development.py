@@ -175,14 +175,14 @@ def test_a_django_project_is_compared_with_its_old_revision(tmp_path: Path) -> N
 
 SPINNING = """
 from coterie.testing.simulation.universes.fork_server import Target, run_pinned
-from coterie.testing.simulation.universes.universe import Request, Settings
+from coterie.testing.simulation.universes.universe import UniverseRequest, UniverseSettings
 
 async def scenario(world):
     while True:
         pass
 
 if __name__ == "__main__":
-    run_pinned(Target("spinning:scenario"), Request(seed=0), Settings(timeout_s=3600))
+    run_pinned(Target("spinning:scenario"), UniverseRequest(seed=0), UniverseSettings(timeout_s=3600))
 """
 
 
