@@ -358,9 +358,10 @@ def test_waiting_for_a_closed_server_waits_for_its_connections_from_3_12_on(run:
     run(body)
 
 
-def test_unix_sockets_behave_as_on_a_real_loop(run: Run, tmp_path: Path) -> None:
+def test_unix_sockets_behave_as_on_a_real_loop(run: Run, tmp_path_factory: pytest.TempPathFactory) -> None:
+    path = str(tmp_path_factory.mktemp("unix") / "socket")  # A socket's path is limited to 107 bytes.
+
     async def body() -> None:
-        path = str(tmp_path / "socket")
         server = await asyncio.start_unix_server(echo, path)
         reader, writer = await asyncio.open_unix_connection(path)
         writer.write(b"over a path")

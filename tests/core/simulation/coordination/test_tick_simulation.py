@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from functools import partial
 
 import pytest
 from seeds import few_or_all
@@ -15,7 +16,8 @@ from coterie import App, SchedulePolicy, Tick
 PERIOD_S = 10
 
 
-async def crash_around_ticks(seed: int) -> None:
+async def crash_around_ticks(seed: int) -> int:
+    """Check the effects of all ticks, and return how many attempts were cut off by a crash."""
     app, chance = App("ticking"), random.Random(seed)
     effects, attempts = app.map("effects", int), Counter[tuple[float, int]]()
 
@@ -43,11 +45,11 @@ async def crash_around_ticks(seed: int) -> None:
     assert counts == dict.fromkeys(range(min(counts), max(counts) + 1, PERIOD_S), 1)
     assert len(counts) > 15
     assert set(attempts.values()) == {1}, "one node makes each attempt"
-    assert len(attempts) > len(counts), "runs were cut off and run again"
+    return len(attempts) - len(counts)
 
 
 @pytest.mark.slow
 @few_or_all("seeds", range(2), range(2, 30))
 def test_every_tick_has_its_effect_once_whenever_nodes_die(seeds: range) -> None:
-    for seed in seeds:
-        simulate(lambda seed=seed: crash_around_ticks(seed), seed)  # type: ignore[misc]
+    cut_off = sum(simulate(partial(crash_around_ticks, seed), seed) for seed in seeds)
+    assert cut_off >= len(seeds), "with a single seed, every crash may miss the run"
