@@ -234,7 +234,10 @@ class _Dispatcher:
                     await asyncio.wait(self._workers.values())
                 if self._shared is not None:
                     await self._shared.flushed()
+        threaded = [task for worker, task in self._workers.items() if worker.has_threads]
         await self._outlast(self._workers)
+        if threaded:  # A handler whose thread has just returned must still record that its event is done.
+            await asyncio.wait(threaded, timeout=_CANCEL_S)
         await self._cancel_workers()
         if not self._ended.done():
             await self._checkpoint.save(self.progress, last=True)
