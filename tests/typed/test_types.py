@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent
 PROGRAMS = [*HERE.glob("programs/*.py"), HERE.parent / "replicated/unit/crdt/five_programs.py"]
 
-FOR_DJANGO = ("coterie.django.models.", "coterie.django.migrations.")
+FOR_DJANGO = ("coterie.django.admin.", "coterie.django.models.", "coterie.django.migrations.")
 """Only Django uses these, and dictates their names and their form."""
 FOR_SPARK = "coterie.integrations.spark."
 """The same for Spark, which only `make test-all` installs."""

@@ -34,7 +34,7 @@ def _refused(celery: Any) -> Iterator[str]:
     conf = celery.conf
     if not str(conf.broker_write_url).startswith("coterie://"):
         yield 'broker_url, which has to be "coterie://"'
-    if str(conf.result_backend).startswith(("rpc", "amqp")):
+    if str(conf.result_backend).startswith("rpc"):
         yield "result_backend, because rpc:// needs a broker's queues: use Redis or a database"
     if conf.task_protocol != 2:
         yield "task_protocol, which has to be 2"

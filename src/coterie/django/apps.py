@@ -23,7 +23,7 @@ class CoterieConfig(AppConfig):
 
     name = "coterie.django"
     label = "coterie"
-    verbose_name = "Coterie"
+    verbose_name: str = "Coterie"
 
     def __init__(self, *args: Any, **options: Any) -> None:
         _hand_over_to_simulator(sys.argv[1:])

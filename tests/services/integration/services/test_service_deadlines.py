@@ -10,7 +10,7 @@ import pytest
 from service_place import PLACES, Place, eventually, open_place
 
 from coterie._core.ports.context import Metadata, current
-from coterie.errors import DeadlineExceeded, Outcome, RemoteError, Unavailable
+from coterie.errors import DeadlineExceeded, Outcome, Overloaded, RemoteError, Unavailable
 
 
 class Worker:
@@ -178,7 +178,8 @@ async def test_a_call_that_waited_too_long_is_not_started(far: Place) -> None:
     with far.calling(timeout_s=0.1):
         calls = [asyncio.ensure_future(client.work(number)) for number in range(10)]
     results = await asyncio.gather(*calls, return_exceptions=True)
-    late = [result for result in results if isinstance(result, DeadlineExceeded)]
+    # A call that arrives just before its deadline is shed, which does not start it either.
+    late = [result for result in results if isinstance(result, DeadlineExceeded | Overloaded)]
     assert len(busy.started) < 6
     assert len(late) >= 10 - len(busy.started)
     before = list(busy.started)

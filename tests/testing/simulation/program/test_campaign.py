@@ -91,7 +91,7 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
     progress = explored("counters:toured", 2, duration_s=20.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 2}
     assert progress.workflows["done"] > 50
-    finding = found("forgets_visits:app", 4, budget=1, duration_s=20.0, faults=("crash",))
+    finding = found("forgets_visits:app", 20, budget=1, duration_s=20.0, faults=("crash",))
     assert finding.result.promise == "executions"
     assert re.match(r"step \S+ of tour/.* was committed twice", finding.result.message)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping
-from datetime import datetime
 from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
 import msgspec
@@ -50,7 +49,7 @@ class WorkflowDefinition(Generic[P, R]):
     """The word for this kind of definition in messages."""
     pool = ""
     """The per-node pool in which each run needs a slot, if any."""
-    expires: float | datetime | None = None
+    expires: float | None = None
     """The default for the option `expires`."""
     keep_s: float | None = None
     """How long a run is retained after it succeeds. None means the node's default."""

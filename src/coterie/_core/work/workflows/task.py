@@ -66,7 +66,7 @@ class Task(Workflow[P, R]):
         queue: Queue | None = None,
     ) -> None:
         super().__init__(name, function, version, payload_hook=payload_hook, queue=queue)
-        self.expires = expires
+        self.expires: float | None = expires
         if not isinstance(retry, Retry | None):
             raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
         if timeout_s is not None:
