@@ -13,7 +13,7 @@ from coterie._core.work.schedules import TickStatus
 from coterie._core.work.schedules.policy import read_record
 from coterie._core.work.workflows.keys import RunKeys
 from coterie._core.work.workflows.payloads import is_verbatim
-from coterie._core.work.workflows.records import UNTIL, read_head, read_journal
+from coterie._core.work.workflows.records import START_SUFFIX, read_head, read_journal
 from coterie.events.parked import BATCH, PARKED
 from coterie.testing.simulation.program.notebook import Notebook
 
@@ -73,7 +73,10 @@ class RunRecords(MemoryWatch):
     def _note(self, prefix: str, journal: bytes) -> None:
         path, details = self._turns[prefix]
         for position, record in read_journal(journal).items() if journal and is_verbatim(journal) else ():
-            if not position.endswith(UNTIL) and details.setdefault(position, record.detail) != record.detail:
+            if (
+                not position.endswith(START_SUFFIX)
+                and details.setdefault(position, record.detail) != record.detail
+            ):
                 self._notebook.repeated_steps.append(f"step {record.name} of {path}")
 
 

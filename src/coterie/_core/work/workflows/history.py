@@ -27,9 +27,9 @@ from .records import (
     CANCELLED,
     CHILD,
     FOREVER_S,
+    START_SUFFIX,
     TASK_STEP,
     UNDO,
-    UNTIL,
     Cause,
     RunHead,
     Status,
@@ -279,7 +279,7 @@ async def restart(runs: Runs, path: str) -> bool:
         stale = []
     # The start record may be in any page, so move all other records into the head and delete the pages.
     else:
-        records.pop(head.mismatch + UNTIL, None)
+        records.pop(head.mismatch + START_SUFFIX, None)
         rewritten = msgspec.structs.replace(head, journal=await runs.payloads(path).keep(encode(records)))
         version = await runs.store.commit(runs.keys.change(head, version, rewritten))
         stale = [name for name in names if "/" not in name]

@@ -37,7 +37,7 @@ from .loop import MustPark
 from .output_log import OutputWriter, Tip, read_items, read_tip
 from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim, pieces_of
 from .records import (
-    UNTIL,
+    START_SUFFIX,
     Parent,
     RunHead,
     Status,
@@ -139,7 +139,7 @@ class OwnedRun:
     def add(self, position: str, record: StepRecord) -> None:
         """Buffer a record for the next commit. It replaces the call's start record."""
         self.records[position] = self._unstored[position] = record
-        self.records.pop(position + UNTIL, None)
+        self.records.pop(position + START_SUFFIX, None)
 
     async def save(self) -> None:
         """Commit the head and all buffered records. Raises `Lost` if this node is not the owner."""
@@ -222,7 +222,7 @@ class OwnedRun:
             records[new[0]] = new[1]
         if not records:
             return _Write(change(self.stored, self.version, head), head, records)
-        if head.takeovers and not all(position.endswith(UNTIL) for position in records):
+        if head.takeovers and not all(position.endswith(START_SUFFIX) for position in records):
             head = replace(head, takeovers=0)  # A step has finished, so the run is making progress.
         if not self._pages and not self.is_branching:
             journal = encode(self.records | records)
@@ -246,7 +246,7 @@ class OwnedRun:
 
     def _note_stored(self, write: _Write, version: int) -> None:
         for position, record in write.records.items():
-            if self._unstored.pop(position, None) is None and not position.endswith(UNTIL):
+            if self._unstored.pop(position, None) is None and not position.endswith(START_SUFFIX):
                 self.records[position] = record
         if write.head is not None:
             self.adopt(write.head, version)

@@ -27,9 +27,9 @@ __all__ = [
     "CHILD",
     "FOREVER_S",
     "LATEST",
+    "START_SUFFIX",
     "TASK_STEP",
     "UNDO",
-    "UNTIL",
     "Cause",
     "Chunk",
     "Parent",
@@ -58,7 +58,7 @@ LATEST = 10**10
 
 Every timestamp in a key therefore fits in ten digits, and `LATEST` minus a timestamp sorts newest first.
 """
-UNTIL = "-until"
+START_SUFFIX = "-until"
 """The position suffix of a start record, which says only that a call has begun and gives its deadline."""
 CHILD = "-child/"
 """The key suffix of the journal entry that names a step's child run. The slash excludes it from replay."""
@@ -307,7 +307,7 @@ class RunHead(
     """How many journal entries the run had when `takeovers` last reached its limit."""
 
     # Progress and outcome.
-    idle: bool = False
+    not_started: bool = msgspec.field(default=False, name="idle")
     """Whether it is certain that the run's body has not begun."""
     began: float = 0.0
     """When a node first claimed the run, or when its latest turn began."""
@@ -409,7 +409,7 @@ class RunHead(
         if self.is_set_aside:
             return ASIDE + self.workflow
         if self.cause is not None:  # A run needs no slot to be undone.
-            return CANCELLED if self.idle else f"{self.queue}~"
+            return CANCELLED if self.not_started else f"{self.queue}~"
         return self.queue if self.queue and not self.slot else self.queue + (self.pool or "~")
 
     @property
@@ -420,7 +420,7 @@ class RunHead(
     @property
     def is_new(self) -> bool:
         """Whether the run is unchanged since its start: no journal, query answers or earlier arguments."""
-        return self.is_untouched and self.idle and not self.turn and self.due <= self.created
+        return self.is_untouched and self.not_started and not self.turn and self.due <= self.created
 
     @property
     def needs_slot(self) -> bool:
@@ -460,8 +460,12 @@ def ordered_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRe
     The records are in the order in which the body receives them. Calls that have only a start record come
     last.
     """
-    begun = {key.removesuffix(UNTIL): record for key, record in records.items() if key.endswith(UNTIL)}
-    ended = {key: record for key, record in records.items() if not key.endswith(UNTIL)}
+    begun = {
+        key.removesuffix(START_SUFFIX): record
+        for key, record in records.items()
+        if key.endswith(START_SUFFIX)
+    }
+    ended = {key: record for key, record in records.items() if not key.endswith(START_SUFFIX)}
     return sorted((begun | ended).items(), key=_order_of)
 
 

@@ -646,7 +646,7 @@ class TaskRun(Run):
 
     async def play(self) -> bool:
         head = self.head
-        if head.cause is not None and head.idle:
+        if head.cause is not None and head.not_started:
             await self.fail(head.cause, None, journal=self.history())
             return False
         call, record = self.workflow.step_of(await self.arguments()), self.records.get(TASK_STEP)

@@ -285,7 +285,7 @@ class Runner(NodeRuns):
             slot=self.keys.slot(head) if head.queue and head.needs_slot else head.slot,
             due=0,
             ready=False,
-            idle=head.idle and head.cause is not None,
+            not_started=head.not_started and head.cause is not None,
         )
 
     async def take(self, found: Sequence[tuple[RunHead, int]], also: Commit | None = None) -> None:

@@ -321,7 +321,7 @@ class Runs:
             unique=options.unique,
             pool=pool_for(workflow, queue),
             ready=due <= now,
-            idle=True,
+            not_started=True,
             queue=queue,
             key=options.key,
             priority=options.priority,
@@ -681,7 +681,7 @@ class Runs:
                 began=0.0,
                 ended=0.0,
                 pivot="",
-                idle=True,
+                not_started=True,
                 recorded=0,
                 journal=b"",
                 attempts=1,
@@ -724,7 +724,7 @@ class Runs:
 
     async def _check_replaceable(self, head: RunHead) -> None:
         """Raise `Conflict` if a run that is over still has something to stop, undo or delete."""
-        if not head.has_ended and not (head.idle and head.status is Status.DUE):
+        if not head.has_ended and not (head.not_started and head.status is Status.DUE):
             raise _StillEnding(
                 f"the run {head.path} is being cancelled, and still has its id",
                 hint="wait for its result(), and then start the next one",

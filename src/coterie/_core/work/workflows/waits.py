@@ -13,7 +13,7 @@ from ...ports.background import cancel_and_wait
 from ...ports.store import ABSENT, Check, Commit, Put, Store
 from .calls import Recorded, SleepCall, WaitCall
 from .player import Player, RunSuspended
-from .records import FOREVER_S, UNTIL, Status, StepDetail, encode, read_detail
+from .records import FOREVER_S, START_SUFFIX, Status, StepDetail, encode, read_detail
 from .run import Run
 from .runs import POLL_S
 
@@ -67,7 +67,7 @@ class Waits:
 
     async def deadline(self, call: Recorded, seconds: float, *, may_suspend: bool = False) -> float:
         """Return when a call times out: `seconds` after it first began, on any node."""
-        run, position = self._run, call.position + UNTIL
+        run, position = self._run, call.position + START_SUFFIX
         if (recorded := run.records.get(position)) is not None:
             return read_detail(recorded.detail).until
         until = await self._clock.after(seconds)

@@ -18,7 +18,17 @@ from .calls import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
 from .loop import MustPark
 from .playback import Playback
 from .player import Player
-from .records import CANCEL, FOREVER_S, UNTIL, Cause, RunHead, Status, StepDetail, encode, ordered_records
+from .records import (
+    CANCEL,
+    FOREVER_S,
+    START_SUFFIX,
+    Cause,
+    RunHead,
+    Status,
+    StepDetail,
+    encode,
+    ordered_records,
+)
 from .run import INTERRUPTED, Run, format_error
 from .waits import Waits
 from .workflow import Workflow
@@ -89,7 +99,7 @@ class WorkflowRun(Run, Player):
         """Run the body, and act on how it ends. Return whether it has called `continue_as_new`."""
         head, cause = self.head, self.head.cause
         self.reset()
-        if cause is not None and head.idle:
+        if cause is not None and head.not_started:
             await self._compensate(cause, [])
             return False
         playback = await self._replay()
@@ -220,10 +230,10 @@ class WorkflowRun(Run, Player):
                 continue
             if call.pivot and not (self.head.pivot or self.head.cause):
                 self.head = replace(self.head, pivot=call.name)
-            if not (call.is_of_a_task or call.is_transaction or call.position + UNTIL in self.records):
+            if not (call.is_of_a_task or call.is_transaction or call.position + START_SUFFIX in self.records):
                 now, needs_undo = self.runs.clock.time(), call.undo is not None
                 detail = StepDetail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=needs_undo)
-                self.add(call.position + UNTIL, StepRecord(call.name, b"", encode(detail)))
+                self.add(call.position + START_SUFFIX, StepRecord(call.name, b"", encode(detail)))
         # Save before the calls begin, because changing the head later would make their commits fail.
         if not self.is_alone:
             await self.save()
