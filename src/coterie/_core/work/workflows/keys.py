@@ -1,8 +1,8 @@
 """The layout of runs in the Store.
 
-Everything that a caller may watch is under `<app>/run/`: each run's head, its answers to queries, the tip of
-its outputs, and its mailbox. Everything else is under `<app>/runs/`, so that an engine need not log changes
-to it. There, each run has one index entry for its current state:
+Everything that a caller may watch is under `<app>/run/`: each run's head, its answers to queries, the state
+of its outputs, and its mailbox. Everything else is under `<app>/runs/`, so that an engine need not log
+changes to it. There, each run has one index entry for its current state:
 
     timer/<time>/<run>           waiting for that time
     ready/<queue>/<time>/<run>   waiting for a node; see `RunHead.ready_queue`
@@ -66,8 +66,8 @@ class RunKeys:
         """Return the key of a run's answers to queries. A watch of the head covers this key too."""
         return f"{self.heads}{path}/answers"
 
-    def output_tip(self, path: str) -> str:
-        """Return the key of the `Tip` of a run's outputs. A watch of the head covers this key too."""
+    def output_state(self, path: str) -> str:
+        """Return the key of a run's `OutputState`. A watch of the head covers this key too."""
         return f"{self.heads}{path}/output"
 
     def output_pages(self, path: str) -> str:

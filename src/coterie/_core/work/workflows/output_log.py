@@ -1,9 +1,9 @@
 """How the outputs of a run are stored, written and read.
 
 All outputs of a run share one append-only log. The owner writes each batch of items as a page, under the
-run's fence. The same commit updates the `Tip`, whose key is under the head's key, so that a watch of the head
-wakes the readers. Readers then fetch the pages from the Store, so a slow reader costs the run nothing. When
-the run ends, the pages are merged into one archive, which expires with the head.
+run's fence. The same commit updates the `OutputState`, whose key is under the head's key, so that a watch of
+the head wakes the readers. Readers then fetch the pages from the Store, so a slow reader costs the run
+nothing. When the run ends, the pages are merged into one archive, which expires with the head.
 """
 
 from __future__ import annotations
@@ -25,7 +25,15 @@ from .payloads import INLINE_BYTES
 from .records import encode, read_head
 from .runs import Runs
 
-__all__ = ["OutputRecord", "OutputWriter", "Tip", "follow_output", "read_items", "read_tip", "stored_items"]
+__all__ = [
+    "OutputRecord",
+    "OutputState",
+    "OutputWriter",
+    "follow_output",
+    "read_items",
+    "read_output_state",
+    "stored_items",
+]
 
 _MAX_BYTES = 16 * 1024 * 1024
 _BATCH_S = 0.05
@@ -43,7 +51,7 @@ class OutputRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes | None
 
 
-class Tip(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OutputState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The stored state of a run's output log."""
 
     last: int = 0
@@ -58,7 +66,7 @@ class Tip(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """All items, as a payload, once the run has ended."""
 
 
-read_tip = record_decoder(Tip, "the state of a run's output")
+read_output_state = record_decoder(OutputState, "the state of a run's output")
 _read_page = record_decoder(list[OutputRecord], "the output of a run")
 
 
@@ -76,13 +84,13 @@ class _Owner(Protocol):
 class OutputWriter:
     """Appends to the output log of a run that this node owns."""
 
-    def __init__(self, run: _Owner, tip: Tip) -> None:
-        self.tip: Tip = tip
-        """The tip as it was last stored."""
+    def __init__(self, run: _Owner, state: OutputState) -> None:
+        self.state: OutputState = state
+        """The state as it was last stored."""
         self._run = run
-        self._last, self._size, self._open = tip.last, tip.size, dict.fromkeys(tip.open)
+        self._last, self._size, self._open = state.last, state.size, dict.fromkeys(state.open)
         self._pending: list[OutputRecord] = []
-        self._batched_size = tip.size
+        self._batched_size = state.size
         self._batch: asyncio.Task[None] | None = None  # The latest batch, which awaits the previous one.
         self._flush_requested = asyncio.Event()
         self._next_batch_at = 0.0
@@ -112,7 +120,7 @@ class OutputWriter:
 
     async def begin_again(self, archived: Iterable[OutputRecord]) -> None:
         """Retract and delete the items of a run that had ended, and is now being retried."""
-        self.tip = Tip(last=self._last, dropped=self._last)
+        self.state = OutputState(last=self._last, dropped=self._last)
         self._open, self._size, self._batched_size = {}, 0, 0
         for output, step in dict.fromkeys((item.output, item.step) for item in archived):
             self._append(output, step, None)
@@ -147,20 +155,22 @@ class OutputWriter:
         self._next_batch_at = loop.time() + _BATCH_S
         items, self._pending, self._batched_size = self._pending, [], self._size
         self._open = {each: None for each in self._open if not run.is_finished(each[1])}
-        tip = Tip(self._last, self._size, tuple(self._open), self.tip.dropped)
-        page = Put(runs.keys.output_page(run.path, tip.last), runs.payload_hook.encode(encode(items)))
-        # The check rejects a delayed duplicate of this commit, which would move the tip backwards.
-        await run.commit((page, Put(runs.keys.output_tip(run.path), encode(tip))), Check(page.key, ABSENT))
-        self.tip = tip
+        state = OutputState(self._last, self._size, tuple(self._open), self.state.dropped)
+        page = Put(runs.keys.output_page(run.path, state.last), runs.payload_hook.encode(encode(items)))
+        # The check rejects a delayed duplicate of this commit, which would restore an older state.
+        await run.commit(
+            (page, Put(runs.keys.output_state(run.path), encode(state))), Check(page.key, ABSENT)
+        )
+        self.state = state
 
 
-async def read_items(runs: Runs, path: str, tip: Tip, after: int = 0) -> list[OutputRecord]:
+async def read_items(runs: Runs, path: str, state: OutputState, after: int = 0) -> list[OutputRecord]:
     """Return consecutive items after the id `after`. The last may be missing if the run has just ended."""
     items: list[OutputRecord] = []
-    if tip.archive:
-        items = _read_page(await runs.payloads(path).read(tip.archive))
+    if state.archive:
+        items = _read_page(await runs.payloads(path).read(state.archive))
         return [item for item in items if item.id > after]
-    after = max(after, tip.dropped)
+    after = max(after, state.dropped)
     prefix, start = runs.keys.output_pages(path), runs.keys.output_page(path, after)
     async for entries in pages(runs.store, prefix, after=start):
         for entry in entries:
@@ -173,8 +183,8 @@ async def read_items(runs: Runs, path: str, tip: Tip, after: int = 0) -> list[Ou
 
 async def stored_items(runs: Runs, path: str) -> list[OutputRecord]:
     """Return the items that a run has written so far."""
-    entry = await runs.store.get(runs.keys.output_tip(path))
-    return [] if entry is None else await read_items(runs, path, read_tip(entry.value))
+    entry = await runs.store.get(runs.keys.output_state(path))
+    return [] if entry is None else await read_items(runs, path, read_output_state(entry.value))
 
 
 async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[OutputRecord], None]:
@@ -185,14 +195,17 @@ async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[lis
                 continue
             if change.key == runs.keys.head(path) and read_head(change.value).is_settled:
                 return
-            if change.key == runs.keys.output_tip(path) and (tip := read_tip(change.value)).last > after:
-                items = await _read_with_retries(runs, path, tip, after)
+            if change.key != runs.keys.output_state(path):
+                continue
+            state = read_output_state(change.value)
+            if state.last > after:
+                items = await _read_with_retries(runs, path, state, after)
                 after = items[-1].id if items else after
                 yield items
 
 
-async def _read_with_retries(runs: Runs, path: str, tip: Tip, after: int) -> list[OutputRecord]:
+async def _read_with_retries(runs: Runs, path: str, state: OutputState, after: int) -> list[OutputRecord]:
     while True:
         with suppress(Unavailable):
-            return await read_items(runs, path, tip, after)
+            return await read_items(runs, path, state, after)
         await asyncio.sleep(0.5)

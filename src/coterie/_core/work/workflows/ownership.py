@@ -34,7 +34,7 @@ from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put, Store, version_of
 from .keys import RunKeys
 from .loop import MustPark
-from .output_log import OutputWriter, Tip, read_items, read_tip
+from .output_log import OutputState, OutputWriter, read_items, read_output_state
 from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim, pieces_of
 from .records import (
     START_SUFFIX,
@@ -392,12 +392,13 @@ class OwnedRun:
 
     async def load_output(self) -> None:
         """Reopen the run's outputs, and retract the items of unfinished steps. Call `load` first."""
-        entry = await self.retry_outages(partial(self.runs.store.get, self.runs.keys.output_tip(self.path)))
+        entry = await self.retry_outages(partial(self.runs.store.get, self.runs.keys.output_state(self.path)))
         if entry is not None:
-            self.output = OutputWriter(self, tip := read_tip(entry.value))
-            if tip.archive:
+            state = read_output_state(entry.value)
+            self.output = OutputWriter(self, state)
+            if state.archive:
                 await self.output.begin_again(
-                    await self.retry_outages(partial(read_items, self.runs, self.path, tip))
+                    await self.retry_outages(partial(read_items, self.runs, self.path, state))
                 )
             else:
                 await self.output.retract()
@@ -411,11 +412,12 @@ class OwnedRun:
         turn, _, position = step.partition(":")
         return int(turn) != self.head.turn or (position in self.records and position not in self._unstored)
 
-    async def _archive_output(self, tip: Tip, lease: int) -> Put:
+    async def _archive_output(self, state: OutputState, lease: int) -> Put:
         """Return the write that stores all of the run's outputs as one value that expires with `lease`."""
-        keys, items = self.runs.keys, await self.retry_outages(partial(read_items, self.runs, self.path, tip))
+        keys = self.runs.keys
+        items = await self.retry_outages(partial(read_items, self.runs, self.path, state))
         archive = await self._keep(encode(items), "the output", lease, keys.output_archive(self.path))
-        return Put(keys.output_tip(self.path), encode(replace(tip, open=(), archive=archive)), lease)
+        return Put(keys.output_state(self.path), encode(replace(state, open=(), archive=archive)), lease)
 
     async def mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
         """Return the pending signals, and a check that fails if they change."""
@@ -523,7 +525,7 @@ class OwnedRun:
         if self.answers:
             puts += (self._put_answers(lease),)
         if self.output is not None:
-            puts += (await self._archive_output(self.output.tip, lease),)
+            puts += (await self._archive_output(self.output.state, lease),)
         if mailbox.version != ABSENT:
             deletes += (mailbox.key,)
         if ended.parent is not None:

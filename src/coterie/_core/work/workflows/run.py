@@ -55,7 +55,7 @@ from .definition import WorkflowDefinition
 from .failures import report_failure
 from .kinds import kind_of
 from .loop import MustPark
-from .output_log import OutputWriter, Tip
+from .output_log import OutputState, OutputWriter
 from .ownership import OwnedRun
 from .payloads import check_size
 from .player import RunSuspended
@@ -270,7 +270,7 @@ class Run(OwnedRun):
                 f"a transaction cannot write to the output {output!r}, because it may run several times",
                 hint="write in another step",
             )
-        self.output = self.output or OutputWriter(self, Tip())
+        self.output = self.output or OutputWriter(self, OutputState())
         while self.output.is_full:
             await self.output.flush()
         if step.execution is None or step.execution.has_exited or position in self.records:

@@ -277,7 +277,7 @@ class Runs:
                 if found:  # The new run replaces the old one.
                     await self._check_replaceable(found)
                     draft.delete(self.keys.answers(found.path))
-                    draft.delete(self.keys.output_tip(found.path))
+                    draft.delete(self.keys.output_state(found.path))
                     draft.delete(self.keys.mail(found.path))
                 head = await self.new_head(start)
                 head = self._claimed_at_start(head) if claim else head
