@@ -9,11 +9,11 @@ from typing import Any
 
 from coterie import Output, Retry, current_run, step
 from coterie.errors import CoterieError
-from coterie.lowlevel import FinalError, as_async, running_step_key
+from coterie.lowlevel import FinalError, RetryPolicy, as_async, running_step_key
 
 __all__ = ["RETRY", "ToolOptions", "is_transient", "record", "warn_of_unknown_tools", "write_token"]
 
-RETRY = Retry(attempts=10)
+RETRY = Retry(attempts=int(RetryPolicy().attempts))
 """The default retry policy of steps. The adapters need to know it in order to recognize the last attempt."""
 _TRANSIENT_STATUSES = frozenset({408, 409, 429})
 _SERVER_ERROR = 500
