@@ -62,12 +62,9 @@ async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
 
     async def arrivals(index: str) -> int:
         """Count the recent runs with the same queue, priority and key as the index entry `index`."""
-        prefix = index.rsplit("/", 3)[0] + "/"
-        return len(
-            (
-                await runs.store.scan(prefix, after=f"{prefix}{now - _RECENT_S:017.6f}", limit=_MAX_ARRIVALS)
-            ).entries
-        )
+        prefix, after = runs.keys.ready_since(index, now - _RECENT_S)
+        page = await runs.store.scan(prefix, after=after, limit=_MAX_ARRIVALS)
+        return len(page.entries)
 
     queues = [*runs.runtime.app.declared(Queue), ASYNC, THREADS, WORKERS]
     answers = (await PACE.ask_all(runs.runtime, queues)).answered.values()

@@ -103,6 +103,14 @@ class RunKeys:
         """Return the key prefix of the index entries in a ready queue."""
         return f"{self.ready}{name}/"
 
+    def ready_since(self, index: str, since: float) -> tuple[str, str]:
+        """Return the prefix and the start key of a scan for the runs that became ready after `since`.
+
+        The scan covers the runs with the same queue, priority and key as the index entry `index`.
+        """
+        prefix = index.rsplit("/", 3)[0] + "/"
+        return prefix, f"{prefix}{since:017.6f}"
+
     def slots(self, queue: str) -> str:
         """Return the key prefix of the occupied slots of a queue."""
         return f"{self._rest}slot/{queue}/"
