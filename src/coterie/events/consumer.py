@@ -224,7 +224,7 @@ class _Dispatcher:
                 self._shared.end_operations(asyncio.CancelledError())
             # A second cancellation must not stop these before they have begun.
             await asyncio.shield(asyncio.gather(self._cancel_workers(), self._background.stop()))
-            await self._outlast([each for each in self._workers if not each.address])
+            await self._wait_for_threads([each for each in self._workers if not each.address])
 
     async def finish(self, within_s: float) -> None:
         self.finishing = True
@@ -235,14 +235,14 @@ class _Dispatcher:
                 if self._shared is not None:
                     await self._shared.flushed()
         threaded = [task for worker, task in self._workers.items() if worker.has_threads]
-        await self._outlast(self._workers)
+        await self._wait_for_threads(self._workers)
         if threaded:  # A handler whose thread has just returned must still record that its event is done.
             await asyncio.wait(threaded, timeout=_CANCEL_S)
         await self._cancel_workers()
         if not self._ended.done():
             await self._checkpoint.save(self.progress, last=True)
 
-    async def _outlast(self, workers: Collection[_Worker]) -> None:
+    async def _wait_for_threads(self, workers: Collection[_Worker]) -> None:
         """Wait for the threads of handlers. They cannot be stopped, and would overlap the next attempt."""
         until = self._loop.time() + _THREADS_S
         while self._loop.time() < until and await self._have_threads(workers):  # noqa: ASYNC110
@@ -491,7 +491,7 @@ class _Dispatcher:
         if scope.built is not None:
             scope.built.has_exited = True
         if worker.address and isinstance(worker.interrupted, TimeoutError):
-            await self._outlast((worker,))
+            await self._wait_for_threads((worker,))
         lanes, events, rerun = worker.batch or {lane: 1}, scope.events, isinstance(error, Rerun)
         if self._shared is not None and not rerun:
             await self._shared.flushed()
