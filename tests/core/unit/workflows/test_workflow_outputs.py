@@ -7,13 +7,15 @@ import itertools
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from typing import Any
+from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
 from virtual import virtual
 
 from coterie import App, Output, OutputItem, Retry, Transaction, current_run, gather, receive, step
 from coterie._core.kernel import read_all
-from coterie.errors import Cancelled, InvalidArgument, NotFound, RemoteError, TooLarge
+from coterie._core.work.workflows import output_log
+from coterie.errors import Cancelled, InvalidArgument, NotFound, Overloaded, RemoteError, TooLarge
 from coterie.testing import Cluster, run_workflow
 
 
@@ -192,3 +194,19 @@ async def test_bad_input_is_refused() -> None:
             await all_of(flood.handle("none").read(tokens, after="-1"))
         with pytest.raises(NotFound):
             await all_of(flood.handle("none").read(tokens))
+
+
+@virtual
+async def test_a_reader_waits_for_an_overloaded_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    app, tokens, say = program()
+
+    @app.task
+    async def talk() -> None:
+        await say("a b")
+
+    async with Cluster(app):
+        run = await talk.start()
+        await run.result()
+        read_items = AsyncMock(wraps=output_log.read_items, side_effect=[Overloaded("busy"), DEFAULT])
+        monkeypatch.setattr(output_log, "read_items", read_items)
+        assert kept(await all_of(run.read(tokens))) == ["a", "b"]

@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from contextvars import Context
+from functools import partial
 from typing import Protocol
 
 import msgspec
 
-from ...errors import TooLarge, Unavailable
+from ...errors import TooLarge
+from ...kernel.executions import retry_during_outage
 from ...kernel.reading import pages
 from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.codec import record_decoder
@@ -199,13 +201,7 @@ async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[lis
                 continue
             state = read_output_state(change.value)
             if state.last > after:
-                items = await _read_with_retries(runs, path, state, after)
+                read = partial(read_items, runs, path, state, after)
+                items = await retry_during_outage(read, runs.entropy.random)
                 after = items[-1].id if items else after
                 yield items
-
-
-async def _read_with_retries(runs: Runs, path: str, state: OutputState, after: int) -> list[OutputRecord]:
-    while True:
-        with suppress(Unavailable):
-            return await read_items(runs, path, state, after)
-        await asyncio.sleep(0.5)
