@@ -33,6 +33,10 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
     another.
     """
 
+    def __init__(self, connection: Transport, **options: object) -> None:
+        super().__init__(connection, **options)
+        self._declared_queues: set[str] = set()
+
     @property
     def _broker(self) -> Broker:
         """The broker of the app that the URL names (`coterie://shop`), or else the last one declared."""
@@ -66,7 +70,9 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
             return [routing_key]
         # Bind the queues to their exchanges, as a Celery worker would have done.
         for queue in self._broker.celery.amqp.queues.values():
-            queue(self).declare()
+            if queue.name not in self._declared_queues:
+                queue(self).declare()
+                self._declared_queues.add(queue.name)
         if not (queues := sorted(self._lookup(exchange, routing_key))):
             raise InvalidArgument(f"no queue is bound to {routing_key!r} in the exchange {exchange!r}")
         return queues

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from celery import Celery
@@ -59,3 +60,14 @@ def test_a_topic_exchange_routes_by_its_bindings() -> None:
         assert worker.app.sync(queue_of)(f"fetch/{run.id}") == "news"
         with pytest.raises(InvalidArgument, match="no queue is bound"):
             worker.celery.send_task("fetch", exchange="feeds", routing_key="weather")
+
+
+def test_a_routed_message_declares_only_the_queues_that_are_new() -> None:
+    feeds = Exchange("feeds", type="topic")
+    worker = declared(task_queues=[Queue("celery"), Queue("news", feeds, routing_key="news.#")])
+    with Cluster(worker.app, nodes=1).sync:
+        worker.celery.send_task("fetch", exchange="feeds", routing_key="news.sports")
+        worker.celery.amqp.queues.add(Queue("weather", feeds, routing_key="weather"))
+        with patch.object(Queue, "declare", autospec=True, side_effect=Queue.declare) as declare:
+            worker.celery.send_task("fetch", exchange="feeds", routing_key="weather")
+    assert [call.args[0].name for call in declare.call_args_list] == ["weather"]
