@@ -234,7 +234,8 @@ class _Dispatcher:
                     await asyncio.wait(self._workers.values())
                 if self._shared is not None:
                     await self._shared.flushed()
-        threaded = [task for worker, task in self._workers.items() if worker.has_threads]
+        # Any handler on another node may be on a thread.
+        threaded = [task for worker, task in self._workers.items() if worker.has_threads or worker.address]
         await self._wait_for_threads(self._workers)
         if threaded:  # A handler whose thread has just returned must still record that its event is done.
             await asyncio.wait(threaded, timeout=_CANCEL_S)

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 from core.integration.tasks.test_plain_functions import QUICK, attempts_never_overlap, until
@@ -13,7 +14,8 @@ from core.integration.tasks.test_plain_functions import QUICK, attempts_never_ov
 from coterie import App, Transaction
 from coterie._core.ports.context import current
 from coterie.errors import InvalidConfiguration
-from coterie.events import Topic
+from coterie.events import Topic, consumer
+from coterie.events.delegation import is_on_a_thread
 from coterie.testing import Cluster
 
 
@@ -72,3 +74,43 @@ async def test_a_partition_moves_only_when_its_threads_have_ended(failures: int)
         may_end.set()
         await cluster.run_until_idle()
     assert set(attempts.values()) == {1 + failures}
+
+
+async def test_a_moving_partition_awaits_the_reply_of_an_assistant_whose_thread_has_ended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app = App("jobs")
+    events = Topic(app, "events", int, partitions=1)
+    nodes: list[str] = []
+    may_end = threading.Event()
+    may_reply = asyncio.Event()
+
+    @events.subscribe(group="all", ordered=False, concurrency=1)
+    async def slow(number: int) -> None:
+        nodes.append(current().node)
+        if number == 0:  # This occupies the owner, so the next event goes to the assistant.
+            await until(lambda: len(nodes) > 1)
+        else:
+            await asyncio.to_thread(may_end.wait, 20)
+            await may_reply.wait()
+            await asyncio.sleep(0.02)  # The reply arrives after the result of the poll.
+
+    async def poll(*arguments: Any) -> bool:
+        is_running = await is_on_a_thread(*arguments)
+        may_end.set()
+        if not is_running:
+            may_reply.set()
+        return is_running
+
+    monkeypatch.setattr(consumer, "is_on_a_thread", poll)
+    async with Cluster(app, nodes=2, lease_s=30) as cluster:
+        await cluster.run_until_idle()
+        await events.publish(0)
+        await events.publish(1)
+        await until(lambda: len(nodes) == 2)
+        names = [node.runtime.name for node in cluster.nodes]
+        owner = names.index(nodes[0])
+        await cluster.nodes[owner].drain(timeout_s=2)
+        await cluster.stop(owner)
+        await cluster.run_until_idle()
+    assert len(nodes) == 2
