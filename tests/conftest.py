@@ -11,7 +11,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
@@ -113,6 +113,16 @@ def pytest_report_header() -> str:
 
 def pytest_sessionstart() -> None:
     gc.set_threshold(20_000)  # Most objects die by themselves before then, and are never looked at.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pause the garbage collector while the tests are imported. Almost all of their objects stay alive."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_sessionfinish() -> None:

@@ -1,12 +1,16 @@
 """A pytest plugin that sorts the tests into three tiers, and reports on what a run cost and left out.
 
-Only its markers decide to which tier a test belongs. The first row that matches wins:
+A test's markers and its folder decide to which tier it belongs. The first row that matches wins:
 
     end_to_end                 `make test`, although it is slow; the list is short on purpose
     exhaustive                 `make test-all`
-    servers("consul", ...)     `make test-all`, as with every server that CI does not install
-    slow, or servers(...)      `make test-slow`
-    no marker                  `make test`; the test takes less than about 0.25 s of CPU time
+    neither slow nor servers   `make test`; the test takes less than about 0.25 s of CPU time
+    in_ci                      `make test-slow`; one test of each extension, and the conformance of engines
+    in `FOLDERS_IN_CI`         `make test-slow`, if it needs no other servers than `CORE_SERVERS`
+    any other test             `make test-all`
+
+A tier does not import a file whose text shows that it has no test of that tier. So `make test` needs only the
+packages that its own files import. Mark a whole file with `pytestmark` if it imports any other package.
 
 `servers()` without names stands for the servers that the test's parameters name, if there are any.
 
@@ -23,6 +27,7 @@ import re
 import resource
 from collections import Counter
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any, Literal
 
 import pytest
@@ -33,7 +38,11 @@ from requirements import NOT_TESTED, not_tested
 Tier = Literal["fast", "slow", "all"]
 TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all": "make test-all"}
 SERVERS = {*PROGRAMS, *PLATFORMS, "browser"}
-SERVERS_IN_CI = {"browser", "etcd", "kafka", "pgbouncer", "postgres", "rabbitmq", "redis", "valkey"}
+CORE_SERVERS = {"browser", "pgbouncer", "postgres"}
+SERVERS_IN_CI = CORE_SERVERS | {"etcd", "redis"}
+FOLDERS_IN_CI = ("celery_adapter", "console", "core", "deployment", "django_adapter", "tidy")
+
+_SLOW_FILE = re.compile(r'^pytestmark = (\[[^\]]*)?pytest\.mark\.(slow|exhaustive|servers\(")', re.MULTILINE)
 
 
 def servers_of(item: pytest.Item) -> set[str]:
@@ -49,9 +58,29 @@ def tier_of(item: pytest.Item) -> Tier:
     servers = servers_of(item)
     if item.get_closest_marker("end_to_end"):
         return "fast"
-    if item.get_closest_marker("exhaustive") or servers & (SERVERS - SERVERS_IN_CI):
+    if item.get_closest_marker("exhaustive"):
         return "all"
-    return "slow" if servers or item.get_closest_marker("slow") else "fast"
+    if not servers and not item.get_closest_marker("slow"):
+        return "fast"
+    if item.get_closest_marker("in_ci"):
+        return "slow"
+    if _is_in_ci_folder(item.path, item.config) and servers <= CORE_SERVERS:
+        return "slow"
+    return "all"
+
+
+def _is_in_ci_folder(path: Path, config: pytest.Config) -> bool:
+    return any(path.is_relative_to(config.rootpath / "tests" / folder) for folder in FOLDERS_IN_CI)
+
+
+def may_have_tests_of_the_tier(path: Path, config: pytest.Config) -> bool:
+    """Return False if the text of a test file shows that the chosen tier would run none of its tests."""
+    text = path.read_text()
+    if config.getoption("tier") == "fast":
+        return "pytest.mark.end_to_end" in text or not _SLOW_FILE.search(text)
+    if config.getoption("tier") == "slow":
+        return "pytest.mark.in_ci" in text or _is_in_ci_folder(path, config)
+    return True
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -136,7 +165,13 @@ class Summary:
     def __init__(self) -> None:
         self._measured_at_s = 0.0
         self._cpu_s: Counter[str] = Counter()
-        self._left_out: Counter[Tier] = Counter()
+        self._left_out: Counter[Tier | Literal["files"]] = Counter()
+
+    def pytest_ignore_collect(self, collection_path: Path, config: pytest.Config) -> bool | None:
+        if collection_path.match("test_*.py") and not may_have_tests_of_the_tier(collection_path, config):
+            self._left_out["files"] += 1
+            return True
+        return None
 
     def pytest_deselected(self, items: list[pytest.Item]) -> None:
         self._left_out.update(map(tier_of, items))
@@ -201,6 +236,8 @@ class Summary:
         for tier, target in TARGETS.items():
             if count := self._left_out[tier]:
                 terminal.write_line(f"{count:7}  of the tests of `{target}`")
+        if self._left_out["files"]:
+            terminal.write_line(f"{self._left_out['files']:7}  whole files, which `make test-all` runs")
         if self._left_out and not self._cpu_s:
             terminal.write_line("`.venv/bin/pytest FILE` runs the tests in a file, whatever their tier.")
         if not self._left_out:

@@ -54,6 +54,7 @@ def ask(line: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci
 def test_the_books_balance(tmp_path: Path) -> None:
     done = main_job(cwd=tmp_path)
     assert (done.returncode, KILL_NOTICED.sub("", done.stderr)) == (0, "")

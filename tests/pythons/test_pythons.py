@@ -1,4 +1,4 @@
-"""Coterie on each Python that it supports. CI takes the oldest and the newest, and `make test-all` all."""
+"""Coterie on each Python that it supports."""
 
 from __future__ import annotations
 
@@ -10,21 +10,17 @@ from pathlib import Path
 import pytest
 from requirements import python
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(CLASSIFIERS))
-OLDEST, NEWEST = VERSIONS[0], VERSIONS[-1]
+OLDEST = VERSIONS[0]
 SHOP = str(ROOT / "examples" / "shop.py")
 HAS_THE_MARKER = re.compile(r"pytest\.mark\.end_to_end")
 
-
-def each_version(*in_ci: str) -> pytest.MarkDecorator:
-    """Run a test with each version. Those that are not named are left to `make test-all`."""
-    marks = {version: [] if version in in_ci else [pytest.mark.exhaustive] for version in VERSIONS}
-    return pytest.mark.parametrize("version", [pytest.param(each, marks=marks[each]) for each in VERSIONS])
+each_version = pytest.mark.parametrize("version", VERSIONS)
 
 
 def run(version: str, *arguments: str, folder: Path = ROOT, status: int = 0) -> str:
@@ -41,27 +37,27 @@ def run_tests(version: str, folder: Path, *tests: str) -> None:
     assert "skipped" not in printed.splitlines()[-1], printed
 
 
-@each_version(OLDEST, NEWEST)
+@each_version
 def test_the_end_to_end_tests_pass(version: str, tmp_path: Path) -> None:
     """Only the files that have such tests are collected, since the others need more packages."""
     files = [path for path in HERE.parent.rglob("test_*.py") if HAS_THE_MARKER.search(path.read_text())]
     run_tests(version, tmp_path, "-m", "end_to_end", *map(str, files))
 
 
-@each_version()
+@each_version
 def test_the_main_job_balances_the_books(version: str, tmp_path: Path) -> None:
     main_job = run(version, str(ROOT / "examples" / "main_job.py"), "--orders", "300", folder=tmp_path)
     assert "The books balance." in main_job
 
 
-@each_version(NEWEST)
+@each_version
 def test_code_that_relies_on_python_internals_passes_on_each_version(version: str, tmp_path: Path) -> None:
     parts = ("parity", "loop", "tasks", "hosts", "modules", "files", "system")
     simulator = (f"tests/testing/simulation/test_{part}.py" for part in parts)
     run_tests(version, tmp_path, *simulator, "tests/core/unit/engines/common/test_wire_steps.py")
 
 
-@each_version(NEWEST)
+@each_version
 def test_asyncio_workflows_pass_on_each_python_version(version: str, tmp_path: Path) -> None:
     parts = ("asyncio", "generated", "generators", "unloading")
     run_tests(
@@ -72,7 +68,7 @@ def test_asyncio_workflows_pass_on_each_python_version(version: str, tmp_path: P
     )
 
 
-@each_version(NEWEST)
+@each_version
 def test_journals_of_the_oldest_python_replay_right_or_park(version: str, tmp_path: Path) -> None:
     program, journals = str(HERE.parent / "generated_bodies.py"), str(tmp_path / "runs.json")
     run(OLDEST, program, "write", journals)
@@ -81,12 +77,12 @@ def test_journals_of_the_oldest_python_replay_right_or_park(version: str, tmp_pa
     assert right > 9 * parked, "a new Python parks only runs that depend on the order of asyncio's callbacks"
 
 
-@each_version()
+@each_version
 def test_the_sync_api_passes_on_each_python_version(version: str, tmp_path: Path) -> None:
     run_tests(version, tmp_path, "tests/core/integration/tasks/test_sync.py")
 
 
-@each_version()
+@each_version
 def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: str, tmp_path: Path) -> None:
     sim = ("-m", "coterie", "sim", SHOP, "--jobs", "1", "--time", "10s", "--universes", "3")
     sim += ("--judges", "lab.judges")
@@ -99,7 +95,7 @@ def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: st
 @pytest.mark.parametrize(
     ("program", "version"),
     [
-        pytest.param(program, version, marks=[] if version == NEWEST else [pytest.mark.exhaustive])
+        (program, version)
         for program, since in (("type_parameters", "3.12"), ("deferred_annotations", "3.14"))
         for version in VERSIONS[VERSIONS.index(since) :]
     ],

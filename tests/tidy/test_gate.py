@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,7 @@ def test_long(seeds):
 def test_lacks_a_program():
     program("no-such-program")
 
+@pytest.mark.in_ci
 @pytest.mark.servers("postgress")
 def test_misspelt():
     pass
@@ -60,8 +62,12 @@ def test_on(engine):
 """
 
 
-def run(tier: str, folder: Path, *options: str) -> str:
-    (folder / "test_sample.py").write_text(TESTS)
+def run(
+    tier: str, folder: Path, *options: str, files: Mapping[str, str] = {"core/test_sample.py": TESTS}
+) -> str:
+    for name, text in files.items():
+        (folder / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / "tests" / name).write_text(text)
     command = [sys.executable, "-m", "pytest", "-p", "gate", "--tier", tier, "-rA", "--tb=line", *options]
     environment = {name: value for name, value in os.environ.items() if name != "COTERIE_LAB_POSTGRES"}
     environment |= {"PYTHONPATH": os.pathsep.join(sys.path), "COTERIE_LAB_SPANNER": "nowhere"}
@@ -71,7 +77,7 @@ def run(tier: str, folder: Path, *options: str) -> str:
 
 
 def named(word: str, printed: str) -> set[str]:
-    return set(re.findall(rf"{word} test_sample.py::(\S+)", printed))
+    return set(re.findall(rf"{word} tests/\w+/test_sample.py::(\S+)", printed))
 
 
 def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path) -> None:
@@ -79,7 +85,7 @@ def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path)
     assert named("PASSED", printed) == {"test_whole", "test_finds_no_server_that_it_has_not_named"}, printed
     assert named("FAILED", printed) == {"test_plain", "test_on[sqlite]"}
     assert "4  of the tests of `make test-slow`\n      2  of the tests of `make test-all`" in printed
-    [cpu_s] = re.findall(r"([\d.]+) s  test_sample.py::test_whole", printed)
+    [cpu_s] = re.findall(r"([\d.]+) s  tests/core/test_sample.py::test_whole", printed)
     assert float(cpu_s) >= 0.5
 
 
@@ -100,3 +106,16 @@ def test_a_run_of_all_tests_lists_what_is_missing(tmp_path: Path) -> None:
     assert "1  no-such-program is not installed" in missing
     assert "1  COTERIE_LAB_SPANNER=nowhere is not an executable program" in missing
     assert "No test was left out" in printed
+
+
+def test_ci_runs_only_the_marked_slow_tests_of_an_extension(tmp_path: Path) -> None:
+    printed = run("slow", tmp_path, files={"events/test_sample.py": TESTS})
+    assert named("(?:PASSED|FAILED|ERROR)", printed) == {"test_misspelt"}, printed
+
+
+@pytest.mark.parametrize("tier", ["fast", "slow"])
+def test_a_tier_does_not_import_a_file_of_another_tier(tier: str, tmp_path: Path) -> None:
+    text = "import pytest, not_installed\npytestmark = pytest.mark.slow\n"
+    printed = run(tier, tmp_path, files={"events/test_sample.py": text})
+    assert "not_installed" not in printed
+    assert "1  whole files" in printed

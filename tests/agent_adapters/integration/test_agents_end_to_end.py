@@ -89,6 +89,7 @@ def server_until_killed(folder: Path, listening: socket.socket) -> Iterator[None
 
 
 @pytest.mark.servers("browser")
+@pytest.mark.in_ci
 def test_a_browser_ends_with_the_right_text_after_a_reload_and_a_kill(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening, chromium() as browser:
         page = browser.new_page()

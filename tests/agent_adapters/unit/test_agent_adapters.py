@@ -54,6 +54,8 @@ def refusal(framework: Framework, status: int) -> Exception:
 
 @pytest.mark.parametrize("streams", [False, pytest.param(True, marks=pytest.mark.slow)])
 @on_both
+@pytest.mark.slow
+@pytest.mark.in_ci
 async def test_a_crash_at_any_write_repeats_no_finished_call(framework: Framework, streams: bool) -> None:
     app, calls = App("agent"), list[str]()
     tokens, refunds = app.output("tokens", str), app.map("refunds", int)

@@ -137,6 +137,7 @@ async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, 
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci
 def test_actors_work_through_commands_and_http_and_after_a_data_copy(tmp_path: Path) -> None:
     def run(*words: str) -> str:
         ended = command(*words, folder=tmp_path)

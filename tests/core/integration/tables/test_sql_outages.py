@@ -28,7 +28,7 @@ POSTGRES = [
     pytest.param(f"postgresql+{each}", marks=pytest.mark.servers("postgres"))
     for each in ("psycopg", "psycopg2", "asyncpg")
 ]
-MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.slow) for each in ("pymysql", "aiomysql")]
+MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.exhaustive) for each in ("pymysql", "aiomysql")]
 on_servers = pytest.mark.parametrize("urls", [*POSTGRES, *MYSQL], indirect=True)
 OTHERS = "FROM pg_stat_activity WHERE usename = current_user AND pid <> pg_backend_pid()"
 

@@ -52,6 +52,8 @@ def rounds_until_all_know(size: int, *, loss: float, seed: int) -> float:
 
 
 @pytest.mark.parametrize("size", [10, 100, 1000])
+@pytest.mark.slow
+@pytest.mark.in_ci
 def test_a_rumor_reaches_all_nodes_in_logarithmic_time(size: int) -> None:
     assert rounds_until_all_know(size, loss=0.1, seed=2) <= 1.5 + math.log2(size)
 

@@ -34,6 +34,7 @@ class Events(Shop):
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci
 async def test_only_an_event_that_commits_is_published(urls: Urls) -> None:
     shop = Events(urls)
     async with shop.running(2) as cluster, shop.session() as call:

@@ -39,6 +39,8 @@ from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
 from coterie.events.formats import when_ready
 from coterie.testing import Cluster
 
+pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # `make test` does not install what this file imports.
+
 
 class Registry(HTTPServer):
     """Keeps schemas as they were posted. While `failure` is set, that is the status of every answer."""
@@ -193,7 +195,6 @@ async def test_registry_and_configuration_errors_are_not_blamed_on_the_event(reg
         assert "wrong" not in str(raised.value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("status", [404, 503])
 async def test_events_wait_while_the_registry_is_down(registry: Registry, status: int) -> None:
     app, handled = App("shop"), asyncio.Queue[Order]()

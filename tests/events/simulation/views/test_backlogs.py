@@ -540,6 +540,8 @@ def matching(version: int, window: Sliding | Latest) -> App:
 
 @pytest.mark.parametrize(("before", "after"), [(2, 8), (8, 2), (2.5, 8.9), (8.9, 2), (2, 1.5)])
 @virtual
+@pytest.mark.slow
+@pytest.mark.in_ci
 async def test_each_order_gets_one_call_when_the_window_of_its_join_changes(
     before: float, after: float
 ) -> None:

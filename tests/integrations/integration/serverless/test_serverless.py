@@ -26,6 +26,7 @@ HEADERS = {"host": "shop.example", "content-type": "application/json", "authoriz
 
 
 @pytest.mark.servers("postgres")
+@pytest.mark.in_ci
 async def test_a_serverless_node_serves_calls_and_leaves_other_work_to_members() -> None:
     async with lab.start("postgres") as server:
         config = NodeConfig(engine=server.engine_url, name="sandbox", http="off", gateway={"api_keys": True})

@@ -59,6 +59,7 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         await node.close()
 
 
+@pytest.mark.in_ci
 async def test_an_auditor_needs_no_key(shop: object, tmp_path: Path) -> None:
     assert (tmp_path / "sales.key").stat().st_mode & 0o077 == 0
     assert "exists" in await coterie("ledger key shop.example/sales sales.key", 1)

@@ -50,6 +50,8 @@ def test_appends_from_any_edge_give_the_same_tree(size: int, counts: list[int]) 
 
 
 @given(sizes, sizes)
+@pytest.mark.slow
+@pytest.mark.in_ci
 def test_proofs_hold_only_for_their_position(first: int, second: int) -> None:
     old, size = sorted((first, second))
     assert continues(old, root(old), size, root(size), hashes(merkle.consistency(old, size)))

@@ -28,6 +28,8 @@ from coterie.errors import InvalidArgument
 from coterie.services.http.arguments import arguments
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.slow
+
 SKIPPED = "^/Shop/(hold|trickle|quiet|fail)$"
 """They wait for a test, or fail on purpose."""
 
@@ -49,7 +51,6 @@ class _Served:
 SCHEMA = schemathesis.openapi.from_asgi("/openapi.json", _Served()).exclude(path_regex=SKIPPED)
 
 
-@pytest.mark.slow
 @SCHEMA.parametrize()
 @settings(
     max_examples=40,
@@ -78,7 +79,6 @@ EVERYTHING = describe(Shop).methods["everything"]
 KNOWN = {"when": "2026-01-02T03:04:05Z", "key": "6ba7b810-9dad-11d1-80b4-00c04fd430c8"}
 
 
-@pytest.mark.slow
 @given(st.binary(max_size=200) | JSON.map(lambda value: json.dumps(value).encode()))
 def test_any_body_is_taken_or_refused_as_the_clients_fault(body: bytes) -> None:
     # Any other exception would be a 500.
@@ -135,7 +135,6 @@ PIECES = st.one_of(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pieces=st.lists(PIECES, max_size=8))
 def test_arbitrary_bytes_do_not_harm_the_server(runner: asyncio.Runner, pieces: list[bytes]) -> None:

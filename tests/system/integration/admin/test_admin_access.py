@@ -86,6 +86,7 @@ async def test_access_to_a_mounted_console_depends_on_the_setting_and_the_client
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci
 async def test_roles_decide_which_admin_endpoints_are_allowed() -> None:
     async with serving(TOKEN, api_keys=True) as (node, api):
 

@@ -77,6 +77,7 @@ def test_a_node_does_not_guess_between_two_addresses(hosts: Hosts) -> None:
     assert "--advertise" in said
 
 
+@pytest.mark.in_ci
 def test_a_node_that_others_cannot_reach_says_so_until_they_can(hosts: Hosts) -> None:
     wrong = hosts.run("a", "--listen", "0.0.0.0:7400", "--advertise", "10.83.0.9")
     hosts.run("b", "--listen", "0.0.0.0:7400")

@@ -93,6 +93,7 @@ async def test_nodes_restart_and_converge_while_the_engine_is_down(
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci
 def test_nothing_is_lost_when_all_nodes_are_replaced_at_once(
     start: Callable[..., Coterie], tmp_path: Path
 ) -> None:

@@ -29,6 +29,8 @@ def test_a_lock_with_a_safeguard_taken_away_is_found(program: str, sentence: str
     assert any(event.detail.get("witness") for event in result.record)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 def test_ticks_that_are_decided_without_a_check_are_found() -> None:
     result = explored("unchecked_ticks:app", 5, duration_s=10.0).failing
     assert result is not None

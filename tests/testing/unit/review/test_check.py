@@ -70,6 +70,8 @@ def answers(printed: str) -> dict[str, tuple[str, str]]:
 
 
 @pytest.mark.parametrize("program", sorted(PROGRAMS.glob("*_mistakes.py")), ids=lambda path: path.stem)
+@pytest.mark.slow
+@pytest.mark.in_ci
 def test_mistakes_are_found_at_their_lines_and_near_misses_are_not(check: Check, program: Path) -> None:
     code, printed = check(program, "--json")
     found: dict[str, Any] = json.loads(printed)

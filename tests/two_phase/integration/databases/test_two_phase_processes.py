@@ -42,6 +42,7 @@ async def node(url: str, folder: Path) -> AsyncIterator[asyncio.subprocess.Proce
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci
 async def test_money_is_conserved_though_nodes_are_killed(outside: Accounts, tmp_path: Path) -> None:
     async with app.connect(outside.url) as connection:
         await outside.reset()

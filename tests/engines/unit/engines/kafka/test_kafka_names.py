@@ -12,6 +12,8 @@ from coterie.engines.kafka.config import KafkaConfig
 from coterie.engines.kafka.topics import kafka_name, log_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
+pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # `make test` does not install what this file imports.
+
 
 def test_common_names_stay_as_they_are() -> None:
     assert kafka_name("coterie", "my-shop.new_orders") == "coterie.my-shop.new_orders"
