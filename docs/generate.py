@@ -25,7 +25,7 @@ from coterie._core import errors
 from coterie._core.cli.extensions import installed_extensions
 from coterie._core.cli.operators import commands
 from coterie._core.engines import all_engines, configurations
-from coterie._core.engines.tcp import TcpWire
+from coterie.peers.tcp import TcpWire
 from coterie._core.kernel.runtime import Block
 from coterie._core.kernel.settings.config import OPTIONS, Option
 from coterie._core.node.settings import all_options

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from coterie._core.ports.system import SystemEntropy
-from coterie._core.security.pki.certificates import Key, Root
+from coterie.peers.tls.certificates import Key, Root
 
 DAY_S = 86400
 BACKDATE_S = 3900

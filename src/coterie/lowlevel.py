@@ -47,12 +47,12 @@ from ._core.kernel.requirement import Requirement
 from ._core.kernel.runtime import Block, Runtime
 from ._core.kernel.secrets import read_secret
 from ._core.kernel.settings.config import Settings, check_address, setting
-from ._core.kernel.wire import WireBlock
+from coterie.peers.block import WireBlock
 from ._core.node.connection import connect
 from ._core.node.engines import open_engine
 from ._core.node.target import load_app
 from ._core.security.api_keys import ApiKeys
-from ._core.security.pki.credentials import NodeCredentials
+from coterie.peers.tls.credentials import NodeCredentials
 
 # Journals, leases, timers and other building blocks on the Store
 from ._core.kernel.maintenance import MaintenanceJob
@@ -336,7 +336,7 @@ from ._core.engines.common.shared import engine_closed, fail
 from ._core.engines.common.store import BaseStore
 from ._core.engines.common.urls import as_fields, options_of, split_url
 from ._core.engines.common.waiters import Waiters
-from ._core.engines.tcp.links import TcpLinks
+from coterie.peers.tcp.links import TcpLinks
 
 if TYPE_CHECKING:
     # Commands

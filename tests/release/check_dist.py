@@ -44,7 +44,7 @@ MODULES = {
     "yarn": "coterie.integrations.yarn",
     "otel": "coterie._core.kernel.telemetry.otlp, coterie._core.kernel.telemetry.otlp_metrics",
     "ethereum": "coterie.ledger.ethereum.sending",
-    "security": "coterie._core.gateway.oidc, coterie._core.security.pki.certificates",
+    "security": "coterie._core.gateway.oidc, coterie.peers.tls.certificates",
 }
 """What each extra must be enough to import."""
 

@@ -9,7 +9,7 @@ import socket
 
 import pytest
 
-from coterie._core.engines.tcp import TcpWire
+from coterie.peers.tcp import TcpWire
 from coterie._core.ports.forks import keep_from_children, return_to_children
 from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Handlers, Request

@@ -15,7 +15,7 @@ from lab.servers.registry import DRIVERS
 from servers import fresh_name, pooler, shared
 
 from coterie._core.engines import configurations, find_engine
-from coterie._core.engines.tcp import TcpWire
+from coterie.peers.tcp import TcpWire
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
 from coterie._core.ports.store import Commit

@@ -15,7 +15,7 @@ from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction, step
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.engines.tcp import TcpWire, WireConfig
+from coterie.peers.tcp import TcpWire, WireConfig
 from coterie._core.kernel.members import Member, members_of
 from coterie._core.kernel.node_requests import PING
 from coterie._core.node import Node, NodeConfig

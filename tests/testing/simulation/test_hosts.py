@@ -14,7 +14,7 @@ import pytest
 
 from coterie import App
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.engines.tcp import TcpWire
+from coterie.peers.tcp import TcpWire
 from coterie._core.kernel import Ports
 from coterie._core.kernel.membership import block
 from coterie._core.node import Node, NodeConfig, connect

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from lab.conformance import LogSuite, StoreSuite, WireSuite, run_check
 
-from coterie._core.engines.tcp import TcpWire
+from coterie.peers.tcp import TcpWire
 from coterie._core.ports import Log, Store, Wire
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemEntropy

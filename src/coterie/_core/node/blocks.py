@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 
-from ..kernel.detection.block import DetectionBlock
-from ..kernel.detection.health import HealthBlock
+from coterie.peers.detection.block import DetectionBlock
+from ..kernel.health import HealthBlock
 from ..kernel.logs import LogBlock
 from ..kernel.membership.block import MembershipBlock
 from ..kernel.runtime import Block, Ports
 from ..kernel.settings.config import NodeConfig
 from ..kernel.stalls import StallBlock
-from ..kernel.wire import WireBlock
+from coterie.peers.block import WireBlock
 from ..state.coordination.block import CoordinationBlock
 from ..state.strong.block import StateBlock
 from ..work.schedules.block import ScheduleBlock
@@ -21,7 +21,7 @@ from ..work.tables.tables import BaseTables
 from ..work.workflows.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
-from .tls import TlsBlock
+from coterie.peers.tls.block import TlsBlock
 
 __all__ = ["blocks_of", "blocks_of_process"]
 
@@ -65,6 +65,6 @@ def _credentials(ports: Ports) -> Iterator[type[Block]]:
     if ports.credentials is not None and ports.credentials.from_key:
         yield TlsBlock
     elif ports.credentials is not None:
-        from .certificates import CertificateBlock  # Imported late because it needs the extra `security`.
+        from coterie.peers.tls.reloading import CertificateBlock  # Imported late because it needs the extra `security`.
 
         yield CertificateBlock

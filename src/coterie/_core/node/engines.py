@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
 from ..engines import engines_that_outlive, find_storage, load_reference
-from ..engines.tcp import TcpWire, WireConfig
+from coterie.peers.tcp import TcpWire, WireConfig
 from ..errors import InvalidConfiguration, Unsupported
 from ..gateway.extension import OpenedEngines
 from ..kernel import Block, NodeConfig
@@ -25,7 +25,7 @@ from ..ports import (
     mask_url,
 )
 from ..ports.tls import Credentials
-from ..security.pki.credentials import FileCredentials, KeyCredentials
+from coterie.peers.tls.credentials import FileCredentials, KeyCredentials
 from .blocks import blocks_of
 from .extensions import Extensible
 from .moved import serve_moved

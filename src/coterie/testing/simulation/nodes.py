@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol, cast, runtime_checkable
 
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie._core.engines.tcp import TcpWire, WireConfig
+from coterie.peers.tcp import TcpWire, WireConfig
 from coterie._core.kernel import Block, Observer
 from coterie._core.kernel.declarations import Inventory
 from coterie._core.node import App, Node, NodeConfig, Ports, connect

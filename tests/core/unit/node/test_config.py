@@ -10,7 +10,7 @@ import pytest
 
 from coterie import App
 from coterie._core.cli.up import node_config
-from coterie._core.kernel.detection.messages import Id
+from coterie.peers.detection.messages import Id
 from coterie._core.node import Node, NodeConfig
 from coterie._core.node.settings import resolve
 from coterie.errors import InvalidConfiguration

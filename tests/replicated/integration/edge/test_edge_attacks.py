@@ -18,7 +18,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError
 from coterie._core.engines.common.calls import CallRequest, Datagram
-from coterie._core.engines.tcp.links import TcpLinks
+from coterie.peers.tcp.links import TcpLinks
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.context import Metadata, Principal

@@ -12,7 +12,7 @@ from safeguards.wrapping import Altered
 
 from coterie import App, services
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie._core.engines.tcp import TcpWire
+from coterie.peers.tcp import TcpWire
 from coterie._core.node import Node, NodeConfig, Ports, connect
 from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.bindings import Bindings

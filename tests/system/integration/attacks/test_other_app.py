@@ -15,7 +15,7 @@ import pytest
 from authority import Authority, host_key
 
 from coterie import App, CoterieError, Principal, acting_as, principal, services
-from coterie._core.kernel.detection import DetectionBlock
+from coterie.peers.detection import DetectionBlock
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import Caller, Metadata
 from coterie._core.ports.wire import Failure

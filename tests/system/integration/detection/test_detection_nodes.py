@@ -10,7 +10,7 @@ import pytest
 from detection_place import Place, eventually, open_place
 
 from coterie._core.kernel import Runtime
-from coterie._core.kernel.detection import DetectionBlock
+from coterie.peers.detection import DetectionBlock
 from coterie._core.kernel.membership import MembershipBlock
 from coterie.services import ServiceBlock
 from coterie.services.directory import ServiceEndpoint

@@ -25,7 +25,7 @@ from coterie._core.gateway.admin.checks import CHECKS, DoctorChecks
 from coterie._core.gateway.admin.diagnosis import Facts, Finding, diagnose
 from coterie._core.gateway.admin.doctor import doctor, gather
 from coterie._core.kernel import Runtime
-from coterie._core.kernel.detection import DetectionBlock, health
+from coterie.peers.detection import DetectionBlock, health
 from coterie._core.kernel.members import members_of
 from coterie._core.kernel.membership import MembershipBlock
 from coterie._core.kernel.node_requests import TIMEOUT_S

@@ -18,8 +18,8 @@ from coterie import App
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.system import SystemClock
-from coterie._core.security.pki.certificates import Root, parse_pem
-from coterie._core.security.pki.credentials import FileCredentials
+from coterie.peers.tls.certificates import Root, parse_pem
+from coterie.peers.tls.credentials import FileCredentials
 from coterie.errors import InvalidConfiguration
 
 DAY, CLOCK = 86400, SystemClock()

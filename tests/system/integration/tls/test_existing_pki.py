@@ -12,7 +12,7 @@ from requirements import program
 
 from coterie import App, CoterieError
 from coterie._core.node import Node, NodeConfig
-from coterie._core.security.pki.certificates import parse_pem
+from coterie.peers.tls.certificates import parse_pem
 from coterie.services import client, service
 
 pytestmark = pytest.mark.slow

@@ -19,8 +19,8 @@ from coterie import App, CoterieError
 from coterie._core.node import Node, NodeConfig, Ports, connect
 from coterie._core.node.engines import open_credentials, open_wire
 from coterie._core.ports.context import CURRENT
-from coterie._core.security.pki.certificates import roots_of
-from coterie._core.security.pki.credentials import NodeCredentials
+from coterie.peers.tls.certificates import roots_of
+from coterie.peers.tls.credentials import NodeCredentials
 from coterie.replicated import EventualMap, PNCounter
 from coterie.services import client, service
 from coterie.testing.simulation import Violation, World

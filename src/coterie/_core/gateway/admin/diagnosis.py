@@ -11,7 +11,7 @@ from typing import get_args
 
 import msgspec
 
-from ...kernel.detection.health import DEATHS_S, Health
+from ...kernel.health import DEATHS_S, Health
 from ...kernel.members import MemberState
 from ...kernel.membership import Member
 from ...kernel.telemetry.failures import RECENT_S, Failing

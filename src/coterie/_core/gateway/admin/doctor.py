@@ -10,7 +10,7 @@ import msgspec
 
 from ...errors import CoterieError
 from ...kernel import Runtime
-from ...kernel.detection.health import HEALTH
+from ...kernel.health import HEALTH
 from ...kernel.executions import OUTAGES
 from ...kernel.members import members_of
 from ...kernel.membership import Member

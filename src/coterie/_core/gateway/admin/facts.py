@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from ...kernel.detection import DetectionStatus
+from coterie.peers.detection import DetectionStatus
 from ...kernel.membership import Member
 from ...kernel.node_requests import NodeRequest
 from ...kernel.telemetry.history import MetricsDetail, Period, Periods, Summary

@@ -22,7 +22,7 @@ from ..node_requests import PING
 from ..telemetry import Family, counter, gauge
 from ..versions import format_key
 from .membership import Membership, name_taken
-from .reachability import Reachability
+from coterie.peers.reachability import Reachability
 
 __all__ = ["MembershipBlock"]
 

@@ -1,0 +1,71 @@
+"""The block that listens for requests from other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, NoReturn
+
+import msgspec
+
+from coterie._core.errors import CoterieError, NotFound, Outcome
+from coterie._core.ports.usage import Usage, queues_of
+from coterie._core.ports.wire import Failure, Handlers, Listener, Request
+from .detection.block import DetectionBlock
+from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.kernel.settings.addresses import advertised
+
+__all__ = ["WireBlock"]
+
+_log = logging.getLogger("coterie.node")
+
+
+class WireBlock(Block):
+    """Serves each `NodeRequest` and receives gossip. One other block may handle all remaining targets."""
+
+    name = "wire"
+    order = 35
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.fallback: Handlers = Handlers(request=self._refuse, stream=self._refuse, failure=self._failure)
+        """The handlers for requests other than a `NodeRequest`. Set this before the block is prepared."""
+        self.guard: Callable[[Handlers], Handlers] = lambda handlers: handlers
+        """Wraps all handlers, so that each request can be authorized by the identity of its sender."""
+        self.drained: asyncio.Event = asyncio.Event()
+        """Set once the node has responded to every request that it accepted."""
+        self._listener: Listener | None = None
+
+    async def prepare(self) -> None:
+        runtime, answers, fallback = self.runtime, self.runtime.answers, self.fallback
+
+        def request(request: Request) -> Coroutine[Any, Any, bytes]:
+            answer = answers.get(request.target)
+            return fallback.request(request) if answer is None else answer(request.body)
+
+        datagram = runtime.block(DetectionBlock).datagram
+        handlers = self.guard(msgspec.structs.replace(fallback, request=request, datagram=datagram))
+        self._listener = await runtime.ports.wire.listen(runtime.config.listen, handlers)
+        runtime.address = advertised(self._listener.address, runtime.config.advertise)
+
+    def _refuse(self, request: Request) -> NoReturn:
+        message = f"the node {self.runtime.name!r} does not answer {request.target[:200]!r}"
+        raise Failure(NotFound.code, message, outcome=Outcome.NOT_APPLIED, refused=True)
+
+    def _failure(self, error: BaseException) -> Failure:
+        if not isinstance(error, CoterieError | Failure):
+            _log.error("a request of another node has failed: %r", error, exc_info=error)
+        return self.runtime.app.errors.to_failure(error)
+
+    async def drain(self, timeout_s: float) -> None:
+        if self._listener is not None:
+            await self._listener.drain(timeout_s)
+        self.drained.set()
+
+    async def close(self) -> None:
+        if self._listener is not None:
+            await self._listener.close()
+
+    def queues(self) -> Iterable[Usage]:
+        return queues_of(self._listener)

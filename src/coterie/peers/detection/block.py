@@ -1,0 +1,154 @@
+"""The block that runs failure detection on a node, and fetches its results on a client connection."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from coterie._core.errors import CoterieError
+from coterie._core.ports.background import Background
+from coterie._core.ports.wire import Channel
+from coterie._core.kernel import Block, Runtime
+from coterie._core.kernel.membership import EventKind, Member, MemberEvent, MembershipBlock, MemberState
+from coterie._core.kernel.node_requests import PING, NodeRequest
+from coterie._core.kernel.telemetry import Family
+from .config import DetectionConfig
+from .detector import Detector
+from .failover import Failover
+from .messages import NodeHealth
+from .table import Peer
+
+__all__ = ["DetectionBlock", "DetectionStatus"]
+
+_SUSPECTS = NodeRequest[None, list[str]]("suspects")
+
+
+class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node knows about other nodes from heartbeats, probes and gossip. Keys are node ids."""
+
+    suspects: dict[str, str]
+    """The state of each suspected node: `suspect` or `dead`."""
+    phis: dict[str, float]
+    """φ of each node that sends its heartbeats to this node. At 8, only one gap in 10^8 is this long."""
+    loads: dict[str, int]
+    """How many calls each other node is serving, according to its latest report."""
+    health: int
+    """This node's local health score. 0 is healthy; higher means that it trusts its own probes less."""
+    strangers: dict[str, str]
+    """Name and address of live nodes that the Store does not list. They may be cut off from the Store."""
+
+
+class DetectionBlock(Block):
+    """Detects members that have died or are hanging, so that clients call them last and their work moves."""
+
+    name = "detection"
+    order = 10
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.detector: Detector | None = None
+        """None on a client connection, or if gossip is turned off."""
+        self._membership = runtime.block(MembershipBlock)
+        self._background = Background(runtime.ports.entropy.random)
+        _SUSPECTS.answer(runtime, lambda _: self._suspects())
+
+    async def open(self) -> None:
+        if self.runtime.config.gossip_s and not self.runtime.node:
+            self._background.run("asking nodes whom they suspect", self._poll_suspects)
+
+    async def run(self) -> None:
+        runtime, membership = self.runtime, self._membership
+        if not runtime.config.gossip_s:
+            return
+        assert membership.membership.me is not None  # noqa: S101 - it joins before this block runs
+        failover = Failover(runtime, membership.membership, self._background)
+        membership.on_suspicion.append(failover.check)
+        detector = self.detector = Detector(
+            _known(membership.membership.me),
+            runtime.ports.wire,
+            entropy=runtime.ports.entropy,
+            connect=_ping,
+            load=runtime.pending,
+            on_change=lambda: membership.suspect(detector.suspected),
+            on_lost=failover.check_at,
+            config=DetectionConfig.every(runtime.config.gossip_s),
+        )
+        membership.followers.append(self._sync)
+        detector.sync({each.id: _known(each) for each in membership.members if each.address})
+        detector.start()
+
+    def datagram(self, body: bytes, peer: str) -> None:
+        """Handle a gossip message from another node."""
+        if self.detector is not None:
+            self.detector.datagram(body, peer)
+
+    def _sync(self, event: MemberEvent) -> None:
+        if self.detector is not None and event.member.address:
+            known = None if event.kind is EventKind.LEFT else _known(event.member)
+            self.detector.sync({event.member.id: known})
+
+    async def leave(self) -> None:
+        if self.detector is not None:
+            self.detector.leave()
+
+    async def close(self) -> None:
+        if self.detector is not None:
+            await self.detector.close()
+        await self._background.stop()
+
+    def collect(self) -> Iterable[Family]:
+        return () if self.detector is None else self.detector.collect()
+
+    def status(self) -> Mapping[str, Any]:
+        """Return the fields of `DetectionStatus`, or an empty mapping if gossip is turned off."""
+        if self.detector is None:
+            return {}
+        gossip, now = self.detector.gossip, asyncio.get_running_loop().time()
+        nodes = gossip.table.members
+        registered = {member.id for member in self._membership.members}
+        phis = {id_: gossip.phi(id_, now) for id_ in gossip.watched}
+        status = DetectionStatus(
+            suspects={id_: nodes[id_].state.name.lower() for id_ in sorted(self.detector.suspected)},
+            phis={id_: round(phi, 2) for id_, phi in phis.items() if phi is not None},
+            loads={id_: load for id_ in nodes if (load := gossip.loads.get(id_)) is not None},
+            health=gossip.health.score,
+            strangers={
+                known.id: f"{known.name} at {known.address}"
+                for known in nodes.values()
+                if known.state is NodeHealth.ALIVE and known.id not in registered
+            },
+        )
+        return msgspec.structs.asdict(status)
+
+    def _suspects(self) -> list[str]:
+        return [] if self.detector is None else sorted(self.detector.suspected)
+
+    async def _poll_suspects(self) -> None:
+        """Periodically ask a random node for its suspects. A client does not detect failures itself."""
+        period_s, silent = 2 * self.runtime.config.gossip_s, ""
+        while True:
+            await asyncio.sleep(period_s)
+            serving = [m for m in self._membership.members if m.address and m.state is MemberState.SERVING]
+            if len(serving) < 2:
+                self._membership.suspect(frozenset())
+                continue
+            others = [member for member in serving if member.id != silent]
+            asked = others[self.runtime.ports.entropy.randbelow(len(others))]
+            silent = asked.id
+            with suppress(CoterieError):
+                channel = self.runtime.channels[asked.address]
+                suspects = await _SUSPECTS.ask(channel, None, timeout_s=period_s / 2)
+                self._membership.suspect(frozenset(suspects))
+                silent = ""
+
+
+def _known(member: Member) -> Peer:
+    return Peer(member.id, member.name, member.address)
+
+
+async def _ping(channel: Channel, timeout_s: float) -> None:
+    await PING.ask(channel, None, timeout_s=timeout_s)

@@ -1,0 +1,113 @@
+"""Dedicated connections for the messages of failure detection. Delivery is best-effort."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from coterie._core.errors import CoterieError
+from coterie._core.ports.background import Background
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.wire import Channel, Failure, Wire
+from coterie._core.kernel import Channels
+
+__all__ = ["Connect", "ConnectionCache"]
+
+Connect = Callable[[Channel, float], Awaitable[object]]
+"""Forces a channel to connect by sending a harmless request on it, with a timeout in seconds."""
+
+_MAX_WAITING = 8
+"""How many messages are buffered while a channel is connecting. Older messages are dropped."""
+
+
+class _PeerLink:
+    __slots__ = ("channel", "connected", "is_reported", "task", "waiting")
+
+    def __init__(self, channel: Channel) -> None:
+        self.channel = channel
+        self.connected = False
+        self.is_reported = False
+        self.task: asyncio.Task[None] | None = None
+        self.waiting: deque[bytes] = deque(maxlen=_MAX_WAITING)
+
+
+class ConnectionCache:
+    """An LRU cache of at most `most` connections, keyed by address.
+
+    These are separate from the connections for calls, where a large body would delay the heartbeats behind
+    it. A datagram sent on an unconnected channel is lost, so messages are buffered until `connect` returns.
+    `on_lost` is called with an address when its connection is lost or cannot be established, but only once
+    until a new connection succeeds.
+    """
+
+    def __init__(
+        self,
+        wire: Wire,
+        connect: Connect,
+        *,
+        entropy: Entropy,
+        most: int,
+        timeout_s: float,
+        on_lost: Callable[[str], None],
+    ) -> None:
+        self._channels = Channels(wire)
+        self._connect = connect
+        self._on_lost = on_lost
+        self._most = most
+        self._timeout_s = timeout_s
+        self._background = Background(entropy.random)
+        self._connections: OrderedDict[str, _PeerLink] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._connections)
+
+    def send(self, address: str, body: bytes) -> None:
+        """Send `body` on a best-effort basis. Never waits or raises."""
+        connection = self._connections.get(address)
+        if connection is None:
+            connection = self._connections[address] = _PeerLink(self._channels[address])
+            if len(self._connections) > self._most:
+                self._drop(next(iter(self._connections)))
+        else:
+            self._connections.move_to_end(address)
+        if connection.connected:
+            connection.channel.datagram(body)
+            return
+        if not connection.waiting:
+            connection.task = self._background.run(
+                f"the connection to {address}", partial(self._open, address, connection)
+            )
+        connection.waiting.append(body)
+
+    async def _open(self, address: str, connection: _PeerLink) -> None:
+        try:
+            await self._connect(connection.channel, self._timeout_s)
+        except (CoterieError, Failure):
+            connection.waiting.clear()  # The node does not respond, so drop the messages.
+        else:
+            connection.connected, connection.is_reported = True, False
+            while connection.waiting:
+                connection.channel.datagram(connection.waiting.popleft())
+            await connection.channel.wait_lost()
+            connection.connected = False
+        if not connection.is_reported:
+            connection.is_reported = True
+            self._on_lost(address)
+
+    def retain(self, addresses: set[str]) -> None:
+        """Close all connections except those to `addresses`."""
+        for address in [address for address in self._connections if address not in addresses]:
+            self._drop(address)
+
+    def _drop(self, address: str) -> None:
+        if (task := self._connections.pop(address).task) is not None:
+            task.cancel()
+        self._channels.drop(address)
+
+    async def close(self) -> None:
+        """Close all connections. Idempotent."""
+        self._connections.clear()
+        await self._background.stop()
+        await self._channels.close()

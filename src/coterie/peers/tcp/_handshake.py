@@ -1,0 +1,121 @@
+"""The handshake, which checks the protocol version and the cluster key. It only maps messages to replies.
+
+    caller                          listener
+    Hello(magic, version, a)  --->
+                              <---  Welcome(version, b, HMAC(key, "listener" a b ends))
+    KeyProof(HMAC(key, "caller" a b ends)) --->              only if there is a key
+
+Each side proves that it knows the key with an HMAC over both fresh nonces and its own role, so that no proof
+can be replayed or reflected (the pattern of SCRAM, RFC 5802, without its passwords). `ends` holds the
+addresses of both sockets, so a proof that an attacker relays over another connection is worthless.
+
+During a key rotation, the listener sends a proof for each of its keys, and the caller replies with a proof
+for a key that both have.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+
+from coterie._core.errors import Outcome, PermissionDenied, ProtocolError, Unavailable
+from coterie._core.engines.common.calls import printable
+from .messages import MAGIC, VERSION, Hello, KeyProof, Message, Reject, Welcome
+
+__all__ = ["CallerHandshake", "ListenerHandshake"]
+
+_NONCE_BYTES = 16
+_PROOF_BYTES = 32
+
+
+def _prove(key: str, role: str, a: bytes, b: bytes, ends: str) -> bytes:
+    return hmac.digest(key.encode(), role.encode() + a + b + ends.encode(), hashlib.sha256)
+
+
+def _as_keys(key: str | tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(filter(None, (key,) if isinstance(key, str) else key))
+
+
+def _is_among(proof: bytes, proofs: bytes) -> bool:
+    starts = range(0, len(proofs), _PROOF_BYTES)
+    return any(hmac.compare_digest(proof, proofs[start : start + _PROOF_BYTES]) for start in starts)
+
+
+def _check_nonce(nonce: bytes) -> None:
+    if len(nonce) != _NONCE_BYTES:
+        raise ProtocolError(f"a nonce has {_NONCE_BYTES} bytes, not {len(nonce)}")
+
+
+class CallerHandshake:
+    """The caller's side of the handshake. `nonce` must be 16 fresh random bytes."""
+
+    def __init__(self, key: str | tuple[str, ...], nonce: bytes, ends: str = "") -> None:
+        self._keys = _as_keys(key)
+        self._ends = ends
+        self._nonce = nonce
+
+    def hello(self) -> Hello:
+        return Hello(MAGIC, VERSION, self._nonce)
+
+    def receive(self, message: Message) -> KeyProof | None:
+        """Complete the handshake with the listener's reply, and return the proof to send, if any.
+
+        Raises `PermissionDenied` or `ProtocolError`, or `Unavailable` if the listener is draining.
+        """
+        if isinstance(message, Reject):
+            said = f"the peer refused the connection: {printable(message.message)}"
+            if message.code == Unavailable.code:  # The listener is draining.
+                raise Unavailable(said, outcome=Outcome.NOT_APPLIED)
+            raise (PermissionDenied if message.code == PermissionDenied.code else ProtocolError)(said)
+        if not isinstance(message, Welcome):
+            raise ProtocolError(f"the peer began with {type(message).__name__} and not with a welcome")
+        if message.version != VERSION:
+            raise ProtocolError(f"the peer speaks version {message.version} of the wire, not {VERSION}")
+        _check_nonce(message.nonce)
+        if not self._keys:
+            if message.proof:
+                raise PermissionDenied(
+                    "the peer demands a cluster key", hint="set COTERIE_CLUSTER_KEY to the one of the cluster"
+                )
+            return None
+        bound = (self._nonce, message.nonce, self._ends)
+        shared = [key for key in self._keys if _is_among(_prove(key, "listener", *bound), message.proof)]
+        if not shared:
+            raise PermissionDenied(
+                "the peer does not know the cluster key, or relays the connection",
+                hint="is COTERIE_CLUSTER_KEY the same on all nodes? Through a proxy, set COTERIE_TLS=always",
+            )
+        return KeyProof(_prove(shared[0], "caller", *bound))
+
+
+class ListenerHandshake:
+    """The listener's side of the handshake. Calls may be accepted once `complete` is true."""
+
+    def __init__(self, key: str | tuple[str, ...], nonce: bytes, ends: str = "") -> None:
+        self._keys = _as_keys(key)
+        self._ends = ends
+        self._nonce = nonce
+        self._expected: bytes | None = None
+        self.complete = False
+
+    def receive(self, message: Message) -> Welcome | None:
+        """Handle the caller's next message, and return the reply to send, if any.
+
+        Raises `PermissionDenied` or `ProtocolError`. The error's message is sent to the caller.
+        """
+        if self._expected is not None:
+            if not isinstance(message, KeyProof) or not _is_among(message.proof, self._expected):
+                raise PermissionDenied("the caller did not prove that it knows the cluster key")
+            self.complete = True
+            return None
+        if not isinstance(message, Hello) or message.magic != MAGIC:
+            raise ProtocolError("a connection begins with a hello")
+        if message.version != VERSION:
+            raise ProtocolError(f"version {message.version} of the wire is not spoken here, only {VERSION}")
+        _check_nonce(message.nonce)
+        if not self._keys:
+            self.complete = True
+            return Welcome(VERSION, self._nonce, b"")
+        bound = (message.nonce, self._nonce, self._ends)
+        self._expected = b"".join(_prove(key, "caller", *bound) for key in self._keys)
+        return Welcome(VERSION, self._nonce, b"".join(_prove(key, "listener", *bound) for key in self._keys))

@@ -1,0 +1,37 @@
+"""The block that links a node's mutual TLS credentials to the member list."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from coterie._core.kernel import Block, Runtime
+from coterie._core.kernel.membership import MembershipBlock
+from .credentials import NodeCredentials
+
+__all__ = ["TlsBlock"]
+
+
+class TlsBlock(Block):
+    """Tells the Wire which member to expect at an address.
+
+    A node that uses a cluster key needs only this block. `CertificateBlock` extends it for certificate files.
+    """
+
+    name = "tls"
+    order = 0
+    serves_without_a_node = True
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.credentials: NodeCredentials = cast("NodeCredentials", runtime.ports.credentials)
+        self.credentials.expect("members", self._registered_at)
+
+    def _registered_at(self, address: str) -> list[str]:
+        members = self.runtime.block(MembershipBlock).members
+        return [member.identity for member in members if member.address == address and member.identity]
+
+    def status(self) -> Mapping[str, Any]:
+        if self.credentials.current is None:
+            return {}
+        return {"certificate": "from the cluster key, whose holders can take any name"}
