@@ -25,13 +25,13 @@ from coterie._core import errors
 from coterie._core.cli.extensions import installed_extensions
 from coterie._core.cli.operators import commands
 from coterie._core.engines import all_engines, configurations
-from coterie.peers.tcp import TcpWire
 from coterie._core.kernel.runtime import Block
 from coterie._core.kernel.settings.config import OPTIONS, Option
 from coterie._core.node.settings import all_options
 from coterie._core.ports import LogGuarantees, StoreGuarantees, WireGuarantees
 from coterie._core.ports.system import SystemEntropy
 from coterie._core.work.workflows.block import WorkflowBlock
+from coterie.peers.tcp import TcpWire
 
 __all__ = ["out_of_date"]
 

@@ -44,15 +44,13 @@ from ._core.kernel.outcomes import AUTO_RETRIED_STATUSES, correct_outcome, withh
 from ._core.kernel.node_requests import NodeRequest, TIMEOUT_S
 from ._core.kernel.remote_methods import describe_with, remote_method
 from ._core.kernel.requirement import Requirement
-from ._core.kernel.runtime import Block, Runtime
+from ._core.kernel.runtime import Block, Ports, Runtime
 from ._core.kernel.secrets import read_secret
 from ._core.kernel.settings.config import Settings, check_address, setting
-from coterie.peers.block import WireBlock
 from ._core.node.connection import connect
 from ._core.node.engines import open_engine
 from ._core.node.target import load_app
 from ._core.security.api_keys import ApiKeys
-from coterie.peers.tls.credentials import NodeCredentials
 
 # Journals, leases, timers and other building blocks on the Store
 from ._core.kernel.maintenance import MaintenanceJob
@@ -336,7 +334,6 @@ from ._core.engines.common.shared import engine_closed, fail
 from ._core.engines.common.store import BaseStore
 from ._core.engines.common.urls import as_fields, options_of, split_url
 from ._core.engines.common.waiters import Waiters
-from coterie.peers.tcp.links import TcpLinks
 
 if TYPE_CHECKING:
     # Commands
@@ -527,7 +524,6 @@ __all__ = [
     "Meter",
     "NeedsOwnCommit",
     "NoEffects",
-    "NodeCredentials",
     "NodeLease",
     "NodeLeases",
     "NodeRequest",
@@ -545,6 +541,7 @@ __all__ = [
     "PendingCommits",
     "Portable",
     "Portal",
+    "Ports",
     "Presence",
     "Problem",
     "Put",
@@ -595,7 +592,6 @@ __all__ = [
     "SystemClock",
     "SystemEntropy",
     "Table",
-    "TcpLinks",
     "Template",
     "Terminal",
     "Threads",
@@ -613,7 +609,6 @@ __all__ = [
     "Usage",
     "Waiters",
     "Watch",
-    "WireBlock",
     "Work",
     "WorkKind",
     "Worker",

@@ -23,7 +23,7 @@ EXTENSIONS = sorted(
     for each in PACKAGE.iterdir()
     if (each / "__init__.py").exists() and each.name not in {"_core", "testing"}
 )
-PUBLIC_SUBPACKAGES = {"coterie.events.lowlevel", "coterie.services.lowlevel", "coterie.services.resilience"}
+PUBLIC_SUBPACKAGES = {"coterie.events.lowlevel", "coterie.peers.lowlevel", "coterie.services.lowlevel", "coterie.services.resilience"}
 
 
 def imports_in(folder: Path) -> Iterator[tuple[Path, str, str]]:
@@ -48,7 +48,7 @@ def test_the_core_names_no_extension_in_any_file() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("extension", EXTENSIONS)
+@pytest.mark.parametrize("extension", [each for each in EXTENSIONS if each != "peers"])  # See decision 94.
 def test_an_extension_imports_only_public_names(extension: str) -> None:
     private = [
         f"{path.relative_to(PACKAGE)}: {module}.{name}"

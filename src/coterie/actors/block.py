@@ -38,6 +38,7 @@ from coterie.lowlevel import (
     follow,
     gauges,
 )
+from coterie.peers import PeersBlock
 from coterie.services import ServiceBlock, ServiceSettings
 from coterie.services.lowlevel import MethodSpec, Receiver, ServiceBinding, names_in
 
@@ -61,6 +62,7 @@ class ActorBlock(Extension):
     """Connects actor clients in any process and, on a node, also hosts a share of the actors."""
 
     name = "actors"
+    uses: ClassVar[tuple[type[Extension], ...]] = (PeersBlock,)
     order = 70
     commands: ClassVar[tuple[str, ...]] = ("coterie.actors.admin", "coterie.actors.cli")
     console: ClassVar[Path] = Path(__file__).with_name("console")

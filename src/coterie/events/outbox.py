@@ -5,28 +5,25 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Container
-from contextlib import suppress
 from functools import partial
 
-from coterie.errors import CoterieError, InvalidArgument, Overloaded
+from coterie.errors import InvalidArgument, Overloaded
 from coterie.lowlevel import (
     Background,
     ClusterClock,
-    MembershipBlock,
-    NodeRequest,
     Put,
     Record,
     Runtime,
+    quoted,
     read_all,
     timer_key,
 )
 
 from .events import ID, encode, read_outgoing, with_header
-from .keys import RELAY, TopicKeys
+from .keys import TopicKeys
 
 __all__ = ["TopicOutbox", "checked_delay", "staged_at"]
 
-_RELAY = NodeRequest[int, None]("relay")
 _MAX_EVENTS = 10_000
 _MAX_BYTES = 64 * 1024 * 1024
 """The limits of the outbox of one partition."""
@@ -35,7 +32,6 @@ _MEASURE_AFTER = 0.1
 _FULL_S = 0.5
 """How often a full outbox is measured."""
 _PAGE = 250
-_WAKE_S = 1.0
 _PAUSES_S = [0.001 * 2**n for n in range(9)]
 _MAX_DELAY_S = 10 * 366 * 86400.0
 
@@ -69,9 +65,8 @@ class TopicOutbox:
         self._full: set[int] = set()
         self._stalled: dict[int, str] = {}
         """By partition, the last event that no relay has moved in time. It is not waited for again."""
-        self._waking: dict[int, bool] = {}
-        """The partitions whose relays are being woken, and whether that has to be done once more."""
-        _RELAY.about(topic).answer(runtime, self._woken)
+        self._hint_kind = f"relay of {quoted(topic)}"
+        runtime.inbox.on_hint(self._hint_kind, self._on_hint)
 
     @property
     def full(self) -> bool:
@@ -79,11 +74,7 @@ class TopicOutbox:
         return bool(self._full)
 
     async def close(self) -> None:
-        """Stop the work in the background. A caller first wakes the relays: it may just have published."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_WAKE_S):
-                while self._waking and not self._runtime.node:  # noqa: ASYNC110 - once, at the exit
-                    await asyncio.sleep(0.005)
+        """Stop the work in the background."""
         await self._background.stop()
 
     def put(self, partition: int, record: Record, id_: str, due: float | None) -> Put:
@@ -152,24 +143,9 @@ class TopicOutbox:
         """Tell the relay of a partition that events wait. If that fails, it finds them a little later."""
         if partition in self.relays:
             self.relays[partition]()
-            return
-        if partition not in self._waking:
-            self._background.run(f"waking a relay of {self._topic}", partial(self._wake, partition))
-        self._waking[partition] = True
+        else:
+            self._runtime.inbox.send_hint(self._hint_kind, str(partition))
 
-    async def _wake(self, partition: int) -> None:
-        runtime = self._runtime
-        members = runtime.block(MembershipBlock)
-        while self._waking[partition]:
-            self._waking[partition] = False
-            with suppress(CoterieError):
-                owner = await self._store.get(self._keys.owner(f"{RELAY}/{self._topic}", partition))
-                for member in members.members:
-                    if owner is not None and member.id.encode() == owner.value:
-                        channel = runtime.channels[member.address]
-                        await _RELAY.about(self._topic).ask(channel, partition, timeout_s=_WAKE_S)
-        del self._waking[partition]
-
-    def _woken(self, partition: int) -> None:
-        if partition in self.relays:
-            self.relays[partition]()
+    def _on_hint(self, partition: str, _text: str) -> None:
+        if int(partition) in self.relays:
+            self.relays[int(partition)]()

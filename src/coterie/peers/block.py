@@ -1,4 +1,4 @@
-"""The block that listens for requests from other nodes."""
+"""The extension that connects an app's nodes to each other."""
 
 from __future__ import annotations
 
@@ -10,22 +10,56 @@ from typing import Any, NoReturn
 import msgspec
 
 from coterie._core.errors import CoterieError, NotFound, Outcome
-from coterie._core.ports.usage import Usage, queues_of
-from coterie._core.ports.wire import Failure, Handlers, Listener, Request
-from .detection.block import DetectionBlock
+from coterie._core.gateway.extension import Extension, Network
+from coterie._core.kernel import Declarations, NodeConfig, Ports
+from coterie._core.kernel.membership import MembershipBlock
 from coterie._core.kernel.runtime import Block, Runtime
 from coterie._core.kernel.settings.addresses import advertised
+from coterie._core.ports import Clock, Entropy
+from coterie._core.ports.background import Background
+from coterie._core.ports.usage import Usage, queues_of
+from coterie._core.ports.wire import Failure, Handlers, Listener, Request
 
-__all__ = ["WireBlock"]
+from .detection.block import DetectionBlock
+from .network import open_credentials, open_wire
+from .reachability import Reachability
+from .tls.block import TlsBlock
+
+__all__ = ["PeersBlock"]
 
 _log = logging.getLogger("coterie.node")
 
 
-class WireBlock(Block):
-    """Serves each `NodeRequest` and receives gossip. One other block may handle all remaining targets."""
+class PeersBlock(Extension):
+    """Makes an app's nodes listen on a port, call each other, and detect each other's failures.
 
-    name = "wire"
+    Services, actors and replicated maps add this extension themselves. Any other app can opt in with
+    `app.use(PeersBlock)`, so that the work of a crashed node moves within a second on every engine.
+
+    The block serves each `NodeRequest` and receives gossip. One other block may handle all remaining targets.
+    """
+
+    name = "peers"
     order = 35
+    connects_peers = True
+
+    @classmethod
+    def network(cls, app: Declarations, config: NodeConfig, clock: Clock, entropy: Entropy) -> Network:
+        credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
+        return Network(open_wire(config, entropy=entropy, credentials=credentials), credentials)
+
+    @classmethod
+    def arrange(
+        cls, blocks: list[type[Block]], config: NodeConfig, ports: Ports, *, node: bool
+    ) -> list[type[Block]]:
+        blocks = [*blocks, DetectionBlock]
+        if ports.credentials is None:
+            return blocks
+        if ports.credentials.from_key:
+            return [TlsBlock, *blocks]
+        from .tls.reloading import CertificateBlock  # Imported late because it needs the extra `security`.
+
+        return [CertificateBlock, *blocks]
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
@@ -36,6 +70,8 @@ class WireBlock(Block):
         self.drained: asyncio.Event = asyncio.Event()
         """Set once the node has responded to every request that it accepted."""
         self._listener: Listener | None = None
+        self._reachability = Reachability(runtime, runtime.block(MembershipBlock).membership)
+        self._background = Background(runtime.ports.entropy.random)
 
     async def prepare(self) -> None:
         runtime, answers, fallback = self.runtime, self.runtime.answers, self.fallback
@@ -58,12 +94,19 @@ class WireBlock(Block):
             _log.error("a request of another node has failed: %r", error, exc_info=error)
         return self.runtime.app.errors.to_failure(error)
 
+    async def run(self) -> None:
+        self._background.run("checking this node's address", self._reachability.check)
+
+    async def retire(self) -> None:
+        await self._background.stop()
+
     async def drain(self, timeout_s: float) -> None:
         if self._listener is not None:
             await self._listener.drain(timeout_s)
         self.drained.set()
 
     async def close(self) -> None:
+        await self._background.stop()
         if self._listener is not None:
             await self._listener.close()
 

@@ -8,9 +8,9 @@ import logging
 from coterie._core.errors import CoterieError
 from coterie._core.kernel import Runtime
 from coterie._core.kernel.members import Member, MemberState
+from coterie._core.kernel.membership.membership import Membership
 from coterie._core.kernel.node_requests import PING, NodeRequest
 from coterie._core.kernel.settings.addresses import is_loopback
-from coterie._core.kernel.membership.membership import Membership
 
 __all__ = ["Reachability"]
 
@@ -38,7 +38,7 @@ class Reachability:
         membership = self._membership
         asked: list[Member] = []
         while me := membership.me:
-            members = membership.view.members.values()
+            members = [each for each in membership.view.members.values() if each.address]
             peers = [
                 m for m in members if m.machine not in {"", me.machine} and m.state is MemberState.SERVING
             ]

@@ -29,13 +29,14 @@ from coterie.lowlevel import (
     Key,
     MembershipBlock,
     NodeRequest,
+    Ports,
     Reading,
     Route,
     Runtime,
     Usage,
-    WireBlock,
     WorkKind,
 )
+from coterie.peers import PeersBlock
 
 from .binding import Send, ServiceBinding
 from .catalog import ServiceCatalog, services_of
@@ -72,6 +73,7 @@ class ServiceBlock(Extension):
     """Connects service clients in any process and, on a node, also hosts the app's services."""
 
     name = "services"
+    uses: ClassVar[tuple[type[Extension], ...]] = (PeersBlock,)
     order = 30
     settings: ClassVar[type[ServiceSettings]] = ServiceSettings
     commands: ClassVar[tuple[str, ...]] = tuple(
@@ -151,7 +153,9 @@ class ServiceBlock(Extension):
         return dataclasses.replace(config, certificates=str(config.certificate_directory(app.name)))
 
     @classmethod
-    def arrange(cls, blocks: list[type[Block]], config: NodeConfig, *, node: bool) -> list[type[Block]]:
+    def arrange(
+        cls, blocks: list[type[Block]], config: NodeConfig, ports: Ports, *, node: bool
+    ) -> list[type[Block]]:
         needs_guard = config.of(ServiceSettings).tls_peers and ExportBlock not in blocks
         return [*blocks, ExportBlock] if needs_guard else blocks
 
@@ -228,7 +232,7 @@ class ServiceBlock(Extension):
             if binding.spec.name in instances:
                 binding.host(self.dispatcher)
         if runtime.node:
-            runtime.block(WireBlock).fallback = self.dispatcher.handlers()
+            runtime.block(PeersBlock).fallback = self.dispatcher.handlers()
             methods, settings = offer_methods(runtime, services), self._settings
             OFFER.make(runtime, Offer(tuple(sorted(services)), methods, settings.release, settings.weight))
 
@@ -269,7 +273,7 @@ class ServiceBlock(Extension):
             grace_s = min(_STREAM_GRACE_S, timeout_s / 2)
             self._cutoff = asyncio.get_running_loop().call_later(grace_s, self.dispatcher.cutoff.end)
         if self.runtime.node:  # Wait for the last calls, because they may still store replies.
-            await self.runtime.block(WireBlock).drained.wait()
+            await self.runtime.block(PeersBlock).drained.wait()
         await self.replies.drain(max(0.0, deadline - monotonic()))
 
     async def leave(self) -> None:

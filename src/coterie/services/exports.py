@@ -11,7 +11,7 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from fnmatch import translate
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 import msgspec
 
@@ -33,14 +33,14 @@ from coterie.lowlevel import (
     Handlers,
     Membership,
     Metadata,
-    NodeCredentials,
     Request,
     Runtime,
-    WireBlock,
     carrier_in,
     context_of,
     withheld,
 )
+from coterie.peers import PeersBlock
+from coterie.peers.lowlevel import NodeCredentials
 
 from .catalog import services_of
 from .contracts import VERSION, ClientRoute, Export, Provider
@@ -61,6 +61,7 @@ class ExportBlock(Extension):
     """Runs if the app exports a service or calls an export, or if its nodes accept further `tls_peers`."""
 
     name = "exports"
+    uses: ClassVar[tuple[type[Extension], ...]] = (PeersBlock,)
     order = 32
 
     def __init__(self, runtime: Runtime) -> None:
@@ -76,7 +77,7 @@ class ExportBlock(Extension):
 
     async def open(self) -> None:
         if self.runtime.node:
-            wire = self.runtime.block(WireBlock)
+            wire = self.runtime.block(PeersBlock)
             wire.guard = lambda handlers: _Guard(self.runtime, self._credentials, handlers).handlers()
         if (credentials := self._credentials) is not None:
             peers = self.runtime.config.of(ServiceSettings).tls_peers.replace(",", " ").split()

@@ -15,6 +15,7 @@ from typing import Any, Self, cast
 from msgspec.structs import asdict
 
 from coterie._core.kernel import read_all
+from coterie._core.kernel.membership import MembershipBlock
 from coterie._core.kernel.runtime import Block
 from coterie._core.kernel.settings.config import DEFAULT_URL
 from coterie._core.kernel.synchronous import on_own_loop
@@ -301,10 +302,12 @@ class Cluster:
         return store
 
     async def kill(self, index: int) -> Node:
-        """Kill a node as a crash would: its in-flight calls are lost, and its lease is left to expire."""
+        """Kill a node as a crash would: its calls are lost, and its locks are left to expire."""
         node = self.nodes.pop(index)
         self.network.kill(node.name)
         await node.crash()
+        if self.nodes:  # The memory engine has no file or session whose end the other nodes could notice.
+            self.nodes[0].runtime.block(MembershipBlock).liveness.report_crash(node.id)
         self._lead()
         return node
 

@@ -235,7 +235,7 @@ class _Trial(Cluster):
                 left_s = waiting.due - self._clock.time()
                 if left_s <= _FOREVER_S:
                     self._clock.ahead_s += max(0.0, left_s)
-                    runner.wake()
+                    runner.check_timers()
                 elif waiting.path == path:
                     raise InvalidArgument(
                         f"the run waits for the signal {waiting.signals[0]!r}, and nobody sends it",

@@ -9,10 +9,10 @@ import socket
 
 import pytest
 
-from coterie.peers.tcp import TcpWire
 from coterie._core.ports.forks import keep_from_children, return_to_children
 from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Handlers, Request
+from coterie.peers.tcp import TcpWire
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

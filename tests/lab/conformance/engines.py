@@ -15,11 +15,11 @@ from lab.servers.registry import DRIVERS
 from servers import fresh_name, pooler, shared
 
 from coterie._core.engines import configurations, find_engine
-from coterie.peers.tcp import TcpWire
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
 from coterie._core.ports.store import Commit
 from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie.peers.tcp import TcpWire
 from coterie.testing.memory.network import MemoryNetwork
 
 T = TypeVar("T")

@@ -15,7 +15,6 @@ from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction, step
 from coterie._core.engines.memory.store import MemoryStore
-from coterie.peers.tcp import TcpWire, WireConfig
 from coterie._core.kernel.members import Member, members_of
 from coterie._core.kernel.node_requests import PING
 from coterie._core.node import Node, NodeConfig
@@ -23,6 +22,7 @@ from coterie._core.ports.context import current
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.events import Topic, View
+from coterie.peers.tcp import TcpWire, WireConfig
 from coterie.services import service
 
 MANY = 12

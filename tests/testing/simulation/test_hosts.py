@@ -14,12 +14,12 @@ import pytest
 
 from coterie import App
 from coterie._core.engines.memory.store import MemoryStore
-from coterie.peers.tcp import TcpWire
 from coterie._core.kernel import Ports
 from coterie._core.kernel.membership import block
 from coterie._core.node import Node, NodeConfig, connect
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import AlreadyExists, Unavailable
+from coterie.peers.tcp import TcpWire
 from coterie.services import client, service
 from coterie.testing.simulation import World
 from coterie.testing.simulation.world import run

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from lab.conformance import LogSuite, StoreSuite, WireSuite, run_check
 
-from coterie.peers.tcp import TcpWire
 from coterie._core.ports import Log, Store, Wire
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
+from coterie.peers.tcp import TcpWire
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.standin import StandIn, StandInClient, Weakness
 

@@ -9,26 +9,19 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from functools import partial
 from typing import Literal
 
 import click
 import msgspec
 
-from ..errors import CoterieError
 from ..gateway.admin.checks import CHECKS, Finding
 from ..gateway.admin.diagnosis import Facts
-from ..gateway.admin.doctor import Diagnosis, doctor, gather_from_nodes
+from ..gateway.admin.doctor import Diagnosis, doctor
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
-from ..kernel.members import members_of
 from ..kernel.node_requests import TIMEOUT_S
-from ..node import App
-from ..node.connection import connect_without_engine
 from ..ports.ranges import check_known
-from .generator import CliProgram, Via, command
-from .options import with_nodes
+from .generator import CliProgram, command
 from .output import echo, print_json, visible
 
 __all__ = ["diagnose"]
@@ -43,7 +36,6 @@ def diagnose(
     *,
     ignore: tuple[str, ...] = (),
     fail_on: Literal["warning", "critical"] = "warning",
-    via: Via = "",
 ) -> None:
     """Report current problems, most urgent first, each with a command that helps.
 
@@ -62,7 +54,7 @@ def diagnose(
     for name in ignore:
         check_known(name, known, f"--ignore: there is no check {name!r}")
     try:
-        found = with_nodes(program.app, program.config, via, partial(_examine, via))
+        found = program.run(_examine)
     except OUTAGES as error:
         found = Diagnosis.of(Facts(time.time(), [], {}, unreachable=error.message))
     findings = list(_findings_to_show(found.findings, ignore, shlex.quote(program.target)))
@@ -88,24 +80,9 @@ def _findings_to_show(findings: Iterable[Finding], ignore: tuple[str, ...], targ
             yield msgspec.structs.replace(each, command=helps, symptoms=symptoms)
 
 
-async def _examine(via: str, runtime: Runtime, outage: CoterieError | None) -> Diagnosis:
+async def _examine(runtime: Runtime) -> Diagnosis:
     TIMEOUT_S.set(6.0)  # Long enough for the nodes to finish their probes.
-    if outage is not None:
-        return Diagnosis.of(await _ask_nodes(runtime, outage.message))
-    # Nodes may be running but unlisted, because they lost the engine and so their leases expired.
-    if not members_of(runtime):
-        with suppress(CoterieError):
-            async with connect_without_engine(App(runtime.app.name), runtime.config, via) as connection:
-                facts = await _ask_nodes(connection.runtime)
-            if any(each.probe.engine for each in facts.health.values()):
-                return Diagnosis.of(facts)
     return await doctor(runtime)
-
-
-async def _ask_nodes(runtime: Runtime, unreachable: str = "") -> Facts:
-    facts = Facts(time.time(), members_of(runtime), {}, unreachable=unreachable)
-    await gather_from_nodes(runtime, facts)
-    return facts
 
 
 def _show(findings: list[Finding], nodes: int) -> None:

@@ -13,7 +13,7 @@ from ..errors import InvalidArgument, NotFound
 from ..gateway.admin.logs import LevelDuration, errors, log_levels, set_log_level
 from ..gateway.admin.registry import Cli
 from ..kernel.telemetry.logs import ErrorGroup
-from .generator import CliProgram, Via, command
+from .generator import CliProgram, command
 from .output import OutputRow, echo, moment, note, pick, print_json, print_rows, span, visible
 
 __all__ = ["log_level", "recent_errors"]
@@ -25,7 +25,6 @@ def recent_errors(
     id_: str = "",
     *,
     since: Annotated[float, Cli(time=("1s", "366d"))] = 3600,
-    via: Via = "",
 ) -> None:
     """Show the errors and missed deadlines of all nodes, grouped by type and line of code.
 
@@ -40,7 +39,7 @@ def recent_errors(
         coterie logs errors shop:app 5d41402a        # one group, with its traceback and traces
         coterie logs errors shop:app --since 7d --json
     """
-    found, target = program.ask(partial(errors, since_s=since), via=via), program.target
+    found, target = program.ask(partial(errors, since_s=since)), program.target
     if found.silent:
         note(f"the errors of {', '.join(found.silent)} are missing: no answer")
     if found.dropped:

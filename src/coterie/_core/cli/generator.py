@@ -27,7 +27,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import click
 import msgspec
 
-from ..errors import CoterieError, InvalidArgument, InvalidConfiguration
+from ..errors import InvalidArgument, InvalidConfiguration
 from ..gateway.admin.registry import (
     PROGRESS,
     Cli,
@@ -44,8 +44,8 @@ from ..node.settings import Setting
 from . import options
 from .audit import audited
 from .extensions import installed_extensions
-from .options import CommandWithExamples, load, no_node, read_json, seconds, with_nodes, with_runtime
-from .output import echo, note, pick, print_json, print_rows, visible
+from .options import CommandWithExamples, load, no_node, read_json, seconds, with_runtime
+from .output import echo, pick, print_json, print_rows, visible
 
 __all__ = [
     "CliProgram",
@@ -53,7 +53,6 @@ __all__ = [
     "Generated",
     "Length",
     "Terminal",
-    "Via",
     "comma_separated",
     "command",
     "confirm",
@@ -69,11 +68,6 @@ File = Annotated[Path, click.Path(dir_okay=False, path_type=Path)]
 """A path that is not a folder."""
 Length = Annotated[float, Cli("--time", time=("1s", "24h"))]
 """The duration of a test, as the option `--time`."""
-Via = Annotated[
-    str,
-    Cli(metavar="HOST:PORT", help="If the engine is unreachable, find the nodes through this node."),
-]
-
 _SECTION = re.compile(r"^(Options|Examples):\n", re.MULTILINE)
 _OPTION = re.compile(r"^    (--[\w-]+) ?(\S*): (.+(?:\n {8}.+)*)", re.MULTILINE)
 _PROGRESS_S = 5.0
@@ -113,21 +107,15 @@ class CliProgram(Terminal):
         """Connect to the engine and return the result of `body`: see `with_runtime`."""
         return with_runtime(self.app, self.config, body, empty=empty)
 
-    def ask(self, body: Callable[[Runtime], Awaitable[T]], *, via: str | None = None) -> T:
-        """Like `run`, but raise `Unavailable` if no node is running.
+    def ask(self, body: Callable[[Runtime], Awaitable[T]]) -> T:
+        """Like `run`, but raise `Unavailable` if no node is running."""
 
-        Pass `via`, even as an empty string, if `body` only queries the nodes. The command then also works
-        while the engine is unreachable.
-        """
-
-        async def if_any(runtime: Runtime, outage: CoterieError | None = None) -> T:
-            if outage is not None:
-                note(f"asking the nodes without the engine: {outage.message}")
+        async def if_any(runtime: Runtime) -> T:
             if not members_of(runtime):
                 raise no_node(self.app, self.config, self.target)
             return await body(runtime)
 
-        return self.run(if_any) if via is None else with_nodes(self.app, self.config, via, if_any)
+        return self.run(if_any)
 
 
 class Generated(CommandWithExamples):

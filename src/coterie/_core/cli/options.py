@@ -14,13 +14,11 @@ from typing import Any, TypeVar
 import click
 from click.shell_completion import CompletionItem
 
-from ..errors import CoterieError, InvalidArgument, Outcome, Unavailable, most_similar
+from ..errors import InvalidArgument, Outcome, Unavailable, most_similar
 from ..kernel import Runtime
-from ..kernel.executions import OUTAGES
 from ..kernel.settings.config import OPTIONS, Option
 from ..kernel.versions import format_key
 from ..node import App, Connection, NodeConfig, connect
-from ..node.connection import connect_without_engine
 from ..node.settings import Setting, all_options, configured, resolve
 from ..ports import Store, mask_url
 from ..ports.ranges import unit_of
@@ -47,7 +45,6 @@ __all__ = [
     "read_json",
     "run_async",
     "seconds",
-    "with_nodes",
     "with_runtime",
 ]
 
@@ -334,32 +331,6 @@ def with_runtime(
             if empty is not None and empty(result):
                 await _note_if_empty(connection.runtime.ports.store, app, config)
             return result
-
-    return run_async(run())
-
-
-def with_nodes(
-    app: App, config: NodeConfig, via: str, body: Callable[[Runtime, CoterieError | None], Awaitable[T]]
-) -> T:
-    """Like `with_runtime`, but connect directly to the nodes if the engine is unavailable.
-
-    In that case, `body` receives the engine's error as its second argument, which is otherwise None.
-    """
-
-    async def run() -> T:
-        async with AsyncExitStack() as stack:
-            outage = None
-            try:
-                connection = await stack.enter_async_context(connected(app, config))
-            except OUTAGES as error:
-                outage, connecting = error, connect_without_engine(App(app.name), config, via)
-                try:
-                    connection = await stack.enter_async_context(connecting)
-                except CoterieError as second:
-                    other = "" if via else "; name a node with --via HOST:PORT"
-                    note(f"the nodes cannot be found without the engine: {second}{other}")
-                    raise error from None
-            return await body(connection.runtime, outage)
 
     return run_async(run())
 

@@ -184,7 +184,9 @@ def _event_message(node: Node, event: str, facts: dict[str, Any]) -> str:
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"
         for protocol, address in node.runtime.addresses.items():
             where += f", {protocol} at {click.style(address, fg='cyan')}"
-        others = f"listens for nodes at {facts['wire']}, pid {os.getpid()}"
+        others = f"pid {os.getpid()}"
+        if facts["wire"]:
+            others = f"listens for nodes at {facts['wire']}, {others}"
         console = facts["console"] and f"\nconsole: {click.style(facts['console'], fg='cyan')}"
         return f"{name} is ready: {where}  (data: {facts['engine']}, {others}){console}"
     if event == "draining":

@@ -54,7 +54,7 @@ def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> OutputRow:
         "under_way": facts and facts.pending,
         "suspicion": _suspicion(status, statuses),
         "HTTP": member.http or "off",
-        "wire": member.address,
+        "wire": member.address or "off",
         "pid": str(member.pid),
     }
 

@@ -1,7 +1,7 @@
 """The built-in engines, and the functions that find an engine by its URL.
 
 An engine implements the `Store` and `Log` ports on a storage system. The core has three: `memory`, `sqlite`
-and `postgres`. The `tcp` package implements the `Wire` port, and `common` holds the code that they share.
+and `postgres`. `common` holds the code that they share.
 
 Each storage engine exports an `EngineDescriptor` named `ENGINE` from its `__init__.py`. Other packages add
 engines through entry points in the group `coterie.engines`, each of which names such a descriptor. A

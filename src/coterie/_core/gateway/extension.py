@@ -8,19 +8,22 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import ClassVar, NamedTuple, TypeAlias
 
+from ..kernel import Ports
 from ..kernel.declarations import Declarations
 from ..kernel.runtime import Block, Runtime
 from ..kernel.settings.config import NodeConfig, Settings
+from ..ports import Clock, Wire
 from ..ports.engine import Engine
 from ..ports.entropy import Entropy
 from ..ports.log import Log
 from ..ports.store import Store
+from ..ports.tls import Credentials
 from .admin.checks import DoctorCheck, Finding
 from .admin.diagnosis import Facts
 from .app import Gateway, Route
 from .server import HttpListener
 
-__all__ = ["Extension", "OpenEngines", "OpenedEngines", "extensions_of"]
+__all__ = ["Extension", "Network", "OpenEngines", "OpenedEngines", "extensions_of"]
 
 
 class OpenedEngines(NamedTuple):
@@ -30,6 +33,13 @@ class OpenedEngines(NamedTuple):
     log: Log | None
     engines: Sequence[Engine]
     connected: asyncio.Event | None = None
+
+
+class Network(NamedTuple):
+    """The means by which a process calls nodes directly. See `Ports`."""
+
+    wire: Wire
+    credentials: Credentials | None = None
 
 
 OpenEngines: TypeAlias = Callable[[AsyncExitStack], Awaitable[OpenedEngines]]
@@ -42,6 +52,9 @@ class Extension(Block):
     Besides the lifecycle that `Block` describes, an extension may provide settings, commands, console pages,
     HTTP routes and doctor findings. None of these appear for an app that does not use the extension.
     """
+
+    uses: ClassVar[tuple[type[Extension], ...]] = ()
+    """The extensions that this one needs. `app.use` adds them first."""
 
     settings: ClassVar[type[Settings] | None] = None
     """The extension's table in coterie.toml, from which its options and environment variables are derived."""
@@ -64,7 +77,9 @@ class Extension(Block):
         return config
 
     @classmethod
-    def arrange(cls, blocks: list[type[Block]], config: NodeConfig, *, node: bool) -> list[type[Block]]:
+    def arrange(
+        cls, blocks: list[type[Block]], config: NodeConfig, ports: Ports, *, node: bool
+    ) -> list[type[Block]]:
         """Return the blocks that a process runs. Override this if the settings add or remove blocks."""
         return blocks
 
@@ -74,6 +89,11 @@ class Extension(Block):
     ) -> OpenEngines:
         """Return the function that opens a node's engines: `inner`, or a wrapper around it."""
         return inner
+
+    @classmethod
+    def network(cls, app: Declarations, config: NodeConfig, clock: Clock, entropy: Entropy) -> Network | None:
+        """Return the network between the app's nodes, if this extension provides it."""
+        return None
 
     @classmethod
     def variables(cls, app: Declarations) -> Iterable[str]:

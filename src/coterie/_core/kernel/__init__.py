@@ -10,8 +10,9 @@ commits checks the version of that entry, so a node that has been replaced canno
 frozen. A block takes such a claim, passes the user's code to the `Supervisor` as an `Execution`, and stores
 the result. Runs keep the same kind of fence in their own head: see `work/workflows/ownership.py`.
 
-Read `runtime` first, then `claims` and the `executions` package. `membership` and `detection` track which
-nodes are alive, `partitions` spreads work over them, and `synchronous` lets threads use handles.
+Read `runtime` first, then `claims` and the `executions` package. `membership` tracks which nodes are alive,
+`inbox` carries messages to them, `partitions` spreads work over them, and `synchronous` lets threads use
+handles.
 """
 
 from .channels import Channels

@@ -9,6 +9,8 @@ from statistics import median_high, median_low
 
 from ..errors import CoterieError
 from ..ports.background import cancel_and_wait
+from ..ports.engine import HasClock
+from ..ports.guarantees import SharingScope
 from .members import Member, members_of
 from .node_requests import NodeRequest
 from .runtime import Runtime
@@ -25,7 +27,10 @@ _RETRY_S = 5.0
 
 
 class ClusterClock:
-    """The median of the wall clocks of up to five nodes, in Unix time, so that one wrong clock is outvoted.
+    """The time on which all nodes agree, in seconds since 1970.
+
+    This is the clock of the engine's server if the engine has one, and the machine's clock if the engine is
+    embedded. Otherwise it is the median of up to five nodes' clocks, so that one wrong clock is outvoted.
 
     An even number of clocks has two medians. `after` counts from the later median and `now` returns the
     earlier one, so a timer fires late rather than early. Other nodes are queried only when a caller needs the
@@ -34,13 +39,14 @@ class ClusterClock:
 
     def __init__(self, runtime: Runtime) -> None:
         self.agreed: bool = False
-        """Whether a majority of the nodes has ever responded. Until then, the local clock also has a vote."""
+        """Whether the server or a majority of nodes has responded. Until then, the local clock counts."""
         self._runtime = runtime
         self._local = runtime.ports.clock
         self._own = self._earlier = self._later = 0.0
         """Offsets of the local wall clock and the two medians from `boottime`, which cannot be set."""
         self._votes = 0
         """The largest number of nodes that have agreed on the time so far, capped at three."""
+        self._voters: list[Member] = []
         self._valid_until = -math.inf
         self._sync_task: asyncio.Task[None] | None = None
         _TIME.answer(runtime, lambda _: self._local.time())
@@ -60,8 +66,9 @@ class ClusterClock:
         return self._local.time() if self._sync_task is None else self._local.boottime() + self._earlier
 
     def invalidate(self) -> None:
-        """Resynchronize at the next use, because the set of nodes has changed."""
-        self._valid_until = -math.inf
+        """Resynchronize at the next use, if a change of the members has changed whose clocks count."""
+        if self._choose_voters() != self._voters:
+            self._valid_until = -math.inf
 
     async def close(self) -> None:
         """Cancel any synchronization that is in progress."""
@@ -81,8 +88,39 @@ class ClusterClock:
         await asyncio.wait([self._sync_task])
 
     async def _synchronize(self) -> None:
-        voters, began = members_of(self._runtime)[:_VOTERS], self._local.boottime()
-        self._valid_until = began + _RESYNC_S
+        self._valid_until = self._local.boottime() + _RESYNC_S
+        self._voters = self._choose_voters()
+        engine = self._runtime.ports.store_engine
+        if isinstance(engine, HasClock):
+            await self._follow_server(engine)
+        else:
+            await self._vote(self._voters)
+
+    def _choose_voters(self) -> list[Member]:
+        ports = self._runtime.ports
+        if (
+            isinstance(ports.store_engine, HasClock)
+            or ports.store.guarantees.scope is not SharingScope.NETWORK
+        ):
+            return []
+        return members_of(self._runtime)[:_VOTERS]
+
+    async def _follow_server(self, engine: HasClock) -> None:
+        began = self._local.boottime()
+        try:
+            # An earlier reading is better than a slow one. Without any, wait as long as a commit would.
+            async with asyncio.timeout(_ASK_S if self.agreed else None):
+                time = await engine.server_time()
+        except (CoterieError, TimeoutError):
+            self._valid_until = began + _RETRY_S
+            return
+        ended = self._local.boottime()
+        # The server has read its clock between `began` and `ended`. Change the offset no more than needed.
+        self._earlier = self._later = _clamp(self._earlier, time - ended, time - began)
+        self.agreed = True
+
+    async def _vote(self, voters: list[Member]) -> None:
+        began = self._local.boottime()
         offsets = [each for each in await asyncio.gather(*map(self._offset, voters)) if each is not None]
         if 2 * len(offsets) > len(voters):
             self._agree(median_low(offsets), median_high(offsets), votes=min(3, len(offsets)))
@@ -109,7 +147,7 @@ class ClusterClock:
         if member.id == runtime.id:
             return self._own
         with suppress(CoterieError):
-            time = await _TIME.ask(runtime.channels[member.address], None, timeout_s=_ASK_S)
+            time = await _TIME.ask_member(runtime, member, None, timeout_s=_ASK_S)
             ended = self._local.boottime()
             if ended - began <= 2 * _ASK_S:  # Otherwise this process was paused.
                 return _clamp(self._own, time - ended, time - began)

@@ -126,7 +126,7 @@ class HealthBlock(Block):
         immediately.
         """
         received, now = self._clock.time(), self._clock.monotonic()
-        peers = [each for each in self._membership.members if each.address and each.id != self.runtime.id]
+        peers = self._peers()
         if self._probing is None or (
             self._probing.done() and now - self._found_at > len(peers) / _PINGS_PER_S
         ):
@@ -151,6 +151,11 @@ class HealthBlock(Block):
             silences=[(id_, now - at) for id_, at in self._silences if now - at < RECENT_S],
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
         )
+
+    def _peers(self) -> list[Member]:
+        if not self.runtime.has_peers:
+            return []
+        return [each for each in self._membership.members if each.address and each.id != self.runtime.id]
 
     async def _probe(self, peers: list[Member]) -> None:
         slow: dict[str, float] = {}

@@ -16,6 +16,7 @@ The Store would keep a token for each fence name forever, so these fences are ne
 write checks that the queue still contains the entry whose version is the token.
 """
 _DRIFT_S = 0.25
+_RENEWAL_S = 3.0
 
 
 class StoreLease:
@@ -55,8 +56,13 @@ class StoreLease:
 
     @property
     def renewal_in_s(self) -> float:
-        """Seconds until the next renewal, which is due a third of `ttl_s` after the previous one."""
-        return max(0.0, self.renewed_at + self.ttl_s / 3 - self._clock.boottime())
+        """Seconds until the next renewal.
+
+        A short lease is renewed after a third of `ttl_s`. A long lease is renewed after a tenth, so that its
+        holder can be silent for almost all of `ttl_s`.
+        """
+        interval_s = min(self.ttl_s / 3, max(self.ttl_s / 10, _RENEWAL_S))
+        return max(0.0, self.renewed_at + interval_s - self._clock.boottime())
 
     async def renew(self) -> None:
         """Extend the lease to its full duration. Raises `LeaseLost` if it has expired or was revoked."""

@@ -78,7 +78,7 @@ class MaintenanceJob:
         if self._surveyed is None:
             owners, nodes = list[Member](), Counter[Hashable]()
             for member in sorted(self._membership.members, key=lambda each: each.id):
-                if member.address and member.state is MemberState.SERVING:
+                if member.state is MemberState.SERVING:
                     nodes[kind := self._kind(member)] += 1
                     if nodes[kind] <= _OWNERS:
                         owners.append(member)

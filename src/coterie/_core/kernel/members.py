@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import enum
+import socket
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -10,7 +13,16 @@ import msgspec
 from ..ports.store import Change, ChangeBatch
 from .runtime import Runtime
 
-__all__ = ["Announcement", "EventKind", "Member", "MemberEvent", "MemberState", "MemberView", "members_of"]
+__all__ = [
+    "Announcement",
+    "EventKind",
+    "Member",
+    "MemberEvent",
+    "MemberState",
+    "MemberView",
+    "members_of",
+    "this_machine",
+]
 
 T = TypeVar("T")
 
@@ -30,7 +42,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     name: str
     address: str
-    """The address at which other nodes call this node. Empty for a node that only makes calls."""
+    """The address at which other nodes call this node. Empty unless its app uses peers."""
     http: str = ""
     """The base URL of the node's HTTP gateway, or empty."""
     workflows: tuple[str, ...] = ()
@@ -64,7 +76,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     doubted: bool = False
     """Whether another node believes that this node has crashed.
 
-    The member is evicted unless it rewrites this record immediately.
+    The member is evicted unless it rewrites this record in time.
     """
 
     def __hash__(self) -> int:
@@ -135,9 +147,18 @@ class MemberView(msgspec.Struct):
 
 
 def members_of(runtime: Runtime) -> list[Member]:
-    """Return the members that have an address, and so can be called, sorted by name."""
-    members = (each for each in runtime.bindings[MemberView].members.values() if each.address)
+    """Return the members, sorted by name."""
+    members = runtime.bindings[MemberView].members.values()
     return sorted(members, key=lambda member: (member.name, member.id))
+
+
+def this_machine() -> str:
+    """Return the value of `Member.machine`. Host names are not enough: clones and containers share them."""
+    parts = [socket.gethostname()]
+    with suppress(OSError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+        parts += [str(Path("/proc/self/ns", kind).stat().st_ino) for kind in ("pid", "net")]
+    return "/".join(parts)
 
 
 _decode = msgspec.msgpack.Decoder(Member).decode

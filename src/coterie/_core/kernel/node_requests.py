@@ -1,19 +1,25 @@
-"""Internal requests that nodes send to each other on their own behalf, such as pings."""
+"""Internal requests to nodes, such as pings and the queries of `coterie status`.
+
+A request travels through the engine (see `inbox.py`), unless both sides are peers that can reach each other.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Generic, TypeVar, cast, get_args
 
 import msgspec
 
-from ..errors import CoterieError, DeadlineExceeded, Unavailable
+from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 from ..ports.wire import Channel, Failure, Wire
-from .members import Member, members_of
+from .inbox import DELIVERY_S
+from .members import Member, members_of, this_machine
 from .runtime import Runtime
+from .settings.addresses import is_loopback
 
 __all__ = ["PING", "TIMEOUT_S", "NodeRequest", "NodeResponses"]
 
@@ -76,11 +82,38 @@ class NodeRequest(Generic[Q, A]):
         Raises `Unavailable` or `DeadlineExceeded` if the node does not respond, or cannot handle this
         request.
         """
+        responding = channel.request(self.target, _encode(body), timeout_s=timeout_s)
+        return await self._decode_response(responding, channel.address)
+
+    async def ask_member(self, runtime: Runtime, member: Member, body: Q, *, timeout_s: float) -> A:
+        """Like `ask`, but for any member. The request goes through the engine unless it is a peer."""
+        if _is_reachable_peer(runtime, member):
+            return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
+        return await self._ask_through_engine(runtime, member, body, timeout_s)
+
+    async def _ask_through_engine(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
+        responding = runtime.inbox.request(member.id, self.target, _encode(body), timeout_s=timeout_s)
+        return await self._decode_response(responding, member.name)
+
+    async def _ask_by_any_route(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
+        """Like `ask_member`, but allow for a slow delivery, and use the engine if the network fails."""
+        if not _is_reachable_peer(runtime, member):
+            return await self._ask_through_engine(runtime, member, body, timeout_s + DELIVERY_S)
         try:
-            reply = await channel.request(self.target, _encode(body), timeout_s=timeout_s)
-            return cast("A", msgspec.msgpack.decode(reply, type=get_args(self.__orig_class__)[1]))
+            return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
+        except (Unavailable, DeadlineExceeded) as error:
+            # Nodes report a broken network between them. A command may just be running outside that network.
+            if not runtime.node and error.outcome is Outcome.NOT_APPLIED:
+                with suppress(CoterieError):
+                    return await self._ask_through_engine(runtime, member, body, timeout_s + DELIVERY_S)
+            raise
+
+    async def _decode_response(self, responding: Awaitable[bytes], sender: str) -> A:
+        try:
+            response = await responding
+            return cast("A", msgspec.msgpack.decode(response, type=get_args(self.__orig_class__)[1]))
         except (Failure, msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise Unavailable(f"{channel.address} gave no answer to {self.name!r}: {error}") from error
+            raise Unavailable(f"{sender} gave no answer to {self.name!r}: {error}") from error
 
     async def ask_at(self, wire: Wire, address: str, body: Q, *, timeout_s: float) -> A:
         """Like `ask`, but over a new connection, which shows whether the node can be reached now."""
@@ -106,7 +139,7 @@ class NodeRequest(Generic[Q, A]):
 
         async def one(member: Member) -> A | CoterieError:
             try:
-                return await self.ask(runtime.channels[member.address], body, timeout_s=wait_s)
+                return await self._ask_by_any_route(runtime, member, body, wait_s)
             except CoterieError as error:
                 return error
 
@@ -121,6 +154,13 @@ class NodeRequest(Generic[Q, A]):
             else:
                 answers.answered[member] = answer
         return answers
+
+
+def _is_reachable_peer(runtime: Runtime, member: Member) -> bool:
+    if not runtime.has_peers or not member.address or member.unreachable:
+        return False
+    # The loopback address of another container leads nowhere, or to the wrong node.
+    return not is_loopback(member.address) or member.machine == this_machine()
 
 
 PING = NodeRequest[None, str]("ping")

@@ -22,9 +22,11 @@ from ..ports.store import Entry
 from ..ports.threads import SPARE_THREADS, ProgramThreads, separate_threads
 from ..ports.tls import Credentials
 from ..ports.usage import Usage
+from ..ports.wire import NoWire
 from .channels import Channels
 from .declarations import Declarations
 from .executions import Supervisor, install_task_factory
+from .inbox import Inbox
 from .operations import Observer, Operations
 from .requirement import Requirement
 from .settings.config import NodeConfig
@@ -39,6 +41,7 @@ B = TypeVar("B", bound="Block")
 
 _log = logging.getLogger("coterie.threads")
 
+_TAKEOVER_S = 30.0
 _LEAVE_S = 5.0
 """How long the blocks may take to release what they hold in the Store."""
 
@@ -50,7 +53,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     entropy: Entropy
     store: Store
     log: Log | None
-    wire: Wire
+    wire: Wire = NoWire()
     engines: Sequence[Engine]
     connected: asyncio.Event | None = None
     """Set once the engine is open. None unless the node has started without its engine."""
@@ -59,16 +62,21 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     rows: Rows | None = None
     """A SQL engine that a test injects into the blocks, replacing the one that they would open by URL."""
 
+    @property
+    def store_engine(self) -> object:
+        """The Store's engine, to be checked for abilities such as `HasClock`. None until it is open."""
+        return next(iter(self.engines), None)
+
 
 class Runtime:
     """The blocks of one node or client connection, and the state that they share.
 
-    `node` says whether other nodes can call this runtime. `timeout_s` is the default timeout for calls that
+    `node` says whether this runtime joins the cluster. `timeout_s` is the default timeout for calls that
     have no deadline. `fail` shuts the node down when it must not continue.
     """
 
     address: str = ""
-    """The address at which other nodes reach this node, once it is listening."""
+    """The address at which other nodes reach this node. Empty unless it listens for peers."""
     http_address: str = ""
     """The base URL of the node's HTTP gateway, or empty."""
     workflows: tuple[str, ...] = ()
@@ -108,10 +116,9 @@ class Runtime:
         """The node's id, which changes at each start, unlike its name."""
         self.name: str = name or f"{socket.gethostname()[:59]}-{self.id[-4:].lower()}"
         self.lease_s: float = config.lease_s or ports.store.guarantees.lease_s
-        """How long an unresponsive node keeps its leases.
-
-        The engine's default outlasts an engine failover.
-        """
+        """How long a silent node keeps its locks and leaderships. By default, longer than a failover."""
+        self.takeover_s: float = config.lease_s or max(_TAKEOVER_S, self.lease_s)
+        """How long a silent node keeps its runs, unless there is evidence that it has died."""
         self.addresses: dict[str, str] = {}
         """Published as `Member.addresses`."""
         self.announced: dict[str, Any] = {}
@@ -135,9 +142,13 @@ class Runtime:
         self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
         self.answers: dict[str, Callable[[bytes], Coroutine[Any, Any, bytes]]] = {}
         """This node's handler for each `NodeRequest`, by the request's target."""
+        self.inbox: Inbox = Inbox(
+            ports.store, ports.entropy, app=app.name, node_id=self.id, handlers=self.answers
+        )
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()
         self._stack.push_async_callback(self.channels.close)
+        self._stack.push_async_callback(self.inbox.close)
         self._stack.callback(self.audit.flush)
         self._deferred: list[Callable[[], Awaitable[object]]] = []
         self._background = Background(ports.entropy.random)
@@ -145,6 +156,8 @@ class Runtime:
         blocks = tuple(blocks)
         self.works_offline: bool = any(block.works_offline for block in blocks)
         """Whether the node can do useful work while its engine is unreachable."""
+        self.has_peers: bool = any(block.connects_peers for block in blocks)
+        """Whether this process connects to nodes directly, and not only to the engine."""
         for block in blocks:  # Add blocks one at a time, because a constructor may look up earlier blocks.
             self.blocks += (block(self),)
 
@@ -220,7 +233,9 @@ class Runtime:
         self.threads.close()
         # Otherwise another node would repeat the work of these threads while they are still running.
         if self.node and self.threads.attempts:
-            _log.warning("threads are still running, so others take over only when the node's lease expires")
+            _log.warning(
+                "threads are still running, so others take over only when this node is known to be gone"
+            )
         else:
             await _within(_LEAVE_S, self._leave())
 
@@ -228,6 +243,7 @@ class Runtime:
         for block in reversed(self.blocks):
             with suppress(CoterieError):  # Anything that cannot be released expires with its lease.
                 await block.leave()
+        await self.inbox.flush()
 
     async def close(self) -> None:
         """Stop all blocks in reverse order. Idempotent."""
@@ -238,6 +254,7 @@ class Runtime:
     async def crash(self) -> None:
         """Simulate a crash: stop the blocks in start order, so that they cannot release their leases."""
         self.threads.close()
+        await self.inbox.close()
         for block in self.blocks:
             await block.close()
 
@@ -282,6 +299,9 @@ class Block:
     """
     works_offline: ClassVar[bool] = False
     """Whether a node with this block stays ready for traffic while it cannot reach the engine."""
+    connects_peers: ClassVar[bool] = False
+    """Whether this block makes nodes call each other. A silent node then leaves the member list sooner."""
+
     serves_without_a_node: ClassVar[bool] = False
     """Whether the node-only lifecycle methods also run in a process that serves HTTP but is not a member."""
     work: ClassVar[tuple[WorkKind, ...]] = ()

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from operator import attrgetter
 
-from coterie.peers.detection.block import DetectionBlock
 from ..kernel.health import HealthBlock
 from ..kernel.logs import LogBlock
 from ..kernel.membership.block import MembershipBlock
 from ..kernel.runtime import Block, Ports
 from ..kernel.settings.config import NodeConfig
-from ..kernel.stalls import StallBlock
-from coterie.peers.block import WireBlock
 from ..state.coordination.block import CoordinationBlock
 from ..state.strong.block import StateBlock
 from ..work.schedules.block import ScheduleBlock
@@ -21,7 +18,6 @@ from ..work.tables.tables import BaseTables
 from ..work.workflows.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
-from coterie.peers.tls.block import TlsBlock
 
 __all__ = ["blocks_of", "blocks_of_process"]
 
@@ -30,7 +26,6 @@ def blocks_of(app: Extensible) -> list[type[Block]]:
     """Return the blocks that the declarations of `app` need."""
     blocks: list[type[Block]] = [
         MembershipBlock,
-        DetectionBlock,
         StateBlock,
         CoordinationBlock,
         ScheduleBlock,
@@ -52,19 +47,10 @@ def blocks_of_process(
     serves: bool,
 ) -> list[type[Block]]:
     """Return all blocks of a node or a connection, in start order. `extra` are blocks that a test adds."""
-    blocks = [*_credentials(ports), *([LifespanBlock] if serves else []), *blocks_of(app)]
-    if node:
-        blocks.append(WireBlock)
+    blocks = blocks_of(app)
+    if serves:
+        blocks.insert(0, LifespanBlock)
     for extension in app.extensions:
-        blocks = extension.arrange(blocks, config, node=node)
+        blocks = extension.arrange(blocks, config, ports, node=node)
     blocks.sort(key=attrgetter("order"))
-    return [*blocks, *extra, *((LogBlock, HealthBlock, StallBlock) if node else ())]
-
-
-def _credentials(ports: Ports) -> Iterator[type[Block]]:
-    if ports.credentials is not None and ports.credentials.from_key:
-        yield TlsBlock
-    elif ports.credentials is not None:
-        from coterie.peers.tls.reloading import CertificateBlock  # Imported late because it needs the extra `security`.
-
-        yield CertificateBlock
+    return [*blocks, *extra, *((LogBlock, HealthBlock) if node else ())]

@@ -6,10 +6,8 @@ import asyncio
 import dataclasses
 import os
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
-from typing import cast
+from contextlib import asynccontextmanager
 
-import msgspec
 from msgspec.structs import replace
 
 from ..errors import NotRunning
@@ -17,15 +15,11 @@ from ..gateway.admin.facts import NodeStatus
 from ..gateway.admin.nodes import node_statuses
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..ports.context import CURRENT
-from ..ports.store import Commit, Put, Store
-from ..ports.system import SystemClock, SystemEntropy
-from .contacts import find_members
-from .engines import open_credentials, open_engine, open_wire
 from .extensions import Extensible
 from .opening import open_runtime
 from .settings import resolve
 
-__all__ = ["Connection", "connect", "connect_without_engine"]
+__all__ = ["Connection", "connect"]
 
 
 class Connection:
@@ -77,39 +71,6 @@ async def connect(
         finally:
             CURRENT.reset(token)
             await runtime.leave()
-
-
-@asynccontextmanager
-async def connect_without_engine(app: Extensible, config: NodeConfig, via: str) -> AsyncIterator[Connection]:
-    """Connect without the engine, only to send requests to the nodes.
-
-    `app` must declare nothing, because the connection's in-memory Store holds only the member list. That list
-    comes from the node at `via`; see `find_members`. Raises `Unavailable` if no node responds.
-    """
-    clock, entropy = SystemClock(), SystemEntropy()
-    credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
-    async with AsyncExitStack() as stack:
-        wire = open_wire(config, entropy=entropy, credentials=credentials)
-        stack.push_async_callback(wire.close)
-        engine = await open_engine("memory:", clock=clock, entropy=entropy)
-        stack.push_async_callback(engine.close)
-        store = cast("Store", engine.store)
-        for member in await find_members(app.name, config, wire, via):
-            await store.commit(
-                Commit((Put(f"{app.name}/member/{member.id}", msgspec.msgpack.encode(member)),))
-            )
-        ports = Ports(
-            clock=clock,
-            entropy=entropy,
-            store=store,
-            log=None,
-            wire=wire,
-            engines=(),
-            credentials=credentials,
-        )
-        yield await stack.enter_async_context(
-            connect(app, config=dataclasses.replace(config, extensions=()), ports=ports)
-        )
 
 
 def _is_configured(app: Extensible, config: NodeConfig) -> bool:

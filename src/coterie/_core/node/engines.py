@@ -5,13 +5,11 @@ This is the only place that turns a URL into an engine. `coterie.engines` lists 
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
 from ..engines import engines_that_outlive, find_storage, load_reference
-from coterie.peers.tcp import TcpWire, WireConfig
-from ..errors import InvalidConfiguration, Unsupported
+from ..errors import Unsupported
 from ..gateway.extension import OpenedEngines
 from ..kernel import Block, NodeConfig
 from ..kernel.versions import check_format
@@ -21,11 +19,8 @@ from ..ports import (
     Entropy,
     OpenEngine,
     Store,
-    Wire,
     mask_url,
 )
-from ..ports.tls import Credentials
-from coterie.peers.tls.credentials import FileCredentials, KeyCredentials
 from .blocks import blocks_of
 from .extensions import Extensible
 from .moved import serve_moved
@@ -35,10 +30,8 @@ __all__ = [
     "check_guarantees",
     "find_storage",
     "open_checked_engines",
-    "open_credentials",
     "open_engine",
     "open_engines",
-    "open_wire",
 ]
 
 
@@ -47,36 +40,6 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
     engine = find_storage(url)
     opener: OpenEngine = load_reference(engine, engine.open)
     return await opener(url, clock=clock, entropy=entropy)
-
-
-def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Entropy) -> Credentials | None:
-    """Return the Wire's mutual TLS credentials, from certificate files or else from the cluster key."""
-    if config.tls == "mesh":
-        return None
-    directory = config.certificate_directory(app)
-    members = config.tls_members.replace(",", " ").split()
-    if config.certificates or members or (directory / "tls.crt").exists():
-        return FileCredentials(directory.absolute(), members=members, clock=clock)
-    if config.cluster_key:
-        name = config.name or socket.gethostname()
-        return KeyCredentials(config.cluster_key, app, name, clock=clock, entropy=entropy)
-    if config.tls == "always":
-        raise InvalidConfiguration(
-            "tls=always needs a cluster key or certificates",
-            hint="run `coterie security cluster-key`, or set certificates; see docs/security.md",
-        )
-    return None
-
-
-def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials | None = None) -> Wire:
-    """Return the Wire that carries calls between nodes."""
-    only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
-    wire_config = WireConfig(
-        cluster_key="" if only_tls else config.cluster_key,
-        credentials=credentials,
-        mesh=config.tls == "mesh",
-    )
-    return TcpWire(entropy=entropy, config=wire_config)
 
 
 async def open_checked_engines(

@@ -27,5 +27,7 @@ class Extensible(Declarations):
                 f"the app {self.name!r} is already running, so it is too late to declare {extension.name}",
                 hint="declare it when the program is imported, before a node or a connection starts",
             )
+        for needed in extension.uses:
+            self.use(needed)
         if extension not in self.extensions:
             self.extensions += (extension,)

@@ -19,7 +19,6 @@ from ..kernel.settings.addresses import advertised_http
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..version import __version__
-from .contacts import save_contacts, serve_member_list
 from .extensions import Extensible
 from .metrics import NodeMetrics
 from .opening import open_runtime
@@ -32,7 +31,7 @@ _SHUTDOWN_DELAY_S = 8.0
 
 
 class Node:
-    """A cluster member: it runs the app's work, and serves other nodes on the Wire and clients over HTTP.
+    """A cluster member: it runs the app's work, and serves clients over HTTP.
 
     Call `start` to run the node, and `drain` followed by `close` to stop it. With `close` alone the node
     leaves immediately, and calls in progress are cut off. If `ports` are not given, they are opened from
@@ -94,15 +93,12 @@ class Node:
             self.metrics = NodeMetrics(runtime, lambda: not self.ready())
             self._stack.push_async_callback(self.metrics.close)
             FACTS.answer(runtime, lambda _: self.facts())
-            serve_member_list(runtime)
             CURRENT.set(runtime.call)
             await runtime.prepare()
             if self.config.http != "off":
                 await self._start_http()
             await runtime.run()
             self.metrics.start()
-            if self._given is None and self._member:
-                save_contacts(runtime)
         except BaseException:
             await self.close()
             raise
@@ -223,7 +219,7 @@ class Node:
 
     @property
     def wire_address(self) -> str:
-        """The address at which other nodes reach this node."""
+        """The address at which other nodes reach this node. Empty unless the app uses peers."""
         return self.runtime.address if self._started else ""
 
     @property

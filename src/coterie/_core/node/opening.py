@@ -9,13 +9,14 @@ from functools import partial
 import msgspec
 
 from ..errors import CoterieError
-from ..gateway.extension import OpenedEngines, OpenEngines
+from ..gateway.extension import Network, OpenedEngines, OpenEngines
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.synchronous import Presence
 from ..ports import Clock, Entropy
 from ..ports.system import SystemClock, SystemEntropy
+from ..ports.wire import NoWire
 from .blocks import blocks_of_process
-from .engines import check_guarantees, open_checked_engines, open_credentials, open_wire
+from .engines import check_guarantees, open_checked_engines
 from .extensions import Extensible
 from .settings import configured
 
@@ -73,8 +74,7 @@ async def _open_ports(
     if given is None:
         clock: Clock = SystemClock()
         entropy: Entropy = SystemEntropy()
-        credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
-        wire = open_wire(config, entropy=entropy, credentials=credentials)
+        wire, credentials = _open_network(app, config, clock, entropy)
         stack.push_async_callback(wire.close)
         build = partial(Ports, clock=clock, entropy=entropy, wire=wire, credentials=credentials)
     else:
@@ -89,3 +89,11 @@ async def _open_ports(
     for extension in app.extensions if node else ():
         opening = extension.opening(app, config, entropy, opening)
     return build(**(await opening(stack))._asdict())
+
+
+def _open_network(app: Extensible, config: NodeConfig, clock: Clock, entropy: Entropy) -> Network:
+    for extension in app.extensions:
+        network = extension.network(app, config, clock, entropy)
+        if network is not None:
+            return network
+    return Network(NoWire())

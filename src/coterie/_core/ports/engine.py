@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Protocol
+from collections.abc import Collection
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -21,6 +22,9 @@ __all__ = [
     "Engine",
     "EngineDescriptor",
     "Guarantees",
+    "HasClock",
+    "HasLifelines",
+    "Lifeline",
     "OpenEngine",
     "OpenTopic",
     "mask_url",
@@ -69,6 +73,55 @@ class Engine(Protocol):
 
     async def close(self) -> None:
         """Release everything. Idempotent."""
+        ...
+
+
+@runtime_checkable
+class HasClock(Protocol):
+    """An `Engine` whose server has a clock, which then is the clock of the whole cluster."""
+
+    async def server_time(self) -> float:
+        """Return the server's time, in seconds since 1970. Raises `Unavailable`."""
+        ...
+
+
+class Lifeline(Protocol):
+    """A lock that a node holds for as long as its process lives, and its view of the other nodes' locks.
+
+    A lock that was released is evidence that its node has died. A node that is merely slow keeps its lock.
+    """
+
+    poll_s: float
+    """How often to call `find_broken`."""
+    grace_s: float
+    """How long a node whose lock was released gets to show that it is alive."""
+
+    async def hold(self) -> None:
+        """Take this node's lock, unless it is held. If that is not possible, there is just no evidence."""
+        ...
+
+    async def find_broken(self, members: Collection[str]) -> Collection[str]:
+        """Return the ids of the nodes that held their lock and have lost it. In doubt, return none.
+
+        `members` are the ids of the current members. The result may also have ids of former members.
+        """
+        ...
+
+    def forget(self, node_id: str) -> None:
+        """Discard the evidence about a node, because the node has left, was evicted, or has objected."""
+        ...
+
+    def close(self) -> None:
+        """Release this node's lock, as the end of its process would. Idempotent."""
+        ...
+
+
+@runtime_checkable
+class HasLifelines(Protocol):
+    """An `Engine` that can tell when the process of a node has ended."""
+
+    def lifeline(self, app: str, node_id: str) -> Lifeline:
+        """Return the lifeline of a node. It does no I/O until it is used."""
         ...
 
 

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ..errors import CoterieError, Outcome, RemoteError
+from ..errors import CoterieError, InvalidConfiguration, Outcome, RemoteError
 from .context import Metadata
 from .guarantees import SharingScope
 
@@ -33,6 +33,7 @@ __all__ = [
     "Link",
     "Listener",
     "Metadata",
+    "NoWire",
     "Request",
     "Wire",
     "WireGuarantees",
@@ -209,6 +210,26 @@ class Wire(Protocol):
     async def close(self) -> None:
         """Close all listeners and channels. Idempotent."""
         ...
+
+
+class NoWire:
+    """The `Wire` of a process that connects only to its engine."""
+
+    guarantees: WireGuarantees = WireGuarantees(engine="none", scope=SharingScope.PROCESS)
+
+    async def listen(self, address: str, handlers: Handlers) -> Listener:
+        raise self._error()
+
+    def connect(self, address: str) -> Channel:
+        raise self._error()
+
+    async def close(self) -> None:
+        pass
+
+    def _error(self) -> InvalidConfiguration:
+        return InvalidConfiguration(
+            "this app does not connect its nodes to each other", hint="add app.use(PeersBlock)"
+        )
 
 
 class Link(Protocol):

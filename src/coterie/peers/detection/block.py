@@ -10,36 +10,23 @@ from typing import Any
 import msgspec
 
 from coterie._core.errors import CoterieError
-from coterie._core.ports.background import Background
-from coterie._core.ports.wire import Channel
+from coterie._core.gateway.admin.facts import DetectionStatus
 from coterie._core.kernel import Block, Runtime
 from coterie._core.kernel.membership import EventKind, Member, MemberEvent, MembershipBlock, MemberState
 from coterie._core.kernel.node_requests import PING, NodeRequest
 from coterie._core.kernel.telemetry import Family
+from coterie._core.ports.background import Background
+from coterie._core.ports.wire import Channel
+
 from .config import DetectionConfig
 from .detector import Detector
 from .failover import Failover
 from .messages import NodeHealth
 from .table import Peer
 
-__all__ = ["DetectionBlock", "DetectionStatus"]
+__all__ = ["DetectionBlock"]
 
 _SUSPECTS = NodeRequest[None, list[str]]("suspects")
-
-
-class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows about other nodes from heartbeats, probes and gossip. Keys are node ids."""
-
-    suspects: dict[str, str]
-    """The state of each suspected node: `suspect` or `dead`."""
-    phis: dict[str, float]
-    """φ of each node that sends its heartbeats to this node. At 8, only one gap in 10^8 is this long."""
-    loads: dict[str, int]
-    """How many calls each other node is serving, according to its latest report."""
-    health: int
-    """This node's local health score. 0 is healthy; higher means that it trusts its own probes less."""
-    strangers: dict[str, str]
-    """Name and address of live nodes that the Store does not list. They may be cut off from the Store."""
 
 
 class DetectionBlock(Block):
@@ -65,8 +52,7 @@ class DetectionBlock(Block):
         if not runtime.config.gossip_s:
             return
         assert membership.membership.me is not None  # noqa: S101 - it joins before this block runs
-        failover = Failover(runtime, membership.membership, self._background)
-        membership.on_suspicion.append(failover.check)
+        failover = Failover(runtime, membership, self._background)
         detector = self.detector = Detector(
             _known(membership.membership.me),
             runtime.ports.wire,
@@ -74,7 +60,7 @@ class DetectionBlock(Block):
             connect=_ping,
             load=runtime.pending,
             on_change=lambda: membership.suspect(detector.suspected),
-            on_lost=failover.check_at,
+            on_lost=failover.check,
             config=DetectionConfig.every(runtime.config.gossip_s),
         )
         membership.followers.append(self._sync)
@@ -150,5 +136,5 @@ def _known(member: Member) -> Peer:
     return Peer(member.id, member.name, member.address)
 
 
-async def _ping(channel: Channel, timeout_s: float) -> None:
-    await PING.ask(channel, None, timeout_s=timeout_s)
+async def _ping(channel: Channel, timeout_s: float) -> str:
+    return await PING.ask(channel, None, timeout_s=timeout_s)

@@ -8,6 +8,7 @@ from typing import Annotated
 import msgspec
 
 from coterie._core.ports.ranges import Range, Seconds, check_fields
+
 from .phi import PhiConfig
 
 __all__ = ["DetectionConfig"]

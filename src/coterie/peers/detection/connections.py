@@ -8,27 +8,26 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from coterie._core.errors import CoterieError
+from coterie._core.kernel import Channels
 from coterie._core.ports.background import Background
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.wire import Channel, Failure, Wire
-from coterie._core.kernel import Channels
 
 __all__ = ["Connect", "ConnectionCache"]
 
-Connect = Callable[[Channel, float], Awaitable[object]]
-"""Forces a channel to connect by sending a harmless request on it, with a timeout in seconds."""
+Connect = Callable[[Channel, float], Awaitable[str]]
+"""Connects a channel within a timeout in seconds, and returns the id of the node that has responded."""
 
 _MAX_WAITING = 8
 """How many messages are buffered while a channel is connecting. Older messages are dropped."""
 
 
 class _PeerLink:
-    __slots__ = ("channel", "connected", "is_reported", "task", "waiting")
+    __slots__ = ("channel", "connected", "task", "waiting")
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self.connected = False
-        self.is_reported = False
         self.task: asyncio.Task[None] | None = None
         self.waiting: deque[bytes] = deque(maxlen=_MAX_WAITING)
 
@@ -38,8 +37,8 @@ class ConnectionCache:
 
     These are separate from the connections for calls, where a large body would delay the heartbeats behind
     it. A datagram sent on an unconnected channel is lost, so messages are buffered until `connect` returns.
-    `on_lost` is called with an address when its connection is lost or cannot be established, but only once
-    until a new connection succeeds.
+    `on_lost` is called with the id of a node when an open connection to it breaks. A connection that never
+    opened says nothing about a node: there may be a firewall, or its address may be wrong.
     """
 
     def __init__(
@@ -83,18 +82,16 @@ class ConnectionCache:
 
     async def _open(self, address: str, connection: _PeerLink) -> None:
         try:
-            await self._connect(connection.channel, self._timeout_s)
+            node_id = await self._connect(connection.channel, self._timeout_s)
         except (CoterieError, Failure):
             connection.waiting.clear()  # The node does not respond, so drop the messages.
         else:
-            connection.connected, connection.is_reported = True, False
+            connection.connected = True
             while connection.waiting:
                 connection.channel.datagram(connection.waiting.popleft())
             await connection.channel.wait_lost()
             connection.connected = False
-        if not connection.is_reported:
-            connection.is_reported = True
-            self._on_lost(address)
+            self._on_lost(node_id)
 
     def retain(self, addresses: set[str]) -> None:
         """Close all connections except those to `addresses`."""

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from coterie._core.kernel.telemetry import Counter, Family, counter, gauge
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.wire import Wire
-from coterie._core.kernel.telemetry import Counter, Family, counter, gauge
+
 from .config import DetectionConfig
 from .connections import Connect, ConnectionCache
 from .gossip import Gossip, OutgoingMessage, StateChange
@@ -29,8 +30,8 @@ class Detector:
 
     Pass the members that the Store lists to `sync`, and messages from other nodes to `datagram`. The result
     is `suspected`, the nodes that should be called last, and `on_change` is called whenever it changes.
-    `load` returns how many calls this node is serving. `on_lost` is called with the address of a node whose
-    connection is lost.
+    `load` returns how many calls this node is serving. `on_lost` is called with the id of a node whose open
+    connection has broken.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class Detector:
         connect: Connect,
         load: Callable[[], int],
         on_change: Callable[[], None],
-        on_lost: Callable[[str], None] = lambda _address: None,
+        on_lost: Callable[[str], None] = lambda _id: None,
         config: DetectionConfig,
     ) -> None:
         self._loop = asyncio.get_running_loop()

@@ -1,44 +1,37 @@
 """Evicts members whose process has exited, so that their work can move before their lease expires.
 
 A suspicion alone moves no work, because a node that is slow or cut off from the others may still be working.
-A member counts as crashed only if its address refuses connections and it fails to clear the `doubted` flag on
-its record in the Store. An evicted member keeps its locks until their lease expires. A wrong eviction only
-costs time, because all writes are fenced.
+A member counts as crashed only if an open connection to it has broken, its port then refuses connections, and
+it fails to clear the `doubted` flag on its record in the Store. An evicted member keeps its locks until their
+lease expires.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from functools import partial
 
 from coterie._core.errors import CoterieError, PermissionDenied, Unavailable
-from coterie._core.ports.background import Background
 from coterie._core.kernel import Runtime
-from coterie._core.kernel.membership import Member, Membership, MemberState
+from coterie._core.kernel.membership import Member, MembershipBlock, MemberState
 from coterie._core.kernel.node_requests import PING
+from coterie._core.ports.background import Background
 
 __all__ = ["Failover"]
 
-_log = logging.getLogger("coterie.detection")
 _PING_S = 0.25
 
 
 class Failover:
-    """Checks whether a member has crashed, when its connection is lost or it becomes suspected."""
+    """Checks whether a member has crashed, when its connection has broken."""
 
-    def __init__(self, runtime: Runtime, membership: Membership, background: Background) -> None:
+    def __init__(self, runtime: Runtime, block: MembershipBlock, background: Background) -> None:
         self._wire = runtime.ports.wire
-        self._membership = membership
+        self._membership = block.membership
+        self._liveness = block.liveness
         self._background = background
         self._checking: set[str] = set()
-
-    def check_at(self, address: str) -> None:
-        """Check all members with this address. A new node may have the same address as a dead node."""
-        for member in self._membership.view.members.values():
-            if member.address == address:
-                self.check(member.id)
 
     def check(self, id_: str) -> None:
         """Check in the background whether a member has crashed.
@@ -51,10 +44,9 @@ class Failover:
             self._background.run(f"checking whether {member.name} has crashed", partial(self._check, member))
 
     async def _check(self, member: Member) -> None:
-        # On an error, the member is alive or the Store is unreachable. At worst, the lease decides.
-        with suppress(CoterieError):
-            if await self._is_gone(member) and await self._membership.doubt(member.id):
-                _log.warning("%s has crashed; its work moves to other nodes", member.name)
+        with suppress(CoterieError):  # An error is no evidence.
+            if await self._is_gone(member):
+                self._liveness.report_crash(member.id)
         self._checking.discard(member.id)
 
     async def _is_gone(self, member: Member) -> bool:
@@ -66,7 +58,11 @@ class Failover:
             async with asyncio.timeout(_PING_S):
                 return await PING.ask_at(self._wire, member.address, None, timeout_s=2 * _PING_S) != member.id
         except Unavailable as error:
-            # A node that rejects our key or certificate is alive, and the fault may well be on this node.
-            return not isinstance(error.__cause__, PermissionDenied)
+            # A dying process may still accept a connection, and then reset it. But an unreachable host, or a
+            # node that rejects our key or certificate, may well be alive.
+            cause = error.__cause__
+            if isinstance(cause, OSError):
+                return isinstance(cause, ConnectionError | FileNotFoundError)
+            return not isinstance(cause, PermissionDenied)
         except TimeoutError:
             return False

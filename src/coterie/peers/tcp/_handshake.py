@@ -18,8 +18,9 @@ from __future__ import annotations
 import hashlib
 import hmac
 
-from coterie._core.errors import Outcome, PermissionDenied, ProtocolError, Unavailable
 from coterie._core.engines.common.calls import printable
+from coterie._core.errors import Outcome, PermissionDenied, ProtocolError, Unavailable
+
 from .messages import MAGIC, VERSION, Hello, KeyProof, Message, Reject, Welcome
 
 __all__ = ["CallerHandshake", "ListenerHandshake"]

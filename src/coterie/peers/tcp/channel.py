@@ -10,11 +10,6 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
-from coterie._core.errors import DeadlineExceeded, Outcome, PermissionDenied, ProtocolError, Unavailable
-from coterie._core.ports.background import cancel_and_wait, ignore_error
-from coterie._core.ports.context import Metadata
-from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.tls import Contexts
 from coterie._core.engines.common.calls import (
     CallReply,
     CallRequest,
@@ -30,10 +25,16 @@ from coterie._core.engines.common.calls import (
     refused,
     too_large,
 )
-from .deadlines import Deadlines
+from coterie._core.errors import DeadlineExceeded, Outcome, PermissionDenied, ProtocolError, Unavailable
+from coterie._core.ports.background import cancel_and_wait, ignore_error
+from coterie._core.ports.context import Metadata
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.tls import Contexts
+
 from ._handshake import CallerHandshake
 from .config import Address, WireConfig
 from .connection import TcpConnection
+from .deadlines import Deadlines
 from .messages import Extend, Message, Reconnect, Welcome
 from .tls import TlsStream
 

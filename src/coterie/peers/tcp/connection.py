@@ -11,10 +11,11 @@ from typing import Any, cast
 
 import msgspec
 
+from coterie._core.engines.common.calls import printable, too_large
 from coterie._core.errors import CoterieError, PermissionDenied, ProtocolError, Unavailable
 from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
 from coterie._core.ports.forks import own_descriptor, return_to_children
-from coterie._core.engines.common.calls import printable, too_large
+
 from .config import WireConfig
 from .messages import MAX_MESSAGES, Message, Ping, Pong, Reject, decode, encode
 from .tls import TlsStream

@@ -14,10 +14,11 @@ from coterie._core.errors import Outcome, Unavailable
 from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.wire import Handlers, Link
-from .eager import EagerStarter
+
 from .channel import CallingConnection, TcpChannel
 from .config import WireConfig
 from .connection import TcpConnection
+from .eager import EagerStarter
 from .listener import AcceptedConnection, TcpListener
 
 __all__ = ["TcpLinks"]

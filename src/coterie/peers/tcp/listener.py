@@ -12,20 +12,6 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from coterie._core.errors import (
-    CoterieError,
-    DeadlineExceeded,
-    Outcome,
-    Overloaded,
-    PermissionDenied,
-    ProtocolError,
-    Unavailable,
-)
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.forks import keep_from_children, return_to_children
-from coterie._core.ports.repeats import LogRateLimiter
-from coterie._core.ports.usage import Usage
-from coterie._core.ports.wire import Handlers
 from coterie._core.engines.common.calls import (
     CANCELLED,
     CallReply,
@@ -42,11 +28,26 @@ from coterie._core.engines.common.calls import (
     failed,
     too_large,
 )
-from .eager import EagerStarter
-from .deadlines import Deadlines
+from coterie._core.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    Outcome,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    Unavailable,
+)
+from coterie._core.ports.background import wait_at_most
+from coterie._core.ports.forks import keep_from_children, return_to_children
+from coterie._core.ports.repeats import LogRateLimiter
+from coterie._core.ports.usage import Usage
+from coterie._core.ports.wire import Handlers
+
 from ._handshake import ListenerHandshake
 from .config import Address, WireConfig
 from .connection import TcpConnection
+from .deadlines import Deadlines
+from .eager import EagerStarter
 from .messages import Extend, Message, Reconnect
 from .tls import HANDSHAKE_RECORD, TlsStream
 

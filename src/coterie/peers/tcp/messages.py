@@ -7,7 +7,6 @@ from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
-from coterie._core.ports.codec import Buffer
 from coterie._core.engines.common.calls import (
     CallReply,
     CallRequest,
@@ -21,6 +20,7 @@ from coterie._core.engines.common.calls import (
     StreamItem,
     as_received,
 )
+from coterie._core.ports.codec import Buffer
 
 __all__ = [
     "MAGIC",

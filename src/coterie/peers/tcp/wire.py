@@ -10,9 +10,10 @@ from coterie._core.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.guarantees import SharingScope
 from coterie._core.ports.wire import Handlers, WireGuarantees
-from .eager import EagerStarter
+
 from .channel import TcpChannel
 from .config import Address, WireConfig
+from .eager import EagerStarter
 from .listener import AcceptedConnection, TcpListener
 
 __all__ = ["TcpWire"]

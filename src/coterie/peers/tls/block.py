@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from coterie._core.kernel import Block, Runtime
 from coterie._core.kernel.membership import MembershipBlock
+
 from .credentials import NodeCredentials
 
 __all__ = ["TlsBlock"]

@@ -12,9 +12,10 @@ from coterie._core.kernel import Runtime
 from coterie._core.kernel.membership import MembershipBlock
 from coterie._core.kernel.telemetry import Family, gauge
 from coterie._core.ports.background import Background
+
+from .block import TlsBlock
 from .certificates import roots_of
 from .credentials import FileCredentials, utc
-from .block import TlsBlock
 
 __all__ = ["CertificateBlock"]
 

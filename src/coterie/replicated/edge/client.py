@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from coterie import Node
 from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from coterie.lowlevel import Background, LogRateLimiter, Runtime, TcpLinks, backoff_s, current, wait_at_most
+from coterie.lowlevel import Background, LogRateLimiter, Runtime, backoff_s, current, wait_at_most
+from coterie.peers.lowlevel import TcpLinks
 
 from ..crdt import VersionVector
 from ..merged.maps import MergedMap

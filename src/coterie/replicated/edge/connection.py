@@ -10,7 +10,8 @@ from typing import TypeVar
 import msgspec
 
 from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
-from coterie.lowlevel import Channel, ErrorRegistry, Failure, TcpLinks, cancel_and_wait
+from coterie.lowlevel import Channel, ErrorRegistry, Failure, cancel_and_wait
+from coterie.peers.lowlevel import TcpLinks
 
 from ..crdt import EMPTY, CrdtEntries, paths
 from ..merged.patches import Patch

@@ -9,7 +9,8 @@ from typing import ClassVar, cast
 
 from coterie import NodeConfig
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Block, Declarations, Extension, Facts, MembershipBlock, WireBlock
+from coterie.lowlevel import Block, Declarations, Extension, Facts, MembershipBlock, Ports
+from coterie.peers import PeersBlock
 
 from .centre_block import CentreBlock
 from .registry import known_edges
@@ -60,6 +61,7 @@ class EdgesBlock(Extension):
     """
 
     name = "edges"
+    uses: ClassVar[tuple[type[Extension], ...]] = (PeersBlock,)
     order = 25
     settings: ClassVar[type[EdgeSettings]] = EdgeSettings
     commands: ClassVar[tuple[str, ...]] = (f"{__package__}.admin", f"{__package__}.cli")
@@ -90,12 +92,14 @@ class EdgesBlock(Extension):
         )
 
     @classmethod
-    def arrange(cls, blocks: list[type[Block]], config: NodeConfig, *, node: bool) -> list[type[Block]]:
+    def arrange(
+        cls, blocks: list[type[Block]], config: NodeConfig, ports: Ports, *, node: bool
+    ) -> list[type[Block]]:
         """On an edge, replace the blocks that would need the centre's engine."""
         settings = config.of(EdgeSettings)
         if not settings.edge:
             return [*blocks, CentreBlock] if node and settings.edge_maps else blocks
-        kept = (cls, ServiceBlock, ExportBlock, WireBlock)
+        kept = (cls, ServiceBlock, ExportBlock, PeersBlock)
         return [*(each for each in blocks if each.order <= MembershipBlock.order or each in kept), EdgeBlock]
 
     async def open(self) -> None:

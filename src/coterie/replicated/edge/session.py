@@ -25,7 +25,8 @@ from coterie.errors import (
     TooLarge,
     Unsupported,
 )
-from coterie.lowlevel import CURRENT, Call, Failure, Handlers, Link, Metadata, Request, TcpLinks, withheld
+from coterie.lowlevel import CURRENT, Call, Failure, Handlers, Link, Metadata, Request, withheld
+from coterie.peers.lowlevel import TcpLinks
 
 from ..crdt import tree
 from ..merged.block import ReplicationBlock

@@ -31,6 +31,7 @@ from coterie.lowlevel import (
     counted,
     span,
 )
+from coterie.peers import PeersBlock
 
 from ..crdt.shapes import Shape, shape_of
 from ..edge.settings import EdgeSettings
@@ -91,6 +92,7 @@ class ReplicationBlock(Extension):
     """
 
     name = "replication"
+    uses: ClassVar[tuple[type[Extension], ...]] = (PeersBlock,)
     order = 15
     works_offline = True
     commands: ClassVar[tuple[str, ...]] = ("coterie.replicated.admin", "coterie.replicated.cli")

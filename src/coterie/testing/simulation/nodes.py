@@ -22,12 +22,12 @@ from dataclasses import dataclass, replace
 from typing import Protocol, cast, runtime_checkable
 
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie.peers.tcp import TcpWire, WireConfig
 from coterie._core.kernel import Block, Observer
 from coterie._core.kernel.declarations import Inventory
 from coterie._core.node import App, Node, NodeConfig, Ports, connect
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, InvalidArgument, Unsupported
+from coterie.peers.tcp import TcpWire, WireConfig
 
 from ..extensions import settings_for
 from .host.process import Process

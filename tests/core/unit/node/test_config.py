@@ -10,10 +10,10 @@ import pytest
 
 from coterie import App
 from coterie._core.cli.up import node_config
-from coterie.peers.detection.messages import Id
 from coterie._core.node import Node, NodeConfig
 from coterie._core.node.settings import resolve
 from coterie.errors import InvalidConfiguration
+from coterie.peers.detection.messages import Id
 
 
 def sources(settings: list[Any]) -> dict[str, str]:

@@ -9,11 +9,11 @@ import pytest
 from virtual import FaultyCluster, simulate, until
 
 from coterie import App, Transaction
-from coterie.peers.detection import DetectionBlock
 from coterie._core.kernel.node_requests import PING
 from coterie._core.ports.context import current
 from coterie.events import Event, Topic
 from coterie.events.admin import topics
+from coterie.peers.detection import DetectionBlock
 
 Fault = Callable[[FaultyCluster], Awaitable[object]]
 LEASE_S = 12.0

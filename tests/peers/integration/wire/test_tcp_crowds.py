@@ -8,10 +8,10 @@ import sys
 import pytest
 from wire_tools import Wires, call, eventually
 
+from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie.peers.tcp import WireConfig
 from coterie.peers.tcp._handshake import CallerHandshake
 from coterie.peers.tcp.messages import Ping, Pong, Reject, Welcome
-from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 
 HELLO = CallerHandshake("", b"n" * 16).hello()
 

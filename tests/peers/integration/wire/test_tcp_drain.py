@@ -9,8 +9,8 @@ import pytest
 from wire_tools import Wires, call, eventually, framed, packed
 
 from coterie._core.engines.common.calls import CallReply, CallRequest, Goodbye, Refusal
-from coterie.peers.tcp.messages import Ping, Pong, Reject, Welcome
 from coterie.errors import Outcome, Unavailable
+from coterie.peers.tcp.messages import Ping, Pong, Reject, Welcome
 
 ONE = b"\x01"
 KEY = "a key of some length"

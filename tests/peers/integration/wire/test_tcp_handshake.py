@@ -10,10 +10,10 @@ import pytest
 from wire_tools import Raw, Wires, call, eventually, from_key, packed
 
 from coterie._core.engines.common.calls import CallReply, CallRequest
+from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 from coterie.peers.tcp._handshake import CallerHandshake, ListenerHandshake
 from coterie.peers.tcp.config import WireConfig
 from coterie.peers.tcp.messages import MAGIC, VERSION, Hello, KeyProof, Message, Reject, Welcome
-from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 
 KEY = "a key of some length"
 OTHER = "another key, as long"

@@ -21,6 +21,8 @@ from coterie._core.engines.common.calls import (
     Refusal,
     StreamItem,
 )
+from coterie._core.ports.codec.frames import PREFIX
+from coterie.errors import TooLarge, Unavailable
 from coterie.peers.tcp.config import WireConfig
 from coterie.peers.tcp.messages import (
     MAGIC,
@@ -34,8 +36,6 @@ from coterie.peers.tcp.messages import (
     Welcome,
     encode,
 )
-from coterie._core.ports.codec.frames import PREFIX
-from coterie.errors import TooLarge, Unavailable
 
 ONE = b"\x01"
 

@@ -13,8 +13,8 @@ import pytest
 from wire_tools import Raw, Wires, call, eventually, framed, packed
 
 from coterie._core.engines.common.calls import CallReply, CallRequest, ErrorReply, StreamItem
-from coterie.peers.tcp.messages import Ping, Pong, Reject
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
+from coterie.peers.tcp.messages import Ping, Pong, Reject
 
 ONE = b"\x01"
 LARGE = 1_000_000

@@ -15,12 +15,12 @@ import pytest
 from wire_tools import Pki, Wires, call, eventually, foreign_pki, from_key, packed
 
 from coterie._core.engines.common.calls import CallReply, ReceivedRequest
-from coterie.peers.tcp import tls
-from coterie.peers.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Channel
-from coterie.peers.tls.credentials import FileCredentials
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
+from coterie.peers.tcp import tls
+from coterie.peers.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
+from coterie.peers.tls.credentials import FileCredentials
 
 HOUR, DAY = 3600, 86400
 KEY = "cluster1_" + "1" * 64

@@ -15,10 +15,10 @@ import msgspec
 import pytest
 from wire_tools import Wires, packed
 
-from coterie.peers.tcp import messages
-from coterie.peers.tcp.config import WireConfig
 from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.system import SystemEntropy
+from coterie.peers.tcp import messages
+from coterie.peers.tcp.config import WireConfig
 
 PAGE = Path(__file__).parents[4] / "docs" / "wire-format.md"
 MORE = Path(__file__).with_name("transcripts.txt")

@@ -15,12 +15,12 @@ import msgspec
 from authority import Authority
 from requirements import program
 
-from coterie.peers.tcp import TcpWire, WireConfig
-from coterie.peers.tcp._handshake import CallerHandshake
-from coterie.peers.tcp.messages import Message, Welcome, decode, encode
 from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Channel, Handlers, Request
+from coterie.peers.tcp import TcpWire, WireConfig
+from coterie.peers.tcp._handshake import CallerHandshake
+from coterie.peers.tcp.messages import Message, Welcome, decode, encode
 from coterie.peers.tls.credentials import FileCredentials, KeyCredentials
 
 __all__ = ["Answers", "Pki", "Raw", "Wires", "call", "eventually", "framed", "open_wires"]

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from coterie.peers.detection.phi import PhiAccrual, PhiConfig
 from coterie.errors import InvalidConfiguration
+from coterie.peers.detection.phi import PhiAccrual, PhiConfig
 
 CONFIG = PhiConfig(expected_s=0.5, window=8)
 gaps = st.lists(st.floats(0, 3.9), max_size=40)

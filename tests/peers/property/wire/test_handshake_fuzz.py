@@ -17,17 +17,17 @@ import msgspec
 import pytest
 from seeds import SEED
 
-from coterie.peers.tcp.eager import EagerStarter
-from coterie.peers.tcp import WireConfig
-from coterie.peers.tcp._handshake import CallerHandshake, ListenerHandshake
-from coterie.peers.tcp.channel import CallingConnection, TcpChannel
-from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
-from coterie.peers.tcp.messages import decode, encode
 from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Handlers
-from coterie.peers.tls.credentials import KeyCredentials
 from coterie.errors import CoterieError
+from coterie.peers.tcp import WireConfig
+from coterie.peers.tcp._handshake import CallerHandshake, ListenerHandshake
+from coterie.peers.tcp.channel import CallingConnection, TcpChannel
+from coterie.peers.tcp.eager import EagerStarter
+from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
+from coterie.peers.tcp.messages import decode, encode
+from coterie.peers.tls.credentials import KeyCredentials
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "100000"))
 KEY, OTHER = "cluster1_" + "1" * 64, "cluster1_" + "2" * 64

@@ -12,12 +12,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coterie._core.engines.common import calls
-from coterie.peers.tcp import TcpWire
-from coterie.peers.tcp import messages as m
 from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Handlers, Request
+from coterie.peers.tcp import TcpWire
+from coterie.peers.tcp import messages as m
 
 ids = st.one_of(st.integers(0, 3), st.integers(0, 2**64 - 1))
 numbers = st.one_of(st.integers(-2, 100), st.integers(-(2**63), 2**64 - 1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from coterie.errors import InvalidConfiguration
 from coterie.peers.detection.config import DetectionConfig
 from coterie.peers.detection.gossip import Gossip, OutgoingMessage, StateChange
 from coterie.peers.detection.messages import (
@@ -20,7 +21,6 @@ from coterie.peers.detection.messages import (
     encode,
 )
 from coterie.peers.detection.table import Peer
-from coterie.errors import InvalidConfiguration
 
 CONFIG = DetectionConfig()
 

@@ -11,14 +11,14 @@ import msgspec
 import pytest
 
 from coterie._core.engines.common.calls import CallReply, CallRequest
-from coterie.peers.tcp.eager import EagerStarter
-from coterie.peers.tcp import TcpWire, WireConfig
-from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
-from coterie.peers.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
 from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
 from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Handlers
 from coterie._core.ports.wire import Request as PortRequest
+from coterie.peers.tcp import TcpWire, WireConfig
+from coterie.peers.tcp.eager import EagerStarter
+from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
+from coterie.peers.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
 
 
 class Line:

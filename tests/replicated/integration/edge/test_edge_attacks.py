@@ -18,7 +18,6 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError
 from coterie._core.engines.common.calls import CallRequest, Datagram
-from coterie.peers.tcp.links import TcpLinks
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.context import Metadata, Principal
@@ -27,6 +26,7 @@ from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Failure
 from coterie._core.security.api_keys import ApiKeys
 from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
+from coterie.peers.tcp.links import TcpLinks
 from coterie.replicated import EdgeSettings, edge_of
 from coterie.replicated.edge import centre_block, checks, quotas, relay, session
 from coterie.replicated.edge.centre_block import CentreBlock

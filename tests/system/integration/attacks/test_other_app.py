@@ -15,12 +15,12 @@ import pytest
 from authority import Authority, host_key
 
 from coterie import App, CoterieError, Principal, acting_as, principal, services
-from coterie.peers.detection import DetectionBlock
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import Caller, Metadata
 from coterie._core.ports.wire import Failure
 from coterie.access import ANYONE, Role, allow, grant
 from coterie.errors import InvalidConfiguration, NotFound, PermissionDenied, RemoteError
+from coterie.peers.detection import DetectionBlock
 from coterie.services import ServiceBlock, ServiceSettings, service
 from coterie.testing.review.compatibility import compare
 

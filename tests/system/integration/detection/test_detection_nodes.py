@@ -10,8 +10,8 @@ import pytest
 from detection_place import Place, eventually, open_place
 
 from coterie._core.kernel import Runtime
-from coterie.peers.detection import DetectionBlock
 from coterie._core.kernel.membership import MembershipBlock
+from coterie.peers.detection import DetectionBlock
 from coterie.services import ServiceBlock
 from coterie.services.directory import ServiceEndpoint
 from coterie.services.lowlevel import ServiceBinding, services_of

@@ -18,9 +18,9 @@ from coterie import App
 from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.system import SystemClock
+from coterie.errors import InvalidConfiguration
 from coterie.peers.tls.certificates import Root, parse_pem
 from coterie.peers.tls.credentials import FileCredentials
-from coterie.errors import InvalidConfiguration
 
 DAY, CLOCK = 86400, SystemClock()
 app = App("shop")

@@ -23,15 +23,15 @@ from authority import Authority
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError, Principal
-from coterie.peers.tcp import TcpWire, WireConfig
 from coterie._core.kernel.reading import read_all
 from coterie._core.node import connect
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Failure
 from coterie._core.security.api_keys import ApiKeys
-from coterie.peers.tls.credentials import FileCredentials
 from coterie.access import Role, allow, grant, restrict
 from coterie.errors import Outcome
+from coterie.peers.tcp import TcpWire, WireConfig
+from coterie.peers.tls.credentials import FileCredentials
 from coterie.services import service
 from coterie.testing.simulation import Violation, World
 

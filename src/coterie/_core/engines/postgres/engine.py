@@ -16,6 +16,7 @@ from .config import PostgresConfig
 from .database import PostgresDatabase
 from .guarantees import DurabilitySettings, guarantees
 from .hints import Hints
+from .lifeline import SessionLifeline
 from .log import PostgresLog
 from .poller import Poller
 from .pool import IDLE_CONNECTIONS, MAX_CONNECTIONS
@@ -31,7 +32,7 @@ SELECT current_setting('max_connections')::int - current_setting('superuser_rese
 
 
 class PostgresEngine:
-    """An `Engine` on PostgreSQL. It uses two connections while idle, and at most eight."""
+    """An `Engine` on PostgreSQL. It uses two to eight connections, and one for a node's lifeline."""
 
     name = "postgres"
 
@@ -45,6 +46,15 @@ class PostgresEngine:
         self._lanes = (self.store.commits, self.store.contended, self.log.appends)
         self._ending: asyncio.Task[None] | None = None
         self._poller.start(self.store.changes, partial(self.store.end_lease, due=True))
+
+    async def server_time(self) -> float:
+        """See `HasClock`."""
+        [[seconds]] = await self.database.query("SELECT date_part('epoch', clock_timestamp())")
+        return float(seconds)
+
+    def lifeline(self, app: str, node_id: str) -> SessionLifeline:
+        """See `HasLifelines`."""
+        return SessionLifeline(self.database.config, node_id)
 
     def queues(self) -> Iterable[Usage]:
         """Yield the length and limit of each write queue."""
@@ -88,7 +98,8 @@ async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Conn
         [[allowed]] = await database.query(_ALLOWED)
     finally:
         await database.close()
-    return store, ConnectionUsage(allowed, idle=IDLE_CONNECTIONS, busy=MAX_CONNECTIONS)
+    # Each node has one connection outside its pool, for its lifeline.
+    return store, ConnectionUsage(allowed, idle=IDLE_CONNECTIONS + 1, busy=MAX_CONNECTIONS + 1)
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> PostgresEngine:

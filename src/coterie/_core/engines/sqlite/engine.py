@@ -13,6 +13,7 @@ from ...ports.entropy import Entropy
 from ...ports.usage import Usage
 from .config import SqliteConfig
 from .guarantees import guarantees
+from .lifeline import FileLifeline
 from .log import SqliteLog
 from .member import WriterCandidate
 from .schema import OpenFile, connect
@@ -49,6 +50,11 @@ class SqliteEngine:
         except BaseException:
             await member.leave()
             raise
+
+    def lifeline(self, app: str, node_id: str) -> FileLifeline:
+        """See `HasLifelines`."""
+        path = self.member.config.path
+        return FileLifeline(path.with_name(f"{path.name}-nodes-{app}"), node_id)
 
     def queues(self) -> Iterable[Usage]:
         """Yield the length and limit of the write queue."""

@@ -154,8 +154,6 @@ def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
         cause.check not in CAUSES
     ):  # An extension's finding explains only findings about its subject or that subject's owner.
         return f"{cause.subjects[0]}.".startswith(f"{symptom.subjects[0]}.")
-    if cause.check == "engine_unreachable" and facts.unreachable and not cause.subjects:
-        return False  # Only the doctor is cut off; the nodes can reach the engine.
     if symptom.check == "node_flapping":  # The cause must affect the same node at the same time.
         is_same = not cause.subjects or symptom.subjects[0] in cause.subjects
         return is_same and _ended_ago_s(symptom, facts) >= _ended_ago_s(cause, facts) - _AFTERMATH_S
@@ -231,8 +229,7 @@ def _slowness(facts: Facts) -> Iterator[Finding]:
 def _engine(facts: Facts) -> Iterator[Finding]:
     cut = {m.name: health.probe.engine for m, health in facts.health.items() if health.probe.engine}
     if facts.unreachable:
-        who = f"This machine cannot reach the engine{f', nor can {listed(cut)}' if cut else ''}"
-        yield finding("engine_unreachable", f"{who}: {facts.unreachable}", *sorted(cut))
+        yield finding("engine_unreachable", f"This machine cannot reach the engine: {facts.unreachable}")
     elif cut:
         summary = f"{listed(cut)} cannot reach the engine: {cut[min(cut)]}"
         yield finding("engine_unreachable", summary, *sorted(cut))

@@ -10,8 +10,8 @@ import msgspec
 
 from ...errors import CoterieError
 from ...kernel import Runtime
-from ...kernel.health import HEALTH
 from ...kernel.executions import OUTAGES
+from ...kernel.health import HEALTH
 from ...kernel.members import members_of
 from ...kernel.membership import Member
 from ...kernel.node_requests import PING, TIMEOUT_S
@@ -33,7 +33,7 @@ from .facts import FACTS
 from .logs import errors
 from .registry import query
 
-__all__ = ["Diagnosis", "doctor", "gather", "gather_from_nodes"]
+__all__ = ["Diagnosis", "doctor", "gather"]
 
 _ENGINE_TIMEOUT_S = 5.0
 
@@ -78,7 +78,7 @@ async def gather(runtime: Runtime) -> Facts:
         facts.found.extend(await extension.findings(facts))
 
     async def nodes_and_extensions() -> None:
-        await gather_from_nodes(runtime, facts)
+        await _gather_from_nodes(runtime, facts)
         await asyncio.gather(*(read(each.name, ask(each)) for each in extensions))
 
     extensions = extensions_of(runtime)
@@ -96,8 +96,8 @@ async def gather(runtime: Runtime) -> Facts:
     return facts
 
 
-async def gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
-    """Add the nodes' own reports to `facts`. This works without the engine."""
+async def _gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
+    """Add the nodes' own reports to `facts`."""
     await asyncio.gather(_nodes(runtime, facts), *(_health(runtime, facts, each) for each in facts.members))
     gone = {death.id: death.address for health in facts.health.values() for death in health.deaths}
 
@@ -106,7 +106,8 @@ async def gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
             if await PING.ask_at(runtime.ports.wire, address, None, timeout_s=TIMEOUT_S.get() / 2) == id_:
                 facts.alive.add(id_)
 
-    await asyncio.gather(*map(look_for, gone, gone.values()))
+    if runtime.has_peers:
+        await asyncio.gather(*(look_for(id_, address) for id_, address in gone.items() if address))
 
 
 async def _try_to_write(runtime: Runtime, facts: Facts) -> None:

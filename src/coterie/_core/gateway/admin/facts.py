@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from coterie.peers.detection import DetectionStatus
 from ...kernel.membership import Member
 from ...kernel.node_requests import NodeRequest
 from ...kernel.telemetry.history import MetricsDetail, Period, Periods, Summary
@@ -15,10 +14,26 @@ __all__ = [
     "DETAIL",
     "FACTS",
     "SUMMARIES",
+    "DetectionStatus",
     "NodeFacts",
     "NodeStatus",
     "status_of",
 ]
+
+
+class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node knows about other nodes from heartbeats, probes and gossip. Keys are node ids."""
+
+    suspects: dict[str, str]
+    """The state of each suspected node: `suspect` or `dead`."""
+    phis: dict[str, float]
+    """φ of each node that sends its heartbeats to this node. At 8, only one gap in 10^8 is this long."""
+    loads: dict[str, int]
+    """How many calls each other node is serving, according to its latest report."""
+    health: int
+    """This node's local health score. 0 is healthy; higher means that it trusts its own probes less."""
+    strangers: dict[str, str]
+    """Name and address of live nodes that the Store does not list. They may be cut off from the Store."""
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,7 +62,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def detection(self) -> DetectionStatus | None:
-        """The node's failure-detection view of the other nodes, or None if gossip is turned off."""
+        """The node's failure-detection view of the other nodes, or None if it does not gossip."""
         status = self.blocks.get("detection")
         return None if status is None else msgspec.convert(status, DetectionStatus)
 

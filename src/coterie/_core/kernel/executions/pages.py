@@ -46,8 +46,6 @@ class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     """How many attempts in a row have failed with an outage."""
     due: float = 0.0
     """When the next attempt may start, in Unix time."""
-    address: str = ""
-    """The address of the node that started an attempt after the last death."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

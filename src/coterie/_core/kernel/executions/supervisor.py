@@ -4,7 +4,6 @@
     any other exception       retry until the attempts are used up
     the code diverges         no further attempt
     the node dies             retry; after two deaths in isolation from other suspects; give up after five
-    the code holds the GIL    treated like the death of its node; give up after the second time
 
 The attempt count and the backoff are stored with the execution, so a restart does not reset them. An
 execution that is given up keeps its journal. The block parks it, and it continues where it left off when it
@@ -15,8 +14,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
-from typing import Generic, Protocol, TypeVar
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import Generic, TypeVar
 
 import msgspec
 
@@ -82,28 +81,10 @@ class Failed(msgspec.Struct, frozen=True):
     error: BaseException
 
 
-class StallWatcher(Protocol):
-    """Detects when the GIL is held for longer than a lease, which other nodes mistake for a death."""
-
-    @property
-    def address(self) -> str:
-        """The address at which other nodes can query this node."""
-        ...
-
-    def watching(self, execution: str) -> AbstractContextManager[None]:
-        """Watch for a stall during an attempt at the execution with this key prefix."""
-        ...
-
-    async def has_stalled(self, address: str, execution: str) -> bool:
-        """Return whether the node at `address` detected a stall. Waits a while if it is unresponsive."""
-        ...
-
-
 class Supervisor:
     """Runs the attempts at a node's executions, and decides whether to retry them."""
 
     def __init__(self, store: Store, clock: Clock, entropy: Entropy) -> None:
-        self.witness: StallWatcher | None = None
         self._retention = Retention(store, _TRIES_S)
         self._clock = clock
         self._random = entropy.random
@@ -163,28 +144,20 @@ class Supervisor:
             yield Again(left_s, tries)
         elif not deaths or (after is not None and after.error is not None):
             yield None
-        elif why := await self._park_reason(execution, deaths := max(tries.deaths + 1, min(deaths, SUSPECT))):
-            await self._store(execution, Tries())
-            yield Failed(msgspec.structs.replace(tries, deaths=deaths), Parked(why, hint=_KILLS_ITS_NODE))
         else:
-            witness, prefix = self.witness, execution.pages.prefix
-            tries = msgspec.structs.replace(tries, deaths=deaths, address=witness.address if witness else "")
+            deaths = max(tries.deaths + 1, min(deaths, SUSPECT))
+            tries = msgspec.structs.replace(tries, deaths=deaths)
+            if deaths >= _MAX_DEATHS:
+                await self._store(execution, Tries())
+                why = f"{deaths} nodes in a row have died or were blocked while they ran it"
+                yield Failed(tries, Parked(why, hint=_KILLS_ITS_NODE))
+                return
             async with self._isolated(deaths):
                 # Count the death before running the code, which may have caused it and may kill this node
                 # too.
                 await self._store(execution, tries)
                 await retry_during_outage(execution.reload, self._random)
-                with witness.watching(prefix) if witness else nullcontext():
-                    yield None
-
-    async def _park_reason(self, execution: Execution, deaths: int) -> str:
-        """Return why an execution with this many node deaths must not run again, or an empty string."""
-        address, prefix = execution.pages.tries.address, execution.pages.prefix
-        if address and self.witness is not None and await self.witness.has_stalled(address, prefix):
-            return "it has held the GIL for longer than a lease, which blocks its node"
-        if deaths >= _MAX_DEATHS:
-            return f"{deaths} nodes in a row have died or were blocked while they ran it"
-        return ""
+                yield None
 
     @asynccontextmanager
     async def _isolated(self, deaths: int) -> AsyncGenerator[None, None]:

@@ -7,22 +7,18 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-from ...errors import CoterieError
-from ...ports.background import Background
 from ...ports.store import Put
 from ...version import __version__
 from .. import Block, Runtime
 from ..clock import ClusterClock
-from ..members import EventKind, Member, MemberEvent, MemberState, MemberView
+from ..members import EventKind, Member, MemberEvent, MemberState, MemberView, this_machine
 from ..node_requests import PING
 from ..telemetry import Family, counter, gauge
 from ..versions import format_key
+from .liveness import EngineContact, Liveness
 from .membership import Membership, name_taken
-from coterie.peers.reachability import Reachability
 
 __all__ = ["MembershipBlock"]
 
@@ -46,20 +42,26 @@ class MembershipBlock(Block):
         """Callbacks that receive the id of a node that has just become suspected."""
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that invalidate caches. They run first whenever the members or the suspicions change."""
+        # Peers route calls by the member list, so a silent peer has to leave it long before its runs move.
+        self._lease_s = runtime.lease_s if runtime.has_peers else runtime.takeover_s
+        # An outage that makes any lease expire delays this node's renewal by more than half of a lease.
+        max_gap_s = max(runtime.takeover_s, runtime.ports.store.guarantees.min_lease_s) / 2
+        contact = EngineContact(runtime.ports.clock.boottime, max_gap_s)
         self.membership: Membership = Membership(
             runtime.ports.store,
             f"{runtime.app.name}/member/",
             clock=runtime.ports.clock,
             entropy=runtime.ports.entropy,
-            lease_s=runtime.lease_s,
+            lease_s=self._lease_s,
             on_event=self._on_event,
+            on_renewal=contact.record_renewal,
             names=f"{runtime.app.name}/name/",
             is_named=bool(runtime.config.name),
             marks=(Put(format_key(runtime.app.name), b""),),
             on_replaced=runtime.fail,
         )
-        self._reachability = Reachability(runtime, self.membership)
-        self._background = Background(runtime.ports.entropy.random)
+        self.liveness: Liveness = Liveness(runtime, self.membership, contact)
+        self.followers.append(self.liveness.note_event)
         runtime.bindings[MemberView] = self.membership.view
         self._clock = runtime.bindings[ClusterClock] = ClusterClock(runtime)
         PING.answer(runtime, lambda _: runtime.id)
@@ -73,25 +75,28 @@ class MembershipBlock(Block):
     async def _check_name(self) -> None:
         """Refuse to start while another node with the same name is alive."""
         for member in self.members:
-            if member.name == self.runtime.config.name and member.address:
+            if member.name == self.runtime.config.name:
                 await self._take_over_name(member)
 
     async def _take_over_name(self, member: Member) -> None:
         """Wait until this node can replace `member`, which has the same name.
 
-        A missing response does not prove that the member is gone, since it may be behind a firewall.
+        A missing response does not prove that the member is gone, since it may be busy.
         """
-        runtime, answer = self.runtime, None
-        with suppress(CoterieError):
-            answer = await PING.ask(runtime.channels[member.address], None, timeout_s=1.0)
-        if answer == member.id:
+        runtime = self.runtime
+        is_local = member.machine == this_machine()
+        if is_local and not _process_exists(member.pid):
+            await self.membership.evict(member)
+            return
+        responses = await PING.ask_all(runtime, None, members=[member], timeout_s=1.0)
+        if responses.answered.get(member) == member.id:
             raise name_taken(member, runtime.id)
-        if member.machine == _machine() and not _is_other_process(member.pid):
+        if is_local and member.pid == os.getpid():
             await self.membership.evict(member)
             return
         _log.warning("waiting for the lease of the previous %r on %s to expire", member.name, member.host)
         try:
-            async with asyncio.timeout(2 * max(runtime.lease_s, runtime.ports.store.guarantees.lease_s)):
+            async with asyncio.timeout(2 * max(self._lease_s, runtime.ports.store.guarantees.lease_s)):
                 while member.id in self.membership.view.members:
                     await self.membership.wait_changed()
         except TimeoutError:
@@ -115,12 +120,16 @@ class MembershipBlock(Block):
             version=__version__,
             pid=os.getpid(),
             host=socket.gethostname(),
-            machine=_machine(),
+            machine=this_machine(),
             zone=runtime.config.zone,
             identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
         )
-        await runtime.with_engine(lambda: self.membership.join(me))
-        self._background.run("checking this node's address", self._reachability.check)
+        await runtime.with_engine(self.liveness.start)
+        await runtime.with_engine(lambda: self._join(me))
+
+    async def _join(self, me: Member) -> None:
+        await self.membership.join(me)
+        self.runtime.inbox.listen()
 
     @property
     def members(self) -> Iterable[Member]:
@@ -132,17 +141,17 @@ class MembershipBlock(Block):
         return await self.membership.is_member(id_)
 
     async def retire(self) -> None:
-        await self._background.stop()
         # If this fails, the other nodes find out when they call: a draining node refuses new calls.
         async with asyncio.timeout(_ANNOUNCE_S):
             await self.membership.announce(MemberState.DRAINING)
 
     async def leave(self) -> None:
         await self.membership.leave()
+        await self.liveness.leave()
 
     async def close(self) -> None:
         await self.membership.close()
-        await self._background.stop()
+        await self.liveness.close()
         await self._clock.close()
 
     def not_ready(self) -> Iterable[str]:
@@ -167,7 +176,7 @@ class MembershipBlock(Block):
         return status
 
     def _on_event(self, event: MemberEvent) -> None:
-        _log.info("%s %s (%s)", event.member.name, event.kind, event.member.address or "a caller")
+        _log.info("%s %s (%s)", event.member.name, event.kind, event.member.address or event.member.host)
         self._changed()
         self._clock.invalidate()
         for follower in self.followers:
@@ -194,18 +203,9 @@ class MembershipBlock(Block):
             self.runtime.channels.alarm(member.address)
 
 
-def _machine() -> str:
-    """Return the value of `Member.machine`. Host names are not enough: clones and containers share them."""
-    parts = [socket.gethostname()]
-    with suppress(OSError):
-        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
-        parts += [str(Path("/proc/self/ns", kind).stat().st_ino) for kind in ("pid", "net")]
-    return "/".join(parts)
-
-
-def _is_other_process(pid: int) -> bool:
+def _process_exists(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except OSError as error:
         return not isinstance(error, ProcessLookupError)
-    return pid != os.getpid()
+    return True

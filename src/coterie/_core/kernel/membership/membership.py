@@ -4,6 +4,8 @@ A membership ends when its lease expires, or earlier by eviction in two steps: a
 record as doubted, and deletes the record if it is still unchanged a moment later. So a node that has read its
 own record without that mark is certain to remain a member for that moment. In effect this is a second, short
 lease, which costs nothing while it is not needed.
+
+An eviction leaves a *tombstone*, which tells all nodes that the member is dead, and not merely silent.
 """
 
 from __future__ import annotations
@@ -11,13 +13,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from ...errors import AlreadyExists, Conflict, LeaseLost, NotFound, Unavailable
+from ...errors import AlreadyExists, Conflict, CoterieError, LeaseLost, NotFound, Unavailable
 from ...ports.background import Background, wait_at_most
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
@@ -30,9 +32,11 @@ __all__ = ["Membership", "name_taken"]
 
 _log = logging.getLogger("coterie.membership")
 _REFUTE_S = 0.3
-"""How long a member has to clear the `doubted` mark before it is evicted."""
+"""The least time that a member gets to clear the `doubted` mark before it is evicted."""
 _CERTAIN_S = 0.25
 """How long a member relies on a read of its own record. The rest of `_REFUTE_S` allows for clock drift."""
+_TOMBSTONE_S = 86400.0
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Member).decode
 
@@ -57,6 +61,7 @@ class Membership:
     is true. A member that has lost its name to another node stays out of the cluster and calls `on_replaced`.
 
     `marks` are written each time the node enters the cluster, because the engine may have lost them.
+    `on_renewal` is told whether the engine has responded, after each attempt to get or renew the lease.
     """
 
     def __init__(
@@ -68,6 +73,7 @@ class Membership:
         entropy: Entropy,
         lease_s: float = 3.0,
         on_event: Callable[[MemberEvent], None] = lambda _event: None,
+        on_renewal: Callable[[bool], None] = lambda _succeeded: None,
         names: str = "",
         is_named: bool = False,
         marks: tuple[Put, ...] = (),
@@ -85,6 +91,8 @@ class Membership:
         self._clock = clock
         self._lease_s = lease_s
         self._on_event = on_event
+        self._on_renewal = on_renewal
+        self._tombstones = prefix.removesuffix("/") + "-tombstone/"
         self._names = names
         self._is_named = is_named
         self._on_replaced = on_replaced
@@ -150,21 +158,41 @@ class Membership:
         """Confirm that `is_certain` held at some moment during this call, or raise `LeaseLost`."""
         await self._restore(lease, unless_certain_at=self._clock.boottime())
 
-    async def doubt(self, id_: str) -> bool:
-        """Evict a member unless it proves in time that it is alive. Return whether this call evicted it."""
-        entry = await self._store.get(self._prefix + id_)
-        if entry is None or (member := _decode(entry.value)).state is not MemberState.SERVING:
+    async def doubt(
+        self, id_: str, *, grace_s: float = _REFUTE_S, recheck: Callable[[], Awaitable[bool]] | None = None
+    ) -> bool:
+        """Evict a node that seems to have died, unless it objects within `grace_s`. Return whether it was.
+
+        After the wait, `recheck` must confirm the evidence. A node whose lease has already expired objects by
+        joining again.
+        """
+        key = self._prefix + id_
+        marked_version = await self._mark_as_doubted(key)
+        await asyncio.sleep(max(grace_s, _REFUTE_S))
+        if recheck is not None and not await recheck():
             return False
-        unchanged = Check(entry.key, entry.version)
+        entry = await self._store.get(key)
         try:
-            if not member.doubted:
-                put = Put(entry.key, _encode(msgspec.structs.replace(member, doubted=True)), entry.lease)
-                unchanged = Check(entry.key, await self._store.commit(Commit((put,), (), (unchanged,))))
-            await asyncio.sleep(_REFUTE_S)
-            await self.evict(member, unchanged)
-        except Conflict:  # The member has cleared the mark, or another node is evicting it.
+            if entry is not None:
+                await self.evict(_decode(entry.value), Check(key, marked_version))
+            else:
+                await self.record_death(id_, Check(key, ABSENT), Check(self._tombstones + id_, ABSENT))
+        except Conflict:  # The node has objected, or another node has evicted it.
             return False
         return True
+
+    async def _mark_as_doubted(self, key: str) -> int:
+        """Mark a member's record, and return the version of the marked record, or else `ABSENT`."""
+        entry = await self._store.get(key)
+        if entry is not None and not _decode(entry.value).doubted:
+            marked = msgspec.structs.replace(_decode(entry.value), doubted=True)
+            put = Put(key, _encode(marked), entry.lease)
+            with suppress(Conflict, LeaseLost):
+                return await self._store.commit(Commit((put,), (), (Check(key, entry.version),)))
+            entry = await self._store.get(key)  # Another node may have marked it at the same time.
+        if entry is not None and _decode(entry.value).doubted:
+            return entry.version
+        return ABSENT
 
     async def evict(self, member: Member, *checks: Check) -> None:
         """Delete a dead member's record and free its name, without waiting for its lease to expire."""
@@ -172,7 +200,19 @@ class Membership:
         if held is not None and _decode(held.value).id == member.id:
             with suppress(Conflict):
                 await self._store.commit(Commit((), (held.key,), (Check(held.key, held.version), *checks)))
-        await self._store.commit(Commit((), (self._prefix + member.id,), checks))
+        tombstone = await self._tombstone(member.id)
+        await self._store.commit(Commit((tombstone,), (self._prefix + member.id,), checks))
+
+    async def record_death(self, id_: str, *checks: Check) -> None:
+        """Write the tombstone of a node that has stopped all work. The node removes it if it joins again."""
+        await self._store.commit(Commit((await self._tombstone(id_),), (), checks))
+
+    async def has_tombstone(self, id_: str) -> bool:
+        """Return whether a node is known to have stopped all work."""
+        return await self._store.get(self._tombstones + id_) is not None
+
+    async def _tombstone(self, id_: str) -> Put:
+        return Put(self._tombstones + id_, b"", await self._store.grant(_TOMBSTONE_S))
 
     async def get(self, id_: str) -> Member:
         """Read a member's record from the Store. Raises `NotFound`."""
@@ -205,9 +245,9 @@ class Membership:
     async def _enter(self, member: Member) -> StoreLease:
         lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
         await self._claim_name(member, lease)
-        await self._store.commit(
-            Commit((Put(self._prefix + member.id, _encode(member), lease.id), *self._marks))
-        )
+        record = Put(self._prefix + member.id, _encode(member), lease.id)
+        await self._store.commit(Commit((record, *self._marks), (self._tombstones + member.id,)))
+        self._on_renewal(True)
         return lease
 
     async def _claim_name(self, member: Member, lease: StoreLease) -> None:
@@ -230,6 +270,9 @@ class Membership:
             _log.error("%s", error.message)
             self._lease = None
             self._on_replaced(error)
+        except CoterieError:
+            self._on_renewal(False)
+            raise
 
     async def _renew(self) -> None:
         """Renew the lease, and enter the cluster again when it was lost."""
@@ -245,6 +288,7 @@ class Membership:
             try:
                 with self.absences.watching():
                     await lease.renew()
+                self._on_renewal(True)
                 if self.fresh and self.view.members.get(self.me.id) != self.me:
                     await self._restore(lease)
                     await self._claim_name(self.me, lease)

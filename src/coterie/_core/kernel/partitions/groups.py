@@ -165,12 +165,15 @@ class Groups:
     def assistants(self, ownership: Ownership) -> Sequence[str]:
         """Return the addresses of the members that should help with this partition.
 
-        These are chosen from the members that own no partition of the unit.
+        These are chosen from the members that own no partition of the unit. Only peers can help each other.
         """
+        if not self.runtime.has_peers:
+            return ()
         if ownership.key not in self._assistants:
             plan, _ = self._plans.get(ownership.unit, ((), ABSENT))
             owners = {*plan, self.runtime.id}
-            idle = [each.address for each in self._members(ownership.unit) if each.id not in owners]
+            peers = [each for each in self._members(ownership.unit) if each.address]
+            idle = [each.address for each in peers if each.id not in owners]
             self._assistants[ownership.key] = idle[ownership.partition :: len(plan)] if plan else ()
         return self._assistants[ownership.key]
 

@@ -134,7 +134,7 @@ class NodeConfig:
     events: str = setting("", "The engine for the Log, if it is not `engine`.", url=True, for_clients=True)
     listen: str = setting(
         "127.0.0.1:0",
-        "Where the node listens for other nodes (port 0: any free port), or `unix:/path`.",
+        "Where the node listens for peers, if it has any (port 0: any free port), or `unix:/path`.",
         "HOST:PORT",
     )
     advertise: str = setting("", "Where other nodes reach this node, if not at `listen`.", "HOST[:PORT]")
@@ -143,7 +143,7 @@ class NodeConfig:
 
     cluster_key: str = setting(
         "",
-        "The nodes' shared secret, from `coterie security cluster-key`.",
+        "The shared secret of peers, from `coterie security cluster-key`.",
         "KEY",
         secret=True,
         for_clients=True,
@@ -175,10 +175,10 @@ class NodeConfig:
     )
 
     lease_s: Annotated[float, Range(0.2, 3600, or_zero=True)] = setting(
-        0.0, "How long a silent node stays a member and keeps its locks; 0 for what the engine needs."
+        0.0, "How long a silent node keeps its work; 0 for 30 s for runs, and a few seconds for locks."
     )
     gossip_s: Annotated[float, Range(0.02, 3600, or_zero=True)] = setting(
-        0.5, "How often nodes probe each other to detect failures; 0 for never."
+        0.5, "How often peers probe each other to detect failures; 0 for never."
     )
     drain_s: Annotated[float, Range(0, DAY_S)] = setting(
         20.0, "How long a stopping node waits for accepted work to finish."

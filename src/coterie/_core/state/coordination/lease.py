@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 
 from ...kernel.executions import Execution, Section
-from ...kernel.leases import StoreLease
 from ...kernel.node_lease import NodeLease
 from ...ports.store import Check, Fence
 
@@ -23,7 +22,7 @@ class Lease:
     def __init__(
         self,
         name: str,
-        node_lease: NodeLease | StoreLease | None,
+        node_lease: NodeLease | None,
         key: str,
         token: int,
         *,
@@ -46,7 +45,7 @@ class Lease:
         self.bookmark: str = ""
         """The key that holds a reader's mark. Readers use such a key instead of the tail."""
         self.section: tuple[Execution, Section] | None = None
-        self.node_lease: NodeLease | StoreLease | None = node_lease
+        self.node_lease: NodeLease | None = node_lease
         """The node's lease. This lease ends when the node's lease does, at the latest."""
         self.key: str = key
         """The key of the Store entry that represents this lease."""

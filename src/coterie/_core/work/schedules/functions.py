@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
-from ...errors import NodeLost, Outcome, Unavailable
-from ...kernel import StoreLease
 from ...kernel.executions import Failed
-from ...kernel.membership import MembershipBlock
 from ...kernel.names import quoted
 from ...kernel.retry import Retry
 from ...state.coordination.lease import Lease
@@ -24,7 +20,7 @@ _KEEP_S = 600.0
 
 
 class Tick(Lease):
-    """The lease of one run of a scheduled function.
+    """One run of a scheduled function.
 
     `put(..., fence=tick)` fails once another node has taken the run over.
     """
@@ -35,16 +31,15 @@ class Tick(Lease):
         due: float,
         *,
         attempt: int = 1,
-        lease: StoreLease | None = None,
         key: str = "",
         token: int = 0,
         fence: str | None = None,
     ) -> None:
-        super().__init__(name, lease, key, token, fence=fence)
+        super().__init__(name, None, key, token, fence=fence)
         self.due: float = due
         """When the tick was due, in seconds since 1970."""
         self.attempt: int = attempt
-        """Greater than 1 if a node died or stopped while running this tick, or if the tick was parked."""
+        """Greater than 1 if this tick runs again after an error, a crash, a shutdown or being parked."""
 
 
 async def _signature(due: float) -> None:
@@ -78,37 +73,19 @@ class TickTask(Task[[float], None], StepKind):
         return has_effects and self.crashed == "again"
 
     async def attempt(self, step: RunningStep, given: Arguments) -> None:
-        """Call the function, and interrupt it as soon as another node could take the run over."""
-        runtime, run, loop = self.runs().runtime, step.run, asyncio.get_running_loop()
-        lease = runtime.block(MembershipBlock).membership.lease
-        if lease is None or not lease.valid:
-            raise Unavailable("the node has lost its lease", outcome=Outcome.NOT_APPLIED)
+        """Call the function with its `Tick`."""
+        runtime = self.runs().runtime
+        run = step.run
         tick = Tick(
             self._schedule,
             given.keywords["due"],
             attempt=run.head.claims,
-            lease=lease,
             key=run.checks[0].key,
             token=run.version,
             # Runs that are allowed to overlap must not fence off each other's writes.
             fence=None if self.queue is None else f"{runtime.app.name}/{self.name}",
         )
-
-        def watch_lease() -> None:
-            if lease.valid:
-                timers[0] = loop.call_later(lease.valid_for_s, watch_lease)
-            else:
-                tick.lose("the lease of its node has run out")
-                scope.reschedule(0)
-
-        timers, scope = [loop.call_soon(watch_lease)], asyncio.timeout(None)
         try:
-            async with scope:
-                await self._call(tick)
-        except TimeoutError:
-            if not scope.expired():
-                raise
-            raise (Unavailable if self.crashed == "again" else NodeLost)(tick.reason) from None
+            await self._call(tick)
         finally:
-            timers[0].cancel()
             tick.end()

@@ -8,10 +8,9 @@ run with one step and no body. If a run fails or is cancelled, its steps are und
 
 A run survives a crash as follows:
 
-1. The owner dies and drops out of the cluster: at once if its address refuses connections, and otherwise when
-   its lease expires. Another node finds the runs that are indexed under the dead owner, and moves them to a
-   ready queue (`requeuer.py`). It first waits a while for an owner that may only be stalled
-   (`predecessors.py`).
+1. The owner dies. The other nodes believe that once they have evidence, or after 30 s of silence (see
+   `kernel/membership/liveness.py`). One of them finds the runs that are indexed under the dead owner, and
+   moves them to a ready queue (`requeuer.py`).
 2. A node with room claims the run by writing itself into the head (`dispatcher.py`, `runner.py`). Every
    commit of an owner checks the head's version, so if the old owner was only slow, it can no longer write
    (`ownership.py`). This fence protects only the Store, so an external call needs `step_key()` as its

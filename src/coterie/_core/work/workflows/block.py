@@ -53,7 +53,6 @@ class WorkflowBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self._runs: Runs | None = None
         self._runner: Runner | None = None
         self._workers: Workers | None = None
         self._background = Background(runtime.ports.entropy.random)
@@ -87,7 +86,7 @@ class WorkflowBlock(Block):
         if self.runtime.node:
             self._runner = Runner(self.runtime, workflows)
             self.runtime.workflows = tuple(sorted(workflows))
-        self._runs = self.runtime.bindings[Runs] = self._runner or Runs(self.runtime, workflows)
+        self.runtime.bindings[Runs] = self._runner or Runs(self.runtime, workflows)
 
     async def prepare(self) -> None:
         if self._runner is not None:
@@ -128,8 +127,8 @@ class WorkflowBlock(Block):
         return [f"the run {path_in_index(entry.key)}" for entry in found]
 
     async def close(self) -> None:
-        if self._runs is not None:
-            await self._runs.close()
+        if self._runner is not None:
+            await self._runner.close()
         if self._workers is not None:
             await self._workers.close()
         await self._background.stop()

@@ -27,7 +27,6 @@ from .queues import Queue
 from .records import ASIDE, CANCELLED, RunHead, read_head
 from .runs import POLL_S, may_take
 from .slots import Slots
-from .workload import ASYNC
 
 __all__ = ["PAGE", "Dispatcher", "for_each", "shares"]
 
@@ -41,7 +40,7 @@ _MAX_CLAIMS_PER_COMMIT = 20
 _KEYS_PER_RUN = 6
 """The keys in one claim with a slot: the head and slot, a check of each, and the old and new index entry."""
 _HEAD_START_S = 0.05
-"""How long this node waits before it checks a queue that it has offered to another node."""
+"""After a hint, nodes check the queue one after the other at this interval, so that they rarely conflict."""
 
 
 class Dispatcher:
@@ -77,11 +76,13 @@ class Dispatcher:
         """Check a queue shortly, in case the node that it was offered to cannot claim its runs."""
         self.schedule_check(name, _HEAD_START_S)
 
-    def has_room_for(self, name: str, workflow: str) -> bool:
-        """Return whether this node would claim a run of `workflow` (any, if empty) from a ready queue."""
-        definition = self._runner.workflows.get(workflow)
-        pool = definition.pool if definition and name in self._runner.queues else ""
-        return self._workload.room_in(name) > 0 and (pool == ASYNC or self._workload.free(pool) > 0)
+    def check_in_turn(self, name: str, first: str) -> None:
+        """Check a queue after a hint. The nodes take turns in the order of their ids, starting at `first`."""
+        me = self._runner.runtime.id
+        takers = {node.id for node in self._runner.nodes if may_take(node, name, "")}
+        ids = sorted(takers | {first, me})
+        nodes_ahead = (ids.index(me) - ids.index(first)) % len(ids)
+        self.schedule_check(name, nodes_ahead * _HEAD_START_S)
 
     async def run(self) -> NoReturn:
         """Claim ready runs, forever."""
@@ -108,7 +109,7 @@ class Dispatcher:
             name = entries[0].key[len(prefix) :].partition("/")[0]
             self._backlogs[name] = 0.0
             if self._workload.room_in(name) <= 0 and not name.startswith(ASIDE):
-                self._runner.notify(name, but=self._runner.runtime.id)
+                self._runner.notify(name)
             after = f"{prefix}{name}0"  # "0" sorts right after "/", so this skips to the next queue.
 
     async def _take_in_order(self, name: str) -> bool:
@@ -127,7 +128,7 @@ class Dispatcher:
             if not (left or page.more):
                 return has_moved
             if left or has_moved:
-                runner.notify(name, but=runner.runtime.id)
+                runner.notify(name)
                 break
             after = page.entries[-1].key  # This node cannot claim any run in this page.
         self.schedule_check(name)
@@ -146,7 +147,6 @@ class Dispatcher:
     def _defer_until_room(self, head: RunHead) -> None:
         """Leave a run to other nodes for now, because its pool or its queue is full here."""
         self._blocked.add(head.ready_queue)
-        self._runner.notify(head.ready_queue, head.workflow, but=self._runner.runtime.id)
 
     async def _take_with_slots(self, queue: Queue) -> bool:
         """Claim a batch of the runs that a queue has free slots for. Return whether any run left it."""

@@ -315,14 +315,14 @@ async def _terminate(runs: Runs, path: str) -> bool:
                 signals=(),
                 error="is being terminated; if this lasts, terminate it again",
             )
-            await runs.notify_owner(head)
+            runs.notify_owner(head)
             await run.load()
             await run.load_answers()
             await run.load_output()
             error = "was terminated without being undone"
             await run.end(status=Status.CANCELLED, cause=cause, error=error, journal=run.history())
             if head.slot:
-                runs.notify(head.queue)
+                runs.share(head.queue)
             return True
     raise Conflict(f"the run {path} changed during each attempt to terminate it")
 

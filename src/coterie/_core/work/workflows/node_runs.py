@@ -35,7 +35,3 @@ class NodeRuns(Runs, ABC):
     @abstractmethod
     async def refresh(self, path: str) -> None:
         """Interrupt a run that this node works on, if another party has changed its head."""
-
-    @abstractmethod
-    def share(self, ready_queue: str, workflow: str = "") -> None:
-        """Offer a ready queue to any node, to spread the load."""

@@ -463,7 +463,7 @@ class OwnedRun:
         async with self.writing:
             if self.is_in_doubt:
                 await self._resolve_doubt()
-            ended = replace(self.head, ended=runs.clock.time(), slot="", address="", **changes)
+            ended = replace(self.head, ended=runs.clock.time(), slot="", **changes)
             while not await self._try_to_end(ended, mailbox):
                 mail, mailbox = await self.mailbox()
                 ended = replace(ended, unread=dict(Counter(name for name, _ in mail)))

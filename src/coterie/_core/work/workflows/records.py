@@ -295,8 +295,6 @@ class RunHead(
     """The member id of the node that owns the run, while its status is `RUNNING`."""
     node: str = ""
     """The name of the node that last worked on the run."""
-    address: str = ""
-    """The network address of the owner."""
     claims: int = 0
     """How many times a node has claimed the run."""
     is_orphaned: bool = False
@@ -325,7 +323,7 @@ class RunHead(
     cause: Cause | None = None
     """The error or cancellation for which the run is being undone, or was undone."""
     error: str = ""
-    """Why the run is parked, or a note that it was terminated."""
+    """Why the run is parked or waits for a retry, or a note that it was terminated."""
     mismatch: str = ""
     """The position of a step that had begun, if the run is parked because the body no longer calls it."""
     was_parked: bool = False

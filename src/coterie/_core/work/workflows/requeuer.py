@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from ...kernel import read_all
 from ...kernel.commits import erase
+from ...kernel.executions import retry_during_outage
 from ...kernel.members import EventKind, MemberEvent
 from ...kernel.membership import MembershipBlock
 from ...kernel.timers import Timers
@@ -27,7 +28,6 @@ from .dispatcher import PAGE, for_each, shares
 from .keys import path_in_index
 from .node_runs import NodeRuns
 from .ownership import stale_pieces
-from .predecessors import Predecessors
 from .records import RunHead, Status
 from .runs import POLL_S
 
@@ -41,6 +41,8 @@ _FIRST_PAGE = 32
 """The size of a poll's first read. Most polls find only a few due timers ahead of many later ones."""
 _SEARCHERS = 3
 """How many nodes, on average, scan for departed owners in each poll interval."""
+_RECHECK_S = 0.5
+"""How often a node checks whether an owner that has dropped out of the cluster counts as gone by now."""
 _IDLE_S = 60.0
 """A node that has had no run for this long checks only at this interval whether the Store assigns it any."""
 
@@ -48,10 +50,9 @@ _IDLE_S = 60.0
 class Requeuer:
     """Makes runs ready, on behalf of `runner`."""
 
-    def __init__(self, runner: NodeRuns, predecessors: Predecessors) -> None:
+    def __init__(self, runner: NodeRuns) -> None:
         self._runner = runner
         self._store, self._keys, self._me = runner.store, runner.keys, runner.runtime.id
-        self._predecessors = predecessors
         self._membership = runner.runtime.block(MembershipBlock)
         self._time = runner.runtime.ports.clock.monotonic
         self._has_timers = asyncio.Event()
@@ -74,6 +75,11 @@ class Requeuer:
         """
         self._doubtful[path] = unused_claim or self._doubtful.get(path, 0)
         self._has_orphans.set()
+
+    @property
+    def may_own_runs(self) -> bool:
+        """Whether the Store may assign runs to this node on which it has stopped working."""
+        return bool(self._doubtful)
 
     def note_work(self) -> None:
         """Record that this node has just claimed a run or stopped working on one."""
@@ -163,7 +169,13 @@ class Requeuer:
                     await self._search_owners()
                     spread = max(0.0, len(runner.nodes) / _SEARCHERS - 1) * 2 * runner.entropy.random()
                     search_at = now + POLL_S * max(1.0, spread)
-            await wait_at_most(self._has_orphans, POLL_S)
+            await wait_at_most(self._has_orphans, _RECHECK_S if self._gone else POLL_S)
+
+    async def release_unused_claims(self) -> None:
+        """Release the runs whose claim got no response. Only this node knows that they have not begun."""
+        unused = {path: claim for path, claim in self._doubtful.items() if claim}
+        release = partial(self._release_own, unused_claims=unused)
+        await retry_during_outage(partial(for_each, release, [*unused]), self._runner.entropy.random)
 
     async def _reconcile_owned(self) -> None:
         """Reconcile the runs in memory with the runs that the Store assigns to this node.
@@ -199,7 +211,7 @@ class Requeuer:
             after = f"{self._keys.owned}{owner}0"  # "0" sorts right after "/": skip to the next owner.
 
     async def _release_all_of(self, owner: str) -> None:
-        """Release the runs of `owner` if it is not a member. It stays in `_gone` until it owns no runs."""
+        """Release the runs of `owner` if it is gone. It stays in `_gone` until it owns no runs."""
         self._gone.pop(owner, None)
         if owner == self._me or owner in self._membership.membership.view.members:
             return
@@ -207,10 +219,12 @@ class Requeuer:
         prefix, after, ids = f"{self._keys.owned}{owner}/", "", [node.id for node in self._runner.nodes]
         while True:
             page = await self._store.scan(prefix, after=after, limit=PAGE)
-            if not (page.entries or after) or await self._membership.is_member(owner):
+            if not (page.entries or after):
                 del self._gone[owner]
                 return
-            _log.info("the node %s is gone: its workflows continue elsewhere", owner)
+            if not await self._membership.liveness.is_gone(owner):
+                return
+            _log.info("the node %s is gone: its runs continue elsewhere", owner)
             has_died = await self._store.get(self._keys.shutdown(owner)) is None
             for share in shares([entry.key for entry in page.entries], ids, self._me):
                 await for_each(partial(self._release_orphan, owner, has_died), share)
@@ -220,7 +234,7 @@ class Requeuer:
 
     async def _release_orphan(self, owner: str, has_died: bool, index: str) -> None:
         head, version = await self._runner.find(path_in_index(index))
-        if head.owner == owner and (head.has_ended or not await self._predecessors.is_at_work(head)):
+        if head.owner == owner:
             await self._release(head, version, has_died=has_died)
 
     async def _release(self, head: RunHead, version: int, *, has_died: bool, has_begun: bool = True) -> None:

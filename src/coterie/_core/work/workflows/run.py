@@ -382,7 +382,7 @@ class Run(OwnedRun):
 
     async def before_retry(self, execution: Execution, verdict: Again) -> None:
         """Wait out the backoff before a step's next attempt."""
-        await self.workload.rest(self.head, self.pause(verdict.pause_s))
+        await self.pause(verdict.pause_s)
 
     async def _give_up(self, attempt: _Attempt, verdict: Failed, *, unsure: bool) -> StepRecord | None:
         """Record a step's final error, or raise `MustPark` if the run must be parked.
@@ -666,13 +666,14 @@ class TaskRun(Run):
         return False
 
     async def before_retry(self, execution: Execution, verdict: Again) -> None:
-        """Release the task's queue slot and let a timer requeue the run, or else back off in memory."""
-        if not self.head.slot or self.head.has_borrowed or self.head.queue == TICKS.name:
-            await super().before_retry(execution, verdict)
-            return
+        """Leave the task in the engine, where a timer makes it ready after the backoff."""
         await self._runtime.supervisor.postpone(execution, verdict)
         due = await self.runs.clock.after(verdict.pause_s)
-        await self.update_head(status=Status.DUE, due=due, owner="", slot="", takeovers=0)
+        # Only the lender can use a borrowed slot, and a tick's slot keeps other ticks from overtaking it.
+        keeps_slot = self.head.has_borrowed or self.head.queue == TICKS.name
+        slot = self.head.slot if keeps_slot else ""
+        error = "" if verdict.error is None else format_error(verdict.error)
+        await self.update_head(status=Status.DUE, due=due, owner="", slot=slot, takeovers=0, error=error)
         raise RunSuspended
 
 

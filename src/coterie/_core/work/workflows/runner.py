@@ -21,9 +21,8 @@ from ...errors import Conflict, CoterieError, Outcome, TimedOut, Unavailable, ou
 from ...kernel import Runtime, Step
 from ...kernel.commits import joined
 from ...kernel.executions import OUTAGES, PLAIN
-from ...kernel.membership import Member
 from ...kernel.telemetry import Counter, Meter, WorkKind
-from ...ports.background import cancel_and_wait, wait_at_most
+from ...ports.background import Background, cancel_and_wait
 from ...ports.context import current
 from ...ports.store import ABSENT, Commit, Put
 from ...state.strong.draft import Draft
@@ -32,11 +31,10 @@ from .definition import WorkflowDefinition
 from .dispatcher import Dispatcher
 from .node_runs import NodeRuns
 from .payloads import INLINE_BYTES
-from .predecessors import Predecessors
 from .records import Cause, RunHead, Status, read_head
 from .requeuer import Requeuer
 from .run import Run, TaskRun
-from .runs import REFRESH, WAKE, Start, lenders_here
+from .runs import RUN_CHANGED, RUN_READY, TIMER_SET, Start, lenders_here
 from .slots import Slots
 from .task import Task
 from .workflow_run import WorkflowRun
@@ -56,10 +54,8 @@ RUNS: WorkKind = WorkKind(
     buckets_s=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1200, 3600, 21_600, 86_400, 604_800, 2_592_000),
 )
 
-_STORE_TIMEOUT_S = 0.5
-"""How long a node waits for the Store when another node asks whether it is still working on a run."""
-_STOP_TIMEOUT_S = 0.05
-"""How long a node waits for a run to stop before it responds that it is still working on the run."""
+_CLAIM_WAIT_S = 10.0
+"""How long a node that is shutting down waits for the responses to its claims."""
 _LEND_RETRY_S = 1.0
 """The interval at which a run retries lending its slot while the loan is not possible."""
 
@@ -76,7 +72,11 @@ class Runner(NodeRuns):
         )
         self.meters: dict[str, Meter] = {name: Meter(RUNS) for name in workflows}
         self._dispatcher = Dispatcher(self)
-        self._requeuer = Requeuer(self, Predecessors(runtime, self._is_still_working))
+        self._requeuer = Requeuer(self)
+        self._background = Background(self.entropy.random)
+        self._dispatching = Background(self.entropy.random)
+        """Runs the dispatcher, which a shutdown stops last."""
+        self._claim_ended = asyncio.Event()
         self._context = copy_context()
         """The context in which runs begin.
 
@@ -84,7 +84,8 @@ class Runner(NodeRuns):
         """
         self._loan_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By lender path, the lock that lets one run at a time borrow the lender's slot."""
-        self._retired: tuple[Run, ...] = ()
+        self._retired: list[Run] = []
+        """The runs that this node has to hand over, because it is shutting down."""
         self._has_recorded_shutdown = False
 
     # Runs that are started on this node.
@@ -175,37 +176,52 @@ class Runner(NodeRuns):
         else:
             self._dispatcher.schedule_check(head.ready_queue)
             if not (head.workflow in self.workflows and self.workload.room_in(head.ready_queue) > 0):
-                self.notify(head.ready_queue, head.workflow, but=self.runtime.id)
+                self.notify(head.ready_queue, head.workflow)
 
     def share(self, ready_queue: str, workflow: str = "") -> None:
-        """Offer a ready queue to any node, to spread the load. This node checks it a moment later."""
-        if not self.workload.leaving:
+        """Offer a ready queue to all nodes. A random node checks it first, which spreads the load."""
+        if self.workload.leaving:
             self.notify(ready_queue, workflow)
+            return
+        others = self._other_takers(ready_queue, workflow)
+        candidates = [self.runtime.id, *others]
+        first = candidates[self.entropy.randbelow(len(candidates))]
+        if others:
+            self.runtime.inbox.send_hint(RUN_READY, ready_queue, first)
+        if first == self.runtime.id:
+            self._dispatcher.schedule_check(ready_queue)
+        else:
             self._dispatcher.check_later(ready_queue)
 
     def _wake_timekeeper(self) -> None:
-        if self.timekeeping.is_mine:
-            self._requeuer.wake_timer_loop()
+        if self.timekeeping.is_mine and not self.workload.leaving:
+            self.check_timers()
         else:
             super()._wake_timekeeper()
 
-    async def _send_wake(self, node: Member, wanted: tuple[str, str]) -> bool:
-        return self.wake(*wanted) if node.id == self.runtime.id else await super()._send_wake(node, wanted)
-
-    def wake(self, ready_queue: str = "", workflow: str = "") -> bool:
-        """Check a ready queue, and return whether this node has room for its runs. See `WAKE`."""
-        if not ready_queue:
+    def check_timers(self) -> None:
+        """Look for due timers now, if this node is a timekeeper."""
+        if self.timekeeping.is_mine:
             self._requeuer.wake_timer_loop()
-            return not self.workload.leaving
-        self._dispatcher.schedule_check(ready_queue)
-        return self._dispatcher.has_room_for(ready_queue, workflow)
+
+    def notify_owner(self, head: RunHead) -> None:
+        if head.owner == self.runtime.id:
+            self._on_run_changed(head.path, head.owner)
+        else:
+            super().notify_owner(head)
+
+    def _on_run_changed(self, path: str, owner: str) -> None:
+        if owner == self.runtime.id:
+            self._background.run("reading a run that has changed", partial(self.refresh, path))
 
     # The lifecycle of the node.
 
     def prepare(self) -> None:
         """Register the handlers through which other nodes notify this node of work."""
-        WAKE.answer(self.runtime, lambda wanted: self.wake(*wanted))
-        REFRESH.answer(self.runtime, self.refresh)
+        inbox = self.runtime.inbox
+        inbox.on_hint(RUN_READY, self._dispatcher.check_in_turn)
+        inbox.on_hint(TIMER_SET, lambda _subject, _text: self.check_timers())
+        inbox.on_hint(RUN_CHANGED, self._on_run_changed)
         PACE.answer(self.runtime, self.workload.pace)
         self.workload.on_slot_free = self._dispatcher.wake
         self._membership.followers.append(self._requeuer.note_event)
@@ -213,35 +229,45 @@ class Runner(NodeRuns):
     def run(self) -> None:
         """Start the background loops that find work."""
         self._context = copy_context()  # A lifespan may have set context variables.
-        self._background.run("runs that are ready", self._dispatcher.run)
+        self._dispatching.run("runs that are ready", self._dispatcher.run)
         self._background.run("the timers of runs", self._requeuer.fire_timers)
         self._background.run("runs without a node", self._requeuer.release_orphans)
 
     async def retire(self) -> None:
         """Stop claiming runs. Steps in progress may finish; runs that are only waiting are stopped."""
         self.workload.leaving = True
-        await self._background.stop()
-        self._retired = tuple(self.runs.values())
+        self._retired += self.runs.values()
         for run in self._retired:
             if run.is_saved and not run.busy:
                 run.task.cancel()
+        await self._background.stop()
+        # A cancelled claim may still commit, and the next node would have to assume that the run had begun.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CLAIM_WAIT_S):
+                while self.claiming:
+                    self._claim_ended.clear()
+                    await self._claim_ended.wait()
+        await self._dispatching.stop()
 
     async def drain(self, timeout_s: float) -> None:
         """Wait for the steps in progress, and hand each run over as soon as its step has ended."""
-        if self._retired:
-            busy = [run for run in self._retired if not (run.task.cancelling() or run.task.done())]
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await asyncio.gather(self._record_shutdown(busy), *map(self._release, self._retired))
-                    await super().close()
+        busy = [run for run in self._retired if run.busy]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await asyncio.gather(
+                    self._record_shutdown(busy),
+                    self._requeuer.release_unused_claims(),
+                    *map(self._release, self._retired),
+                )
 
     async def _release(self, run: Run) -> None:
         """Release a run to other nodes. Unlike a takeover from a dead node, this counts as no crash."""
         await run.over.wait()
         if (head := run.stored) is not None and head.status is Status.RUNNING:
+            released = replace(head.released(head.began), is_orphaned=head.is_orphaned)
+            commit = self.keys.change(head, run.version, released)
             with suppress(CoterieError):  # On failure, another node takes over after this node has left.
-                released = replace(head.released(head.began), is_orphaned=head.is_orphaned)
-                await self.store.commit(self.keys.change(head, run.version, released))
+                await run.retry_outages(partial(self.store.commit, commit))
                 self.announce(released)
 
     async def _record_shutdown(self, runs: Collection[Run]) -> None:
@@ -262,13 +288,15 @@ class Runner(NodeRuns):
         unfinished = tuple(self.runs.values())
         await self.close()
         await self._record_shutdown(unfinished)
+        if unfinished or self._requeuer.may_own_runs:
+            await self._membership.membership.record_death(self.runtime.id)
 
     async def close(self) -> None:
         """Stop all runs without writing to the Store. Idempotent."""
         self.workload.leaving = True
+        await self._dispatching.stop()
         await self._background.stop()
         await cancel_and_wait([run.task for run in self.runs.values()])
-        await self._background.stop()  # Stopping the runs may have queued new notifications.
 
     # Claiming runs.
 
@@ -279,7 +307,6 @@ class Runner(NodeRuns):
             status=Status.RUNNING,
             owner=self.runtime.id,
             node=self.runtime.name,
-            address=self.runtime.address,
             claims=head.claims + 1,
             began=head.began or self.clock.time(),
             slot=self.keys.slot(head) if head.queue and head.needs_slot else head.slot,
@@ -321,6 +348,7 @@ class Runner(NodeRuns):
             raise
         finally:
             self.claiming.difference_update(needs)
+            self._claim_ended.set()
             self._requeuer.note_work()
             if version is None:
                 for each in needs.values():
@@ -342,6 +370,10 @@ class Runner(NodeRuns):
         kind = TaskRun if isinstance(workflow, Task) else WorkflowRun
         run = self._context.run(kind, self, self.workload, workflow, head, version, adopted=adopted)
         self.runs[run.path] = run
+        if (
+            self.workload.leaving
+        ):  # The claim was in flight when the shutdown began. The run executes no step.
+            self._retired.append(run)
         run.task.add_done_callback(partial(self._on_run_stopped, run, taken), context=self._context)
         return run
 
@@ -408,12 +440,3 @@ class Runner(NodeRuns):
                 ):
                     return
             run.task.cancel()
-
-    async def _is_still_working(self, path: str) -> bool:
-        """Return whether this node still works on a run, after giving the run a moment to stop."""
-        with suppress(TimeoutError, CoterieError):  # The node must respond even if its engine is down.
-            async with asyncio.timeout(_STORE_TIMEOUT_S):
-                await self.refresh(path)
-        if (run := self.runs.get(path)) is not None and run.task.cancelling():
-            await wait_at_most(run.over, _STOP_TIMEOUT_S)
-        return path in self.runs

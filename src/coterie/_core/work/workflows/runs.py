@@ -20,7 +20,6 @@ import msgspec
 from ...errors import (
     Cancelled,
     Conflict,
-    CoterieError,
     DeadlineExceeded,
     Fenced,
     KeyReused,
@@ -39,10 +38,9 @@ from ...kernel.error_registry import ErrorRegistry
 from ...kernel.executions import OUTAGES, PLAIN, Owner
 from ...kernel.maintenance import MaintenanceJob
 from ...kernel.membership import Member, MembershipBlock, MemberState
-from ...kernel.node_requests import NodeRequest
 from ...kernel.telemetry.logs import request_id
 from ...ports import Entropy, Store
-from ...ports.background import Background, backoff_s, wait_at_most
+from ...ports.background import backoff_s, wait_at_most
 from ...ports.codec import PayloadHook
 from ...ports.context import CURRENT, Principal, context_of, current, principal_in
 from ...ports.stepping import within
@@ -77,22 +75,27 @@ from .signals import SignalMessage
 from .tracing import starting
 from .workload import pool_for
 
-__all__ = ["POLL_S", "REFRESH", "WAKE", "Runs", "Start", "in_time", "lenders_here", "may_take"]
+__all__ = [
+    "POLL_S",
+    "RUN_CHANGED",
+    "RUN_READY",
+    "TIMER_SET",
+    "Runs",
+    "Start",
+    "in_time",
+    "lenders_here",
+    "may_take",
+]
 
 T = TypeVar("T")
 
-WAKE: NodeRequest[tuple[str, str], bool] = NodeRequest[tuple[str, str], bool]("workflows")
-"""Asks a node to check a ready queue in which a run of the given workflow is waiting.
+RUN_READY = "ready"
+"""The hint that a ready queue has a run. Its text is the id of the node that should check the queue first."""
+TIMER_SET = "timer"
+"""The hint that a timer is due before the next poll."""
+RUN_CHANGED = "changed"
+"""The hint that another party has changed the head of a running run. Its text is the id of the owner."""
 
-The response says whether the node has room for the run. An empty queue name asks the node to check the
-timers.
-"""
-REFRESH: NodeRequest[str, None] = NodeRequest[str, None]("run changed")
-"""Notifies the owner of a run that another party has changed the run's head."""
-_MAX_WOKEN = 8
-"""How many nodes are asked to take one run. The remaining nodes poll when they finish other work."""
-_ALL_BUSY_S = 0.05
-"""How long to pause notifications after every node that was asked has had no room."""
 POLL_S = 5.0
 """The interval at which a node polls for work if it receives no hint."""
 _EXPIRED = "has expired before any node began it"
@@ -169,13 +172,9 @@ class Runs:
         """How many callers are using a Store watch to wait for a run to end."""
         self._pollers: dict[str, asyncio.Event] = {}
         """By run path, the event that wakes polling callers early if the run ends on this node."""
-        self._pending_hints: dict[tuple[str, str, str], None] = {}
-        """The arguments of the `notify` calls that have not been sent to any node yet."""
         self._retentions: dict[float, Retention] = {}
         self.timekeeping: MaintenanceJob = MaintenanceJob(runtime, lambda node: (node.workflows, node.queues))
         """Only the nodes that own this maintenance job wake up for timers and poll frequently."""
-        self._announcing: asyncio.Task[None] | None = None
-        self._background = Background(ports.entropy.random)
         self._membership = runtime.block(MembershipBlock)
         self.payload_hook: PayloadHook = runtime.app.payload_hook
 
@@ -194,11 +193,6 @@ class Runs:
         if keep_s not in self._retentions:
             self._retentions[keep_s] = Retention(self.store, keep_s)
         return self._retentions[keep_s]
-
-    async def close(self) -> None:
-        """Wait until nodes have been notified of the runs that this process has made due."""
-        if self._announcing is not None:
-            await self._announcing
 
     # Starts and signals.
 
@@ -422,8 +416,8 @@ class Runs:
 
     @property
     def nodes(self) -> list[Member]:
-        """The nodes of the cluster, excluding members that only make calls."""
-        return [each for each in self._membership.members if each.address]
+        """The nodes of the cluster."""
+        return list(self._membership.members)
 
     async def check_access(self, workflow: str, path: str, id_: str, draft: Draft | None = None) -> None:
         """Raise `NotFound`, as if the run did not exist, unless the caller may access the run."""
@@ -717,7 +711,7 @@ class Runs:
                 commit = self.keys.change(head, version, changed := changed.released(self.clock.time()))
             with suppress(Conflict):
                 await step.commit(commit, self.store.commit)
-                await self.notify_owner(changed)
+                self.notify_owner(changed)
                 self.announce(changed)
                 return True
         raise Conflict(f"the run {path} changed during each attempt to change its state")
@@ -742,12 +736,10 @@ class Runs:
 
     # Notifying nodes of work. These are hints: a lost message only delays the work until the next poll.
 
-    async def notify_owner(self, head: RunHead) -> None:
+    def notify_owner(self, head: RunHead) -> None:
         """Notify the owner named in `head`, if there is one, that the run has changed."""
-        for node in self.nodes:
-            if node.id == head.owner:
-                with suppress(CoterieError):
-                    await REFRESH.ask(self.runtime.channels[node.address], head.path, timeout_s=1.0)
+        if head.owner:
+            self.runtime.inbox.send_hint(RUN_CHANGED, head.path, head.owner)
 
     def announce(self, head: RunHead) -> None:
         """Notify a node of a run that is ready, or whose timer is due before the next poll."""
@@ -758,37 +750,28 @@ class Runs:
         if timer != math.inf and not head.has_ended and timer - self.clock.time() < POLL_S:
             self._wake_timekeeper()
 
+    def share(self, ready_queue: str, workflow: str = "") -> None:
+        """Offer a ready queue to all nodes, including this process if it is a node."""
+        self.notify(ready_queue, workflow)
+
     def _offer_run(self, head: RunHead) -> None:
         self.notify(head.ready_queue, head.workflow)
 
     def _wake_timekeeper(self) -> None:
-        self.notify("")
+        if self.nodes:
+            self.runtime.inbox.send_hint(TIMER_SET)
 
-    def notify(self, ready_queue: str, workflow: str = "", *, but: str = "") -> None:
-        """In the background, ask a node with room, other than `but`, to check a queue. See `WAKE`."""
-        self._pending_hints[ready_queue, workflow, but] = None
-        if self._announcing is None or self._announcing.done():
-            self._announcing = self._background.run("announcing runs", self._wake_nodes)
+    def notify(self, ready_queue: str, workflow: str = "") -> None:
+        """Tell the other nodes that a ready queue has a run of `workflow`, or of any workflow."""
+        others = self._other_takers(ready_queue, workflow)
+        if others:
+            first = others[self.entropy.randbelow(len(others))]
+            self.runtime.inbox.send_hint(RUN_READY, ready_queue, first)
 
-    async def _wake_nodes(self) -> None:
-        while self._pending_hints:
-            ready_queue, workflow, but = first = next(iter(self._pending_hints))
-            del self._pending_hints[first]
-            nodes = self.nodes if ready_queue else self.timekeeping.owners
-            nodes = [node for node in nodes if node.id != but and may_take(node, ready_queue, workflow)]
-            if nodes and not await self._wake(nodes, (ready_queue, workflow)):
-                await asyncio.sleep(_ALL_BUSY_S)
-
-    async def _wake(self, nodes: list[Member], wanted: tuple[str, str]) -> bool:
-        """Ask random `nodes` to check for work until one has room. Return whether any node had room."""
-        for _ in range(min(len(nodes), _MAX_WOKEN)):
-            with suppress(CoterieError):
-                if await self._send_wake(nodes.pop(self.entropy.randbelow(len(nodes))), wanted):
-                    return True
-        return False
-
-    async def _send_wake(self, node: Member, wanted: tuple[str, str]) -> bool:
-        return await WAKE.ask(self.runtime.channels[node.address], wanted, timeout_s=1.0)
+    def _other_takers(self, ready_queue: str, workflow: str) -> list[str]:
+        """Return the ids of the other nodes that may claim a run of `workflow` from a ready queue."""
+        takers = (node.id for node in self.nodes if may_take(node, ready_queue, workflow))
+        return [id_ for id_ in takers if id_ != self.runtime.id]
 
 
 def may_take(node: Member, ready_queue: str, workflow: str) -> bool:
@@ -797,7 +780,7 @@ def may_take(node: Member, ready_queue: str, workflow: str) -> bool:
         workflow in node.workflows if workflow else node.workflows
     ):
         return False
-    if not node.queues or ready_queue in {"", CANCELLED} or ready_queue.startswith(ASIDE):
+    if not node.queues or ready_queue == CANCELLED or ready_queue.startswith(ASIDE):
         return True
     return served_as(ready_queue.partition("~")[0]) in node.queues
 

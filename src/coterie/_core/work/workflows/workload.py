@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence, Sized
+from collections import Counter, defaultdict
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from functools import partial
 from typing import Protocol
@@ -71,10 +70,6 @@ class RunLoad:
         self._began = self._time()
         self._last_activity: dict[str, float] = {}
         self._begun: defaultdict[str, RecentCount] = defaultdict(partial(RecentCount, _RATE_S))
-        self._slot_waiters: dict[str, deque[asyncio.Future[None]]] = {
-            pool: deque() for pool in (ASYNC, THREADS, WORKERS)
-        }
-        """By pool, the tasks that need a slot again after a backoff. They go before any new run."""
         self.on_slot_free: Callable[[], None] = lambda: None
         """Called when a pool or a queue that was full has room again."""
         self._threads.on_slot_free = partial(self.count, (THREADS,), 0)
@@ -147,7 +142,7 @@ class RunLoad:
     def count(self, needs: Iterable[str], change: int) -> None:
         """Occupy (`change` is 1) or free (`change` is -1) a slot in each pool or queue in `needs`.
 
-        With 0, only hand out slots that have become free in some other way.
+        With 0, only announce slots that have become free in some other way.
         """
         for name in needs:
             was_full = self.free(name) <= (not change)
@@ -156,10 +151,6 @@ class RunLoad:
                 self._last_activity[name] = now = self._time()
                 if change > 0:
                     self._begun[name].add(now)
-            while (rested := self._slot_waiters.get(name)) and self.free(name) > 0:
-                if not (turn := rested.popleft()).done():
-                    turn.set_result(None)
-                    self._used[name] += 1
             if was_full and self.free(name) > 0:
                 self.on_slot_free()
 
@@ -172,22 +163,6 @@ class RunLoad:
         return [
             (now - self._last_activity.get(name, self._began), self._begun[name].per_s(now)) for name in names
         ]
-
-    async def rest(self, head: RunHead, pause: Awaitable[None]) -> None:
-        """Free a task's slot in its pool while awaiting `pause`, and then wait to get a slot back."""
-        if not (pool := self.pool_of(head)) or head.cause is not None:
-            await pause
-            return
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.count((pool,), -1)
-        try:
-            await pause
-            self._slot_waiters[pool].append(turn)
-            self.count((pool,), 0)
-            await turn
-        finally:
-            if turn.cancel() or turn.cancelled():  # Count a slot anyway: the run frees one when it stops.
-                self._used[pool] += 1
 
     @contextmanager
     def lending(self, head: RunHead) -> Generator[None, None, None]:

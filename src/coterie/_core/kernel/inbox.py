@@ -1,0 +1,213 @@
+"""Messages to nodes that travel through the Store, so that no process has to reach another.
+
+There are two kinds of message, both under `<app>/inbox/`:
+
+    hints/<kind>/<subject>    tells all nodes that there is work; a newer hint overwrites an older one
+    to/<node>/<id>            a request to one node, which replaces it with
+    responses/<id>            its response
+
+Nodes watch the hints and their own requests. The sender of a request polls for the response. Any message may
+be lost, so messages are not synced to disk, and all work that a hint announces is also found by polling.
+Messages that nobody deletes expire. See decision 94.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from ..errors import CoterieError, DeadlineExceeded, LeaseLost, Unavailable
+from ..ports.background import Background, backoff_s
+from ..ports.entropy import Entropy
+from ..ports.store import Change, ChangeBatch, Check, Commit, Put, Store
+from .reading import follow
+from .retention import Retention
+
+__all__ = ["DELIVERY_S", "Inbox"]
+
+_log = logging.getLogger("coterie.node")
+
+DELIVERY_S = 1.5
+"""How long a message may take to arrive. Behind a connection pooler, an idle node polls once a second."""
+
+_RETENTION_S = 600.0
+_HINT_INTERVAL_S = 0.01
+"""The pause between two commits of hints. Equal hints that are sent during the pause become one."""
+_MAX_UNSENT_HINTS = 10_000
+_FLUSH_S = 1.0
+
+
+class _Request(msgspec.Struct, frozen=True):
+    target: str
+    body: bytes
+
+
+class _Response(msgspec.Struct, frozen=True):
+    body: bytes = b""
+    error: str = ""
+
+
+class Inbox:
+    """Sends the messages of one process. After `listen`, it also receives those for the node `node_id`.
+
+    `handlers` maps the target of a request to the function that returns its response.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        entropy: Entropy,
+        *,
+        app: str,
+        node_id: str,
+        handlers: Mapping[str, Callable[[bytes], Awaitable[bytes]]],
+    ) -> None:
+        self._store = store
+        self._entropy = entropy
+        self._node_id = node_id
+        self._handlers = handlers
+        self._hints = f"{app}/inbox/hints/"
+        self._requests = f"{app}/inbox/to/"
+        self._responses = f"{app}/inbox/responses/"
+        self._retention = Retention(store, _RETENTION_S)
+        self._background = Background(entropy.random)
+        self._hint_listeners: dict[str, Callable[[str, str], None]] = {}
+        self._unsent_hints: dict[str, bytes] = {}
+        self._sending: asyncio.Task[None] | None = None
+        self._in_progress: set[str] = set()
+        """The keys of the requests that this node is handling."""
+
+    def listen(self) -> None:
+        """Start receiving messages, including those that were sent a moment ago."""
+        own_requests = f"{self._requests}{self._node_id}/"
+        self._background.run("receiving hints", partial(follow, self._store, self._hints, self._on_hints))
+        self._background.run(
+            "receiving requests", partial(follow, self._store, own_requests, self._on_requests)
+        )
+
+    async def flush(self) -> None:
+        """Wait briefly until the hints have been sent. A process may exit right after it starts a task."""
+        if self._sending is not None:
+            await asyncio.wait([self._sending], timeout=_FLUSH_S)
+
+    async def close(self) -> None:
+        """Stop sending and receiving. Idempotent."""
+        await self._background.stop()
+
+    # Hints.
+
+    def on_hint(self, kind: str, listener: Callable[[str, str], None]) -> None:
+        """Call `listener(subject, text)` for each hint of this kind. It may get the same hint twice."""
+        self._hint_listeners[kind] = listener
+
+    def send_hint(self, kind: str, subject: str = "", text: str = "") -> None:
+        """Send a hint to all other nodes, in the background. `kind` must not contain a slash."""
+        if len(self._unsent_hints) < _MAX_UNSENT_HINTS:
+            self._unsent_hints[f"{self._hints}{kind}/{subject}"] = f"{self._node_id} {text}".encode()
+        if self._sending is None or self._sending.done():
+            self._sending = self._background.run("sending hints", self._send_hints)
+
+    async def _send_hints(self) -> None:
+        while self._unsent_hints:
+            keys = list(itertools.islice(self._unsent_hints, self._store.guarantees.max_commit_keys))
+            hints = {key: self._unsent_hints.pop(key) for key in keys}
+            with suppress(CoterieError):
+                await self._write(hints)
+            await asyncio.sleep(_HINT_INTERVAL_S)
+
+    def _on_hints(self, batch: ChangeBatch) -> None:
+        for change in batch.changes:
+            if change.value is None:
+                continue
+            kind, _, subject = change.key.removeprefix(self._hints).partition("/")
+            sender, _, text = change.value.decode(errors="replace").partition(" ")
+            if sender != self._node_id and kind in self._hint_listeners:
+                self._hint_listeners[kind](subject, text)
+
+    # Requests.
+
+    async def request(self, node_id: str, target: str, body: bytes, *, timeout_s: float) -> bytes:
+        """Send a request to a node, and return the response. The node may handle the request twice.
+
+        Raises `DeadlineExceeded` if there is no response in time, and `Unavailable` if the handler fails.
+        """
+        request = _Request(target, body)
+        try:
+            async with asyncio.timeout(timeout_s):
+                if node_id == self._node_id:
+                    response = await self._handle(request)
+                else:
+                    response = await self._exchange(node_id, request)
+        except TimeoutError:
+            raise DeadlineExceeded(f"the node did not respond within {timeout_s:g} s") from None
+        if response.error:
+            raise Unavailable(response.error)
+        return response.body
+
+    async def _exchange(self, node_id: str, request: _Request) -> _Response:
+        id_ = self._entropy.identifier()
+        request_key = f"{self._requests}{node_id}/{id_}"
+        response_key = self._responses + id_
+        await self._write({request_key: msgspec.msgpack.encode(request)})
+        try:
+            return await self._poll(response_key)
+        finally:
+            self._background.run("deleting a request", partial(self._delete, request_key, response_key))
+
+    async def _poll(self, key: str) -> _Response:
+        polls = 0
+        while True:
+            await asyncio.sleep(backoff_s(polls, first_s=0.005, longest_s=0.1))
+            entry = await self._store.get(key)
+            if entry is not None:
+                return msgspec.msgpack.decode(entry.value, type=_Response)
+            polls += 1
+
+    async def _delete(self, *keys: str) -> None:
+        with suppress(CoterieError):
+            await self._store.commit(Commit(deletes=keys, relaxed=True))
+
+    def _on_requests(self, batch: ChangeBatch) -> None:
+        for change in batch.changes:
+            if change.value is not None and change.key not in self._in_progress:
+                self._in_progress.add(change.key)
+                self._background.run("responding to a request", partial(self._respond, change))
+
+    async def _respond(self, change: Change) -> None:
+        response_key = self._responses + change.key.rpartition("/")[2]
+        # After an error, the sender runs into its timeout. A conflict means that it has already done so.
+        with suppress(CoterieError, msgspec.DecodeError):
+            request = msgspec.msgpack.decode(change.value or b"", type=_Request)
+            response = msgspec.msgpack.encode(await self._handle(request))
+            if len(response) > self._store.guarantees.max_value_bytes:
+                response = msgspec.msgpack.encode(_Response(error="the response is too large for the engine"))
+            await self._write({response_key: response}, replacing=(Check(change.key, change.version),))
+        self._in_progress.discard(change.key)
+
+    async def _handle(self, request: _Request) -> _Response:
+        if request.target not in self._handlers:
+            return _Response(error=f"the node does not answer {request.target!r}")
+        try:
+            return _Response(await self._handlers[request.target](request.body))
+        except CoterieError as error:
+            return _Response(error=error.message)
+        except Exception as error:  # noqa: BLE001 - the sender is waiting, whatever it is
+            _log.exception("the request %r has failed", request.target)
+            return _Response(error=f"the request has failed with {type(error).__name__}")
+
+    async def _write(self, messages: Mapping[str, bytes], replacing: tuple[Check, ...] = ()) -> None:
+        """Store `messages` by key, and delete the entries in `replacing`, which must be unchanged."""
+        lease = await self._retention.lease()
+        puts = tuple(Put(key, value, lease) for key, value in messages.items())
+        deletes = tuple(check.key for check in replacing)
+        try:
+            await self._store.commit(Commit(puts, deletes, replacing, relaxed=True))
+        except LeaseLost:
+            self._retention.forget()
+            raise
