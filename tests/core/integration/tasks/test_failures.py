@@ -116,6 +116,19 @@ async def test_the_traceback_of_a_timeout_shows_where_the_task_was_waiting() -> 
     assert "asyncio.Event().wait()" in raised.value.__notes__[0]
 
 
+async def test_a_timeout_error_on_a_thread_keeps_its_traceback() -> None:
+    app = App("shop")
+
+    @app.task(retry=ONCE)
+    def ask_the_bank() -> None:
+        raise TimeoutError
+
+    async with Cluster(app, nodes=1, lease_s=60):
+        with pytest.raises(CoterieError) as raised:
+            await ask_the_bank()
+    assert "in ask_the_bank" in raised.value.__notes__[0]
+
+
 PROGRAM = """
 import json, threading
 import sentry_sdk

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from contextvars import copy_context
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, NamedTuple, ParamSpec, TypeVar, cast
 
 from ...ports.annotations import signature_of
 from ...ports.context import current
@@ -65,6 +65,12 @@ def _is_ours(function: object) -> bool:
     return str(getattr(function, "__globals__", {}).get("__name__")).startswith("coterie.")
 
 
+class _TimedOut(NamedTuple):
+    """Carries a `TimeoutError` out of a thread. If raised, asyncio would copy it without its traceback."""
+
+    error: TimeoutError
+
+
 async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a plain function on one of the node's threads. The current task performs its `.sync` calls."""
     bindings = current().bindings
@@ -80,10 +86,17 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
             except StopIteration as error:  # A future cannot hold this exception, and would never complete.
                 raise RuntimeError("the function has raised StopIteration") from error
 
+    def call_within_portal() -> T | _TimedOut:
+        try:
+            return portal.within(call)
+        except TimeoutError as error:
+            return _TimedOut(error)
+
     with threads.lending():
-        result = await portal.serve(
-            threads.loop.run_in_executor(threads, copy_context().run, portal.within, call)
-        )
+        thread = threads.loop.run_in_executor(threads, copy_context().run, call_within_portal)
+        result = await portal.serve(thread)
+    if isinstance(result, _TimedOut):
+        raise result.error
     return await result if inspect.iscoroutine(result) else result
 
 
