@@ -95,10 +95,10 @@ def server_url(server: str, *, members: int = 1) -> str:
     return f"{cluster.url}?{cluster.driver.namespace}={fresh_name('conformance')}"
 
 
-def pooled_url(*, prepared: str = "off") -> str:
+def pooled_url() -> str:
     """A URL by way of PgBouncer, in which each transaction has whichever connection is free."""
     place = f"postgresql://postgres@{pooler().address}/coterie"
-    return f"{place}?prepared={prepared}&schema={fresh_name('conformance')}"
+    return f"{place}?schema={fresh_name('conformance')}"
 
 
 @asynccontextmanager

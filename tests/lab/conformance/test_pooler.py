@@ -1,4 +1,4 @@
-"""A pooler that does not keep prepared statements is told of, and what the URL must say then."""
+"""The engine detects a pooler, which may not keep prepared statements."""
 
 from __future__ import annotations
 
@@ -9,22 +9,16 @@ import pytest
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie.errors import InvalidConfiguration
 
 from .engines import pooled_url
 
 pytestmark = pytest.mark.servers("postgres", "pgbouncer")
 
 
-async def test_statements_that_stay_prepared_are_refused() -> None:
-    url = pooled_url(prepared="on")
+async def test_more_clients_than_server_connections_work_without_an_option() -> None:
+    url = pooled_url()
     results = await asyncio.gather(*(_use(url, who) for who in range(4)), return_exceptions=True)
-    errors = [each for each in results if each is not None]
-    assert errors
-    for error in errors:
-        assert isinstance(error, InvalidConfiguration)
-        assert "does not keep prepared statements" in error.message
-        assert error.hint == "add prepared=off to the URL"
+    assert results == [None] * 4
 
 
 async def _use(url: str, who: int) -> None:

@@ -392,7 +392,7 @@ async def test_the_engine_and_the_database_may_be_behind_a_pooler(
 ) -> None:
     await execute(server, "CREATE TABLE sales (number int)")
     async with Pooler(Address("127.0.0.1", urlsplit(server).port or 0)) as pooler:
-        url = f"postgresql://postgres@{pooler.address}/coterie?prepared=off"
+        url = f"postgresql://postgres@{pooler.address}/coterie"
         for database in (shop, other):
             monkeypatch.setenv(database.variable, url)
         async with Cluster(app, nodes=1, engine=url, lease_s=30):

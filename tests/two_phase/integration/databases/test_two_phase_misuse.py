@@ -129,7 +129,7 @@ async def test_a_pooler_may_give_each_transaction_another_connection(
 ) -> None:
     host, _, port = outside.url.partition("@")[2].partition("/")[0].partition(":")
     async with Pooler(Address(host, int(port))) as pooler:
-        url = f"postgresql://postgres@{pooler.address}/coterie?prepared=off"
+        url = f"postgresql://postgres@{pooler.address}/coterie"
         monkeypatch.setenv(bank.variable, url)
         async with Cluster(app, nodes=1):
 

@@ -19,7 +19,17 @@ from ...errors import CoterieError, InvalidConfiguration, Outcome, PermissionDen
 from ...ports.forks import keep_transport_from_children
 from .config import PostgresConfig
 
-__all__ = ["STUCK_S", "connect", "connect_errors", "connect_options", "error_of", "tag_of", "text_of"]
+__all__ = [
+    "STUCK_S",
+    "connect",
+    "connect_errors",
+    "connect_options",
+    "error_of",
+    "is_pooled",
+    "set_up",
+    "tag_of",
+    "text_of",
+]
 
 STUCK_S = 1.5
 """A statement that has waited this long for a lock is cancelled.
@@ -58,7 +68,7 @@ async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
         async with asyncio.timeout_at(deadline):
             connection = await asyncpg.connect(timeout=None, **connect_options(config))
             try:
-                keep_transport_from_children(connection._transport)  # noqa: SLF001 - asyncpg has no other way
+                await set_up(connection)
                 with suppress(asyncpg.InsufficientPrivilegeError):  # Some hosts hide the activity views.
                     await connection.execute(_CANCEL_STUCK.format(tag=tag_of(config)))
                     locked = await connection.fetchval(_LOCKED.format(schema=config.schema)) or ""
@@ -66,6 +76,21 @@ async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
                 connection.terminate()
                 raise
     return connection, locked
+
+
+async def set_up(connection: Any) -> None:
+    """Adjust a new connection, before it runs any other statement."""
+    keep_transport_from_children(connection._transport)  # noqa: SLF001 - asyncpg has no other way
+    if await is_pooled(connection):
+        # This has the effect of `statement_cache_size=0`, without connecting a second time.
+        connection._stmt_cache_enabled = False  # noqa: SLF001
+
+
+async def is_pooled(connection: Any) -> bool:
+    """Return whether `connection` leads to a pooler, which reports a made-up process id to its clients."""
+    # Without parameters, `execute` sends a single message and prepares nothing, so any pooler can pass it on.
+    status: str = await connection.execute(f"SELECT 1 WHERE pg_backend_pid() = {connection.get_server_pid()}")
+    return status != "SELECT 1"
 
 
 def tag_of(config: PostgresConfig) -> str:
@@ -98,6 +123,11 @@ def connect_errors(config: PostgresConfig) -> Iterator[None]:
             f"{config.server_name}: {error}", hint="create it, or name another in the URL"
         ) from error
     except asyncpg.PostgresError as error:
+        if isinstance(error, asyncpg.UndefinedObjectError) or "unsupported startup parameter" in str(error):
+            raise InvalidConfiguration(
+                f"{config.server_name} refuses a connection option: {error}",
+                hint="give Coterie a URL without it, for example in COTERIE_ENGINE",
+            ) from error
         raise error_of(error, config, Outcome.NOT_APPLIED) from error
     except (ValueError, asyncpg.ClientConfigurationError) as error:
         raise InvalidConfiguration(f"the URL of {config.server_name} cannot be used: {error}") from error

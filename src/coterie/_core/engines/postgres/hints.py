@@ -26,6 +26,7 @@ from typing import Any
 from ...errors import CoterieError
 from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.entropy import Entropy
+from .connection import is_pooled
 from .database import PostgresDatabase
 
 __all__ = ["EVERYWHERE", "Hints", "checksum"]
@@ -137,9 +138,8 @@ class Hints:
         self._spent_until = min(max(self._spent_until, now) + cost_s, now + _BURST_S + _MAX_WAIT_S)
 
     async def _listen(self, connection: Any) -> None:
-        # A pooler reports a made-up process id when a client connects. It would accept LISTEN, but then hand
-        # the server session to other clients.
-        self._pooled = await connection.fetchval("SELECT pg_backend_pid()") != connection.get_server_pid()
+        # A pooler would accept LISTEN, but then hand the server session to other clients.
+        self._pooled = await is_pooled(connection)
         if not self._pooled:
             await connection.add_listener(self._database.config.schema, self._on_notification)
             connection.add_termination_listener(lambda _: self.on_hint({EVERYWHERE}))

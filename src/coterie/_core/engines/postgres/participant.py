@@ -11,10 +11,9 @@ import asyncpg
 
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration, Outcome, Overloaded, Unavailable
 from ...ports.entropy import Entropy
-from ...ports.forks import keep_transport_from_children
 from ...ports.usage import Usage
 from .config import PostgresConfig
-from .connection import connect_errors, connect_options
+from .connection import connect_errors, connect_options, set_up
 from .database import PostgresDatabase
 
 __all__ = ["PostgresBranch", "PostgresParticipant"]
@@ -138,7 +137,7 @@ class PostgresParticipant:
         config = self._config
         if self._pool is None:
             self._pool = asyncpg.create_pool(
-                min_size=0, max_size=_MAX_CONNECTIONS, init=_keep_from_children, **connect_options(config)
+                min_size=0, max_size=_MAX_CONNECTIONS, init=set_up, **connect_options(config)
             )
         with connect_errors(config):
             await self._pool
@@ -196,7 +195,3 @@ class PostgresParticipant:
         if self._pool is not None:
             self._pool.terminate()
         await asyncio.sleep(0)  # asyncio finishes closing transports in the next event loop iteration.
-
-
-async def _keep_from_children(connection: Any) -> None:
-    keep_transport_from_children(connection._transport)  # noqa: SLF001 - asyncpg has no other way
