@@ -55,6 +55,8 @@ def find_engine(url: str) -> EngineDescriptor:
     Raises `InvalidConfiguration` if no engine has that scheme.
     """
     scheme = url.partition(":")[0].lower()
+    if scheme.startswith("postgresql+"):  # SQLAlchemy's URLs also name a driver.
+        scheme = "postgresql"
     schemes: list[str] = []
     for engine in all_engines():
         if scheme in engine.schemes:

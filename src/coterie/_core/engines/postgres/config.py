@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Annotated
-from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
 from ...ports.ranges import StringPattern, Timeout, check_fields
 from ..common.urls import as_fields, split_url
+from .dsn import asyncpg_dsn
 
 __all__ = ["PostgresConfig"]
 
@@ -38,7 +39,7 @@ class PostgresConfig:
     It is doubled while hints are being delivered, which they are not behind a connection pooler.
     """
     prepared: bool = True
-    """Whether statements stay prepared. Must be off behind a pooler in transaction mode."""
+    """Whether statements stay prepared. They never do on a connection that `is_pooled`."""
     max_waiting: int = 65_536
     """The maximum number of operations waiting to be sent. Further operations are rejected."""
     max_batch: int = 512
@@ -55,19 +56,20 @@ class PostgresConfig:
 
         With several hosts, as in `host1:5432,host2:5432`, each is tried until one accepts writes. The options
         `schema`, `timeout_s`, `poll_s`, `idle_poll_s` and `prepared` (`on` or `off`) configure the engine.
-        All other options are passed to asyncpg.
+        For all other options, see `asyncpg_dsn`. A driver, as in `postgresql+psycopg://`, is ignored.
         """
         parts = split_url(url)
-        if parts.scheme not in _SCHEMES or not parts.netloc or parts.fragment:
+        scheme = parts.scheme.partition("+")[0]
+        has_location = bool(url.partition("://")[2])
+        if scheme not in _SCHEMES or not has_location or parts.fragment:
             raise InvalidConfiguration(
                 f"{mask_url(url)!r} names no PostgreSQL database",
                 hint="write postgresql://user:password@host:5432/database",
             )
         query = parse_qsl(parts.query, keep_blank_values=True)
         own = {name: value for name, value in query if name in _ENGINE_OPTIONS}
-        rest = urlencode([(name, value) for name, value in query if name not in _ENGINE_OPTIONS])
-        dsn = urlunsplit(("postgresql", parts.netloc, parts.path, rest, ""))
-        return cls(dsn=dsn, **as_fields(cls, own))
+        rest = {name: value for name, value in query if name not in _ENGINE_OPTIONS}
+        return cls(dsn=asyncpg_dsn(parts, rest), **as_fields(cls, own))
 
     @property
     def address(self) -> str:

@@ -1,0 +1,61 @@
+"""The URLs of hosting providers work as they are, and no demand for security is ignored."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+import pytest
+from servers import postgres_url
+
+from coterie import App
+from coterie._core.engines.postgres.config import PostgresConfig
+from coterie.errors import InvalidConfiguration
+
+
+@pytest.mark.servers("postgres")
+async def test_the_urls_of_other_clients_lead_to_the_same_engine() -> None:
+    app = App("shop")
+    stock = app.map("stock", int)
+    url = postgres_url()
+    parts = urlsplit(url)
+    async with app.connect(url):
+        await stock.put("tea", 1)
+    for other in (
+        f"{url}&connect_timeout=10&keepalives=1&channel_binding=prefer&gssencmode=disable",
+        f"{url}&pgbouncer=true&connection_limit=1&supa=base-pooler.x&options=-c%20work_mem%3D8MB",
+        url.replace("postgresql:", "postgresql+psycopg:"),
+        f"postgres://{parts.path}?{parts.query}&host={parts.hostname}&port={parts.port}&user={parts.username}",
+    ):
+        async with app.connect(other):
+            assert await stock.get("tea") == 1
+    with pytest.raises(InvalidConfiguration, match="sslmood"):
+        async with app.connect(f"{url}&sslmood=require"):
+            pass
+
+
+@pytest.mark.parametrize(
+    "option", ["channel_binding=require", "gssencmode=require", "require_auth=scram-sha-256"]
+)
+async def test_security_that_the_driver_lacks_is_refused_by_name(option: str) -> None:
+    with pytest.raises(InvalidConfiguration, match=f"(?s){option}.*verify-full"):
+        async with App("shop").connect(f"postgresql://127.0.0.1:1/shop?{option}"):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("ann@server:secret@host/shop?ssl=true", "ann%40server:secret@host/shop?sslmode=require"),
+        ("ann@localhost:6432/shop?host=/cloudsql/a:b:c", "ann@%2Fcloudsql%2Fa%3Ab%3Ac:6432/shop"),
+    ],
+)
+def test_the_urls_of_azure_and_cloud_sql_are_translated(given: str, expected: str) -> None:
+    assert PostgresConfig.from_url(f"postgres://{given}").dsn == f"postgresql://{expected}"
+
+
+def test_the_system_authorities_imply_full_verification(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", __file__)
+    url = "postgres://host/shop?sslrootcert=system"
+    assert PostgresConfig.from_url(url).dsn.endswith(".py&sslmode=verify-full")
+    with pytest.raises(InvalidConfiguration, match="sslmode=require"):
+        PostgresConfig.from_url(f"{url}&sslmode=require")
