@@ -49,6 +49,7 @@ from ._core.kernel.secrets import read_secret
 from ._core.kernel.settings.config import Settings, check_address, setting
 from ._core.node.connection import connect
 from ._core.node.engines import open_engine
+from ._core.node.preparation import prepare_engine
 from ._core.node.target import load_app
 from ._core.security.api_keys import ApiKeys
 
@@ -750,6 +751,7 @@ __all__ = [
     "pick",
     "piece_bytes",
     "portable_type",
+    "prepare_engine",
     "print_json",
     "print_line",
     "print_rows",

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
 from django.conf import settings
+from django.core.management import CommandError
+from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
 
-from coterie.errors import InvalidConfiguration
+from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
+from coterie.lowlevel import prepare_engine
 
-from .project import SIMULATED, app, app_name
+from .project import SIMULATED, app, app_name, db
 
 __all__ = ["CoterieConfig", "uses_celery"]
 
@@ -35,6 +40,7 @@ class CoterieConfig(AppConfig):
                 "coterie.django was imported before the setting COTERIE_APP was known",
                 hint="import it later, and not in the settings",
             )
+        post_migrate.connect(_prepare_engine, sender=self)
         autodiscover_modules("tasks")
         if uses_celery():
             import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
@@ -44,6 +50,24 @@ class CoterieConfig(AppConfig):
         backend = f"{self.name}.backend"  # Import it only if used, since it needs Django 6.
         if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
             import_module(backend).declare_queues()
+
+
+def _prepare_engine(*, using: str, **_: Any) -> None:
+    """After `migrate`, create the engine's schema if the migrated database is the engine."""
+    url = db.connector.default_engine()
+    if using != db.name or not url:
+        return
+    try:
+        app.presence.check_engine()
+    except NotRunning:  # Tests and simulations bring their own engines.
+        return
+    try:
+        with ThreadPoolExecutor(1) as thread:  # The calling thread may have an event loop.
+            thread.submit(asyncio.run, prepare_engine(app, url)).result()
+    except CoterieError as error:
+        raise CommandError(
+            f"the migrations are applied, but Coterie cannot prepare its engine: {error}"
+        ) from error
 
 
 def uses_celery() -> bool:

@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from django.core.management import call_command
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
@@ -23,6 +23,7 @@ from .connections import (
     in_test_case,
     in_transaction,
 )
+from .database_url import database_url
 
 __all__ = ["DjangoConnector"]
 
@@ -155,16 +156,24 @@ class DjangoConnector(Connector):
         tells = not in_test_case(connection) if connection.in_atomic_block else connection.get_autocommit()
         return _Connection(connection, after_commit if tells else None)
 
-    def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
+    def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
         connection = self._thread_connection().copy()
         connection.settings_dict["OPTIONS"].pop("pool", None)
         connection.inc_thread_sharing()
         try:
-            _Connection(connection).execute(statement)
+            connection.ensure_connection()
         except BaseException:
             connection.close()
             raise
-        return connection.connection, connection.close
+        return _Connection(connection), connection.connection, connection.close
+
+    def default_engine(self) -> str:
+        if self._using != DEFAULT_DB_ALIAS:
+            return ""
+        connection = self._thread_connection()
+        if connection.vendor != "postgresql":
+            return ""
+        return database_url(connection.settings_dict)
 
     def is_in_transaction(self) -> bool:
         return in_transaction(self._thread_connection())

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from django.db import models
 
-__all__ = ["Outbox", "Run", "Schedule", "Step"]
+__all__ = ["Engine", "Outbox", "Run", "Schedule", "Step"]
 
 
 class Step(models.Model):
@@ -35,6 +35,17 @@ class Outbox(models.Model):
     body = models.BinaryField(null=True)
     error = models.TextField(null=True)
     retry_at = models.BigIntegerField(db_index=True)
+
+    class Meta:
+        default_permissions = ()
+
+
+class Engine(models.Model):
+    """The record of the engine that drains the outbox."""
+
+    source = models.CharField(max_length=150, primary_key=True)
+    engine_id = models.CharField(max_length=150)
+    url = models.TextField(null=True)
 
     class Meta:
         default_permissions = ()

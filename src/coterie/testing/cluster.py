@@ -281,6 +281,7 @@ class Cluster:
             log=log,
             wire=self.network.wire(name),
             engines=(self._engine,),
+            is_for_tests=True,
         )
         config = replace(config, listen="memory:0", lease_s=self._lease_s)
         node = Node(self.app, config, ports=ports)

@@ -6,6 +6,7 @@ import dataclasses
 
 from ..gateway.admin.config import masked
 from ..kernel.settings.config import CONFIG_FILE, options_of
+from ..node.default_engine import default_engine_source
 from .generator import CliProgram, command
 from .options import as_json, name_option, node_options, note_unknown_variables
 from .output import print_json, print_table
@@ -26,9 +27,10 @@ def list_settings(program: CliProgram) -> None:
     app, config, rows = program.app, program.config, []
     for setting in program.settings:
         option, value = setting.option, setting.value
+        source = setting.source
         if option.name == "engine" and not value:
-            value = config.engine_url(app.name)
-        rows.append((option.name, masked(option, value), setting.source, option.environment))
+            value, source = default_engine_source(app, config)
+        rows.append((option.name, masked(option, value), source, option.environment))
     rows += [(f"gateway.{name}", value, CONFIG_FILE, "") for name, value in sorted(config.gateway.items())]
     for part in config.extensions:  # Add the settings that can be given only in coterie.toml.
         names = [each.name for each in dataclasses.fields(part) if each.name not in options_of(type(part))]

@@ -1,4 +1,4 @@
-"""`coterie data copy`: move a stopped app to another engine."""
+"""`coterie data`: move a stopped app to another engine."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from typing import Annotated
 
 from ..gateway.admin.registry import Cli
 from ..node.data import Copied, copy_data
-from .generator import CliProgram, command
+from ..work.tables import BaseTables
+from ..work.tables.engine_record import EngineRecord, run_once
+from .generator import CliProgram, command, confirm
 from .options import COPY_VARIABLE, run_async
 from .output import echo, pick
 
-__all__ = ["copy"]
+__all__ = ["copy", "reset_engine"]
 
 _PROGRESS_S = 2.0
 
@@ -27,7 +29,8 @@ def copy(
 
     First stop the nodes and all other programs that use the app. Unfinished runs, sleeps, schedules, maps and
     events are copied, and the source is not changed. No node can start on the new engine until the copy is
-    complete. If the command is interrupted, run it again.
+    complete. If the command is interrupted, run it again. Afterwards, the app's SQL databases accept only
+    the new engine.
 
     Other users of the machine can see command lines, so pass URLs that contain a password in the environment:
     COTERIE_ENGINE for the source, and COTERIE_COPY_TO for URL.
@@ -50,6 +53,39 @@ def copy(
     amount = run_async(copy_data(program.app, program.config, to, events_to=events_to, progress=report))
     done = f"{_in_words(amount)} copied and verified. Start the nodes on the new engine."
     program.report(done, **pick(amount, "entries events"))
+
+
+@command("data reset-engine", acts=True)
+def reset_engine(program: CliProgram, *, yes: bool = False) -> None:
+    """Make the SQL databases of TARGET forget which engine drains their outbox.
+
+    Use this if that engine is lost, or in a copy of a database that gets its own engine. First stop the
+    nodes. The next node that starts records its engine. Unfinished runs stay behind in the old engine; to
+    keep them, use `coterie data copy` instead.
+
+    Options:
+        --yes: Do not ask for confirmation.
+
+    Examples:
+        coterie data reset-engine examples/fastapi_shop.py --yes
+    """
+    records = {}
+    engines = {}
+    for tables in program.app.declared(BaseTables).values():
+        record = EngineRecord(tables.connector, tables.source)
+        engine = run_async(run_once(tables.connector, record.read))
+        if engine is not None:
+            records[tables.connector] = record
+            engines[tables.source] = engine.url
+    if not records:
+        program.report("No engine is recorded.", forgotten=engines)
+        return
+    urls = ", ".join(sorted(set(engines.values())))
+    if not yes:
+        confirm(program, f"another engine will not continue the unfinished runs in {urls}")
+    for connector, record in records.items():
+        run_async(run_once(connector, record.delete))
+    program.report(f"Forgot {urls}. The next node records its own engine.", forgotten=engines)
 
 
 def _in_words(amount: Copied) -> str:

@@ -17,6 +17,7 @@ from ..gateway.admin.text import counted
 from ..kernel.settings.addresses import is_loopback, parse_advertise
 from ..kernel.settings.config import OPTIONS, options_of
 from ..node import App, NodeConfig, check_guarantees, open_engine
+from ..node.default_engine import require_engine
 from ..node.settings import all_options
 from ..ports import SharingScope, mask_url
 from ..ports.system import SystemClock, SystemEntropy
@@ -160,6 +161,7 @@ class Up:
     async def run(self) -> list[NodeProcess]:
         """Run until told to stop; return the nodes that did not stay up."""
         children, config = self._children, self._config
+        require_engine(self._app, config)
         url = config.store or config.engine_url(self._app.name)
         await _check_engine(self._app, url, len(children))
         title = f"{counted(len(children), 'node')} of {self._app.name} on {mask_url(url)}"

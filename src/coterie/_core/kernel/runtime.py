@@ -61,6 +61,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     """The credentials that the wire uses for mutual TLS, if any."""
     rows: Rows | None = None
     """A SQL engine that a test injects into the blocks, replacing the one that they would open by URL."""
+    is_for_tests: bool = False
+    """Whether the engine belongs to a test cluster or a simulation, so that no database may record it."""
 
     @property
     def store_engine(self) -> object:

@@ -15,6 +15,7 @@ from ..gateway.admin.facts import NodeStatus
 from ..gateway.admin.nodes import node_statuses
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..ports.context import CURRENT
+from .default_engine import with_default_engine
 from .extensions import Extensible
 from .opening import open_runtime
 from .settings import resolve
@@ -75,6 +76,6 @@ async def connect(
 
 def _is_configured(app: Extensible, config: NodeConfig) -> bool:
     """Return whether `config` names the engine that `coterie run` would use here."""
-    return config.engine_url(app.name) == resolve({}, os.environ, extensions=app.extensions)[0].engine_url(
-        app.name
-    )
+    usual, _ = resolve({}, os.environ, extensions=app.extensions)
+    usual_url = with_default_engine(app, usual).engine_url(app.name)
+    return with_default_engine(app, config).engine_url(app.name) == usual_url

@@ -12,6 +12,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -26,8 +27,11 @@ from ..ports import Log, Store, mask_url
 from ..ports.log import Record, Stored
 from ..ports.store import Commit, Put
 from ..ports.system import SystemClock, SystemEntropy
+from ..work.tables import BaseTables
+from ..work.tables.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
 from ..work.workflows.block import WorkflowBlock
 from .blocks import blocks_of
+from .default_engine import require_engine
 from .engines import open_checked_engines, open_engines
 from .extensions import Extensible
 from .moved import Ends, Move, is_engine_metadata, read_move, write_move
@@ -95,6 +99,11 @@ class _Data:
             return item.key
         return ""
 
+    async def identity(self) -> EngineIdentity:
+        """Return the identity by which the application's databases know this engine."""
+        await check_format(self.store, self.app)  # The format marker must be the first entry.
+        return EngineIdentity(await engine_id(self.store, self.app, SystemEntropy()), self.name)
+
     async def check_stopped(self) -> None:
         """Raise `Conflict` if any node of the app is still a member of the cluster."""
         if (await self.store.scan(f"{self.app}/member/", limit=1)).entries:
@@ -133,9 +142,11 @@ async def copy_data(
     Raises:
         Conflict: nodes run on either side, or the copy differs because the source has changed meanwhile.
         AlreadyExists: the target already has data of the app.
+        InvalidConfiguration: an outbox of the app belongs to a third engine.
         NotFound: the source has no data of the app.
         Unsupported: there are events, and the target cannot store them.
     """
+    require_engine(app, config)
     clock, entropy = SystemClock(), SystemEntropy()
     new = replace(config, engine=to, store="", events=events_to or config.events)
     async with AsyncExitStack() as stack:
@@ -146,6 +157,7 @@ async def copy_data(
         await source.check_stopped()
         await target.check_stopped()
         topics = None if await _share_a_log(source, target) else await source.topics()
+        await _for_each_outbox(app, EngineRecord.check_move, source, target)
         await _prepare(source, target, topics)
         amount = Copied()
         await _copy_entries(source, target.store, amount, progress)
@@ -162,8 +174,21 @@ async def copy_data(
             )
         await source.check_stopped()
         last_version = await source.store.commit(Commit())
+        # This comes before the last write, because only an incomplete copy can be repeated.
+        await _for_each_outbox(app, EngineRecord.move, source, target)
         await write_move(target.store, app.name, Move(last_version, done=True, ends=ends))
         return amount
+
+
+async def _for_each_outbox(
+    app: Extensible, action: Callable[..., None], source: _Data, target: _Data
+) -> None:
+    """Call a method of each database's `EngineRecord` with the old and the new engine."""
+    for tables in app.declared(BaseTables).values():
+        record = EngineRecord(tables.connector, tables.source)
+        old = await source.identity()
+        new = await target.identity()
+        await run_once(tables.connector, partial(action, record, old=old, new=new))
 
 
 async def _share_a_log(source: _Data, target: _Data) -> bool:

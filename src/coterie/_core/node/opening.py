@@ -16,6 +16,7 @@ from ..ports import Clock, Entropy
 from ..ports.system import SystemClock, SystemEntropy
 from ..ports.wire import NoWire
 from .blocks import blocks_of_process
+from .default_engine import require_engine
 from .engines import check_guarantees, open_checked_engines
 from .extensions import Extensible
 from .settings import configured
@@ -47,6 +48,8 @@ async def open_runtime(
     if ports is None:
         app.presence.check_engine()
     config = configured(app, config)
+    if ports is None:
+        require_engine(app, config)
     async with AsyncExitStack() as stack:
         ports = await _open_ports(app, config, ports, stack, node=node)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node, serves=node or serves))

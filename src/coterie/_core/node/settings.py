@@ -28,6 +28,7 @@ from ..kernel.settings.config import (
     options_of,
 )
 from ..ports.ranges import check_known
+from .default_engine import with_default_engine
 from .extensions import Extensible
 
 __all__ = ["Setting", "all_options", "configured", "settings_of"]
@@ -57,7 +58,7 @@ def all_options(extensions: Iterable[type[Extension]] = ()) -> dict[str, Option]
 
 
 def configured(app: Extensible, config: NodeConfig) -> NodeConfig:
-    """Return `config`, adjusted by the `configure` method of each of the app's extensions.
+    """Return `config`, adjusted by each of the app's extensions, and with the app's default engine.
 
     Raises `InvalidConfiguration` if `config` has settings of an extension that the app does not use.
     """
@@ -69,7 +70,7 @@ def configured(app: Extensible, config: NodeConfig) -> NodeConfig:
             )
     for extension in app.extensions:
         config = extension.configure(app, config)
-    return config
+    return with_default_engine(app, config)
 
 
 def resolve(

@@ -109,6 +109,7 @@ async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
             rows=rows,
             wire=wire,
             engines=(client,),
+            is_for_tests=True,
         )
     finally:
         await wire.close()

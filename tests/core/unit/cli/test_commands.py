@@ -41,7 +41,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 COMMANDS = (
     "run", "up", "status", "config", "check",
     "schedules pause", "schedules backfill",
-    "maps get", "maps put", "maps delete", "maps scan", "data copy",
+    "maps get", "maps put", "maps delete", "maps scan", "data copy", "data reset-engine",
 )  # fmt: skip
 
 

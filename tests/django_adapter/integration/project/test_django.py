@@ -91,8 +91,54 @@ class Project:
 
 @pytest.fixture
 def project(urls: tuple[sa.URL, sa.URL], tmp_path: Path) -> Project:
-    is_sqlite = urls[0].get_backend_name() == "sqlite"
-    return Project(urls[0].set(database=str(tmp_path / "shop.sqlite3")) if is_sqlite else urls[0], tmp_path)
+    url = urls[0]
+    if url.get_backend_name() == "sqlite":
+        return Project(url.set(database=str(tmp_path / "shop.sqlite3")), tmp_path)
+    # The database is also the engine, so the tests cannot share one.
+    server = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    with server.connect() as connection:
+        connection.execute(sa.text(f"CREATE DATABASE {url.username}"))
+    return Project(url.set(database=url.username), tmp_path)
+
+
+SCHEMAS = "SELECT nspname FROM pg_namespace WHERE nspname = 'coterie'"
+
+
+@on_postgres
+def test_the_database_is_the_default_engine_and_migrate_prepares_it(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    assert project.sql(SCHEMAS) == [("coterie",)]
+    shown = json.loads(project.run(MANAGE, "coterie", "config", "--json"))["engine"]
+    assert shown == {"value": f"postgresql:///{project.url.database}", "source": "the database 'default'"}
+    project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.options(id='first').start('a')")
+    assert "first" in project.run(MANAGE, "coterie", "workflows", "--json")
+    assert not list(project.folder.glob(".coterie/*.db"))
+
+
+SETTINGS = """
+from django.db import connection
+from coterie import Node
+from coterie.django import app
+
+def show(**settings):
+    connection.settings_dict.update(settings)
+    print(Node(app).config.engine)
+
+show(NAME="", OPTIONS={"service": "shop", "pool": True, "isolation_level": 1, "assume_role": "owner"})
+show(NAME="a b", PORT=6432, OPTIONS={})
+show(NAME="shop", HOST="/run/pg", USER="a@b", PASSWORD="/?#:")
+show(HOST="one,::1", PORT="1,2", USER="", PASSWORD="", OPTIONS={"sslmode": "require"})
+"""
+
+
+def test_the_default_engine_follows_the_settings_of_the_database(tmp_path: Path) -> None:
+    project = Project(sa.make_url("postgresql://127.0.0.1:1/shop"), tmp_path)
+    assert project.run("-c", SETTINGS).split() == [
+        "postgresql://?service=shop&role=owner",
+        "postgresql:///a%20b?port=6432",
+        "postgresql://a%40b:%2F%3F%23%3A@%2Frun%2Fpg:6432/shop",
+        "postgresql://one:1,%3A%3A1:2/shop?sslmode=require",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -101,6 +147,8 @@ def project(urls: tuple[sa.URL, sa.URL], tmp_path: Path) -> Project:
 def test_the_tests_of_a_project_run_on_its_test_database(project: Project) -> None:
     project.run("-Werror", MANAGE, "test", "orders", "probe")
     assert not (project.folder / ".coterie").exists()
+    if project.url.get_backend_name() == "postgresql":
+        assert project.sql(SCHEMAS) == []
 
 
 @on_both

@@ -9,8 +9,10 @@ from typing import Literal, NamedTuple, TypeVar
 from ...errors import Unavailable
 from ...kernel import Runtime
 from ...kernel.error_registry import ErrorRegistry
+from ...ports import mask_url
 from ...ports.threads import Threads
-from .connector import Connector, Dialect, SqlResult
+from .connector import Connector, Dialect, Sql, SqlResult
+from .engine_record import EngineIdentity, EngineRecord, engine_id
 from .outbox import apply_row, is_plain_start, lane_of
 from .schema import listed
 
@@ -47,6 +49,7 @@ class TablesBinding:
         self.source = source
         self.errors: ErrorRegistry = runtime.app.errors
         self._threads = Threads(4, "coterie-tables")
+        self._engine: EngineIdentity | None = None
 
     async def call(self, work: Callable[[], T]) -> T:
         """Run blocking code on threads that user code cannot occupy. Raises `Unavailable` on a timeout."""
@@ -67,6 +70,41 @@ class TablesBinding:
 
         return await self.call(execute)
 
+    async def claim_outbox(self) -> None:
+        """Record that this engine drains the outbox. Raises `InvalidConfiguration` if another one does."""
+        await self._use_record(EngineRecord(self.connector, self.source).claim)
+
+    async def check_engine(self) -> None:
+        """Raise `InvalidConfiguration` if another engine drains the outbox."""
+        await self._use_record(EngineRecord(self.connector, self.source).check)
+
+    async def drain_condition(self) -> str:
+        """Return a SQL condition that holds unless another engine drains the outbox."""
+        if self.runtime.ports.is_for_tests:
+            return "1 = 1"
+        engine = await self._identity()
+        is_other = f"engine_id NOT IN {listed([engine.id])}"
+        return f"NOT EXISTS (SELECT 1 FROM coterie_engine WHERE source = :source AND {is_other})"
+
+    async def _use_record(self, action: Callable[[Sql, EngineIdentity], None]) -> None:
+        if self.runtime.ports.is_for_tests:  # Each test has a new engine, and may reuse its database.
+            return
+        engine = await self._identity()
+
+        def run() -> None:
+            with self.connector.connected() as sql, self.connector.needing_tables():
+                action(sql, engine)
+
+        await self.call(run)
+
+    async def _identity(self) -> EngineIdentity:
+        if self._engine is None:
+            runtime = self.runtime
+            id_ = await engine_id(runtime.ports.store, runtime.app.name, runtime.ports.entropy)
+            url = runtime.config.store or runtime.config.engine_url(runtime.app.name)
+            self._engine = EngineIdentity(id_, mask_url(url))
+        return self._engine
+
     async def has_pending(self, path: str = "") -> bool:
         """Return whether the outbox has a row for the run `path` or, without `path`, any unblocked row."""
         which = "lane = :lane" if path else f"lane NOT IN ({HELD_LANES})"
@@ -82,6 +120,7 @@ class TablesBinding:
         first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
         for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
             if is_plain_start(self.runtime.app.payload_hook, bytes(body)):
+                await self.check_engine()
                 await apply_row(self.runtime, bytes(body))
 
     def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:

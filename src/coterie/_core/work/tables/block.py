@@ -43,6 +43,7 @@ class TablesBlock(Block):
     async def prepare(self) -> None:
         for binding in self.databases:
             await binding.call(partial(check_tables, binding.connector))
+            await self.runtime.with_engine(binding.claim_outbox)
 
     async def unfinished(self) -> Iterable[str]:
         return [f"the outbox of {each.source}" for each in self.databases if await each.has_pending()]

@@ -105,11 +105,15 @@ class Connector(ABC):
         """
 
     @abstractmethod
-    def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
-        """Open a connection outside any pool, and commit `statement` on it.
+    def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
+        """Open a connection outside any pool.
 
-        Return the driver's connection object and a function that closes the connection.
+        Return the connection, the driver's object for it, and a function that closes it.
         """
+
+    def default_engine(self) -> str:
+        """Return the URL of this database if it is the app's engine by default, or else "". Does no I/O."""
+        return ""
 
     def bridged(self, work: Callable[[], T]) -> Awaitable[T]:
         """Run blocking code in a greenlet instead of a thread. Only available if `is_async` is true."""

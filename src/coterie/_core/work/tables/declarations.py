@@ -31,8 +31,10 @@ class TablesDeclarations(Declarations):
 
             db = app.sqlalchemy(engine, Base.metadata)
 
-        Coterie needs two small tables in that database. They are added to `metadata`, so that `create_all`
+        Coterie needs three small tables in that database. They are added to `metadata`, so that `create_all`
         and Alembic know about them. A node never creates these tables, and does not start without them.
+
+        Unless the database is SQLite, the app has no default engine: name one, as in `COTERIE_ENGINE`.
         """
         from .sqlalchemy import Alchemy, add_tables  # Needs the optional `sqlalchemy` extra.
 

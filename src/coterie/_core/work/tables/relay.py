@@ -20,11 +20,19 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import takewhile
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from ...errors import Conflict, DeadlineExceeded, LeaseLost, Outcome, Unavailable, outcome_of
+from ...errors import (
+    Conflict,
+    DeadlineExceeded,
+    InvalidConfiguration,
+    LeaseLost,
+    Outcome,
+    Unavailable,
+    outcome_of,
+)
 from ...kernel.executions import PLAIN
 from ...kernel.telemetry.logs import redact
 from ...ports.background import Background, backoff_s, wait_at_most
@@ -33,7 +41,7 @@ from ...state.strong.draft import Draft
 from ..workflows.keys import RunKeys
 from ..workflows.records import clipped
 from .binding import HELD_LANES, TablesBinding
-from .connector import Dialect
+from .connector import Dialect, Sql
 from .outbox import stage
 from .schema import listed
 
@@ -56,6 +64,7 @@ _RETRY_BATCH, _RETRY_PAUSE_S = 50, 1.0
 _SMALL_BYTES = 64_000
 """A row with a larger body is read and applied alone, which bounds the memory that a batch needs."""
 _CLEAN_S = 3600.0
+_CHECK_ENGINE_S = 60.0
 _CLOSE_S = 2.0
 _RECONNECT_S = 0.25
 _LISTEN_S = 300.0
@@ -104,6 +113,8 @@ class Relay:
         self._wakers.add(wake := partial(asyncio.get_running_loop().call_soon_threadsafe, self._wakeup.set))
         try:
             background.run("cleaning the records of steps", self._keep_cleaning)
+            if not self._runtime.ports.is_for_tests:
+                background.run("checking which engine drains the outbox", self._keep_checking_engine)
             if self._tables.connector.dialect is Dialect.POSTGRESQL:
                 background.run("listening for rows in the outbox", self._keep_listening)
             await self._keep_moving()
@@ -115,6 +126,15 @@ class Relay:
         while True:
             await self._tables.clean()
             await asyncio.sleep(_CLEAN_S)
+
+    async def _keep_checking_engine(self) -> NoReturn:
+        """Explain in the log why the relay finds no rows, once the outbox belongs to another engine."""
+        while True:
+            await asyncio.sleep(_CHECK_ENGINE_S)
+            try:
+                await self._tables.check_engine()
+            except InvalidConfiguration as error:
+                _log.error("this node no longer drains the outbox: %s", error)
 
     async def _keep_moving(self) -> NoReturn:
         await self._load_receipt()
@@ -163,9 +183,10 @@ class Relay:
     async def _read(self, condition: str, most: int, *before: str) -> list[_Row]:
         """Commit the statements in `before`, then return the first `most` rows that match `condition`."""
         body = f"CASE WHEN LENGTH(body) <= {_SMALL_BYTES} THEN body END"
+        may_drain = await self._tables.drain_condition()
         select = (
             f"SELECT id, token, lane, subject, error, {body} FROM coterie_outbox "
-            f"WHERE source = :source AND {condition} ORDER BY id LIMIT {most}"
+            f"WHERE source = :source AND {condition} AND {may_drain} ORDER BY id LIMIT {most}"
         )
         rows = (_Row(*row) for row in (await self._tables.execute(*before, select)).rows)
         return [row._replace(body=row.body and bytes(row.body)) for row in rows]
@@ -257,11 +278,27 @@ class Relay:
                 await wait_at_most(is_lost, _LISTEN_S)
             await asyncio.sleep(_RECONNECT_S)
 
+    def _open_listener(self) -> tuple[Any, Callable[[], None]]:
+        """Return the driver's connection that listens, or None behind a pooler, and a function to close it.
+
+        A pooler would accept `LISTEN`, and then deliver the notifications to the application's connections.
+        """
+        sql, driver, close = self._tables.connector.listener()
+        try:
+            # A simulated database hides its process ids.
+            if not self._runtime.ports.is_for_tests and _is_pooled(sql, driver):
+                return None, close
+            sql.execute(f"LISTEN {CHANNEL}")
+        except BaseException:
+            close()
+            raise
+        return driver, close
+
     @asynccontextmanager
     async def _listening(self, is_lost: asyncio.Event) -> AsyncGenerator[None, None]:
         """Set `_wakeup` on each notification. Every PostgreSQL driver has its own API for notifications."""
         loop, call = asyncio.get_running_loop(), self._tables.call
-        opening = loop.create_task(call(partial(self._tables.connector.listener, f"LISTEN {CHANNEL}")))
+        opening = loop.create_task(call(self._open_listener))
 
         async def close() -> None:
             with suppress(Exception):
@@ -293,3 +330,15 @@ class Relay:
                 stack.callback(os.close, descriptor)
                 stack.callback(loop.remove_reader, descriptor)
             yield
+
+
+def _is_pooled(sql: Sql, driver: Any) -> bool:
+    """Return whether a connection leads to a pooler, which reports a made-up process id to its clients."""
+    if hasattr(driver, "get_server_pid"):  # asyncpg
+        reported = driver.get_server_pid()
+    elif hasattr(driver, "info"):  # psycopg and psycopg2
+        reported = driver.info.backend_pid
+    else:
+        return True  # The relay cannot read this driver's notifications anyway.
+    [[actual]] = sql.execute("SELECT pg_backend_pid()").rows
+    return bool(actual != reported)

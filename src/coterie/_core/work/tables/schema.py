@@ -1,4 +1,4 @@
-"""Coterie's two tables in the application's database. The application creates them; a node checks them."""
+"""Coterie's tables in the application's database. The application creates them; a node checks them."""
 
 from __future__ import annotations
 
@@ -38,6 +38,11 @@ TABLES: dict[str, tuple[Column, ...]] = {
         Column("body", "bytes"),
         Column("error", "text"),  # Why the row could not be applied.
         Column("retry_at", "integer", is_indexed=True),
+    ),
+    "coterie_engine": (
+        Column("source", "name"),
+        Column("engine_id", "name"),  # The identity of the engine that drains this source's outbox.
+        Column("url", "text"),  # Without secrets, and only for messages.
     ),
 }
 

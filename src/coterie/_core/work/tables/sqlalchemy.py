@@ -225,16 +225,11 @@ class Alchemy(Connector):
         session.info.setdefault(_AFTER_COMMIT, set()).add(after_commit)
         return _Connection(session.connection())
 
-    def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
+    def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
         connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         driver = connection.connection.driver_connection
         connection.detach()
-        try:
-            _Connection(connection).execute(statement)
-        except BaseException:
-            connection.close()
-            raise
-        return driver, connection.close
+        return _Connection(connection), driver, connection.close
 
     def bridged(self, work: Callable[[], T]) -> Awaitable[T]:
         running: Awaitable[T] = _asyncio().AsyncSession().run_sync(lambda _: work())

@@ -8,6 +8,7 @@ import sys
 
 from coterie._core.node import App
 from coterie._core.work.tables import BaseTables
+from coterie.errors import NotRunning
 
 from ...declarations import SimulationDeclarations
 
@@ -19,6 +20,19 @@ async def create_schema(app: App, url: str) -> None:
 
     `url` leads to the simulated database, as the program's own connections do.
     """
+    check_engine = app.presence.check_engine
+    app.presence.check_engine = _refuse_engine  # Otherwise Django's `migrate` would prepare an engine.
+    try:
+        await _create_tables(app, url)
+    finally:
+        app.presence.check_engine = check_engine
+
+
+def _refuse_engine() -> None:
+    raise NotRunning("a simulation has no engine while it creates the schema", hint="use only SQL here")
+
+
+async def _create_tables(app: App, url: str) -> None:
     if (create := app.state(SimulationDeclarations).schema) is None:
         await asyncio.to_thread(_migrate)
     elif inspect.iscoroutinefunction(create):
