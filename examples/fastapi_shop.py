@@ -10,6 +10,7 @@
 
 Kill any process at any time: no order is lost, and no stock is taken or given back twice.
 `DATABASE_URL` names the database. By default it is SQLite, in `shop.db`.
+A database on a server also needs `COTERIE_ENGINE`.
 """
 
 from __future__ import annotations
