@@ -23,7 +23,12 @@ EXTENSIONS = sorted(
     for each in PACKAGE.iterdir()
     if (each / "__init__.py").exists() and each.name not in {"_core", "testing"}
 )
-PUBLIC_SUBPACKAGES = {"coterie.events.lowlevel", "coterie.peers.lowlevel", "coterie.services.lowlevel", "coterie.services.resilience"}
+PUBLIC_SUBPACKAGES = {
+    "coterie.events.lowlevel",
+    "coterie.peers.lowlevel",
+    "coterie.services.lowlevel",
+    "coterie.services.resilience",
+}
 
 
 def imports_in(folder: Path) -> Iterator[tuple[Path, str, str]]:

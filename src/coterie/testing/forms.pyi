@@ -28,4 +28,4 @@ class BlockingCluster(_Form):
     def stop(self, index: int) -> Node:
         """Stop a node as SIGTERM would: it drains and leaves the cluster."""
     def kill(self, index: int) -> Node:
-        """Kill a node as a crash would: its in-flight calls are lost, and its lease is left to expire."""
+        """Kill a node as a crash would: its calls are lost, and its locks are left to expire."""

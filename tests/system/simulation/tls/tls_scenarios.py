@@ -17,8 +17,8 @@ from payload_codecs import Encrypting
 
 from coterie import App, CoterieError
 from coterie._core.node import Node, NodeConfig, Ports, connect
-from coterie._core.node.engines import open_credentials, open_wire
 from coterie._core.ports.context import CURRENT
+from coterie.peers.network import open_credentials, open_wire
 from coterie.peers.tls.certificates import roots_of
 from coterie.peers.tls.credentials import NodeCredentials
 from coterie.replicated import EventualMap, PNCounter

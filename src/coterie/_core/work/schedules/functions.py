@@ -39,7 +39,7 @@ class Tick(Lease):
         self.due: float = due
         """When the tick was due, in seconds since 1970."""
         self.attempt: int = attempt
-        """Greater than 1 if this tick runs again after an error, a crash, a shutdown or being parked."""
+        """Greater than 1 if a node died or stopped while running this tick, or if the tick was parked."""
 
 
 async def _signature(due: float) -> None:
@@ -79,7 +79,7 @@ class TickTask(Task[[float], None], StepKind):
         tick = Tick(
             self._schedule,
             given.keywords["due"],
-            attempt=run.head.claims,
+            attempt=run.head.interruptions + 1,
             key=run.checks[0].key,
             token=run.version,
             # Runs that are allowed to overlap must not fence off each other's writes.

@@ -311,7 +311,7 @@ def _outcome(tick: float, head: RunHead) -> TickRecord:
         node=head.node,
         started=head.began or head.created,
         ended=head.ended,
-        attempt=max(1, head.claims),
+        attempt=head.interruptions + 1,
         tries=head.attempts,
         error=redact(head.error or str(head.cause or ""))[:_MAX_ERROR],
         run=head.path,

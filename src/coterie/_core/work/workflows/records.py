@@ -330,7 +330,7 @@ class RunHead(
     """Whether the run was cancelled while parked. If so, its open steps are interrupted, not retried."""
     result: bytes = b""
     attempts: int = 1
-    """How many attempts a task has made. A finished task stores this count instead of a journal."""
+    """The number of a task's current, next or final attempt. A finished task has no journal to say that."""
     unread: Mapping[str, int] = {}
     """By signal name, how many signals the run had not received when it ended."""
     ended: float = 0.0
@@ -358,6 +358,11 @@ class RunHead(
     def info(self, attempt: int) -> RunInfo:
         """Return the description of the run that user code sees."""
         return RunInfo(self.workflow.partition("@")[0], self.id, attempt)
+
+    @property
+    def interruptions(self) -> int:
+        """How often a task was claimed again for another reason than a retry, such as a crash."""
+        return max(0, self.claims - self.attempts)
 
     @property
     def is_settled(self) -> bool:

@@ -673,7 +673,15 @@ class TaskRun(Run):
         keeps_slot = self.head.has_borrowed or self.head.queue == TICKS.name
         slot = self.head.slot if keeps_slot else ""
         error = "" if verdict.error is None else format_error(verdict.error)
-        await self.update_head(status=Status.DUE, due=due, owner="", slot=slot, takeovers=0, error=error)
+        await self.update_head(
+            status=Status.DUE,
+            due=due,
+            owner="",
+            slot=slot,
+            takeovers=0,
+            error=error,
+            attempts=verdict.tries.failures + 1,
+        )
         raise RunSuspended
 
 
