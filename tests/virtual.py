@@ -154,6 +154,10 @@ class FaultyCluster(Cluster):
             "", f"append {topic}", partial(append, topic, *rest)
         )
 
+    def _report_crash(self, node: Node) -> None:
+        if not node.runtime.has_peers:  # Peers must find out by themselves.
+            super()._report_crash(node)
+
     def _store_of(self, name: str, store: Any) -> Any:
         return _Store(self, name)
 

@@ -21,6 +21,8 @@ class Pooler:
 
     def __init__(self, server: Address, *, size: int = 3) -> None:
         self.address: str = ""
+        self.socket_folder: str = ""
+        """The folder of its Unix socket, which processes in other network namespaces can use too."""
         self._server = server
         self._size = size
         self._keeper = KeeperHandle()
@@ -33,10 +35,11 @@ class Pooler:
         await self._keeper.call("remove_at_end", path=str(folder))
         port = reserve_port(self._reserved)
         self.address = f"127.0.0.1:{port}"
+        self.socket_folder = str(folder)
         (folder / "pgbouncer.ini").write_text(
             f"[databases]\ncoterie = host={self._server.host} port={self._server.port} user=postgres\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
-            "unix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
+            f"unix_socket_dir = {folder}\nauth_type = any\npool_mode = transaction\n"
             f"default_pool_size = {self._size}\nmax_client_conn = 1000\n"
         )
         await self._keeper.spawn(

@@ -307,10 +307,14 @@ class Cluster:
         node = self.nodes.pop(index)
         self.network.kill(node.name)
         await node.crash()
-        if self.nodes:  # The memory engine has no file or session whose end the other nodes could notice.
-            self.nodes[0].runtime.block(MembershipBlock).liveness.report_crash(node.id)
+        self._report_crash(node)
         self._lead()
         return node
+
+    def _report_crash(self, node: Node) -> None:
+        """Tell another node of a crash. The memory engine has no file lock or session that would."""
+        if self.nodes:
+            self.nodes[0].runtime.block(MembershipBlock).liveness.report_crash(node.id)
 
     def _lead(self) -> None:
         """Point the app's handles at the first node. A dead node must not respond, even in this process."""

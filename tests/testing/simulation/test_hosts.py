@@ -113,7 +113,7 @@ async def namesakes(store: MemoryStore) -> None:
 @pytest.fixture
 def apart(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each node believe that the others are on other machines."""
-    monkeypatch.setattr(block, "_machine", lambda: str(random.random()))
+    monkeypatch.setattr(block, "this_machine", lambda: str(random.random()))
 
 
 @pytest.mark.usefixtures("apart")
@@ -124,7 +124,7 @@ def test_two_nodes_of_one_name_are_never_both_ready(seed: int) -> None:
 
 def test_a_simulated_member_says_nothing_about_the_real_machine() -> None:
     async def scenario(_store: MemoryStore) -> None:
-        assert block._machine() == socket.gethostname()
+        assert block.this_machine() == socket.gethostname()
 
     simulate(scenario)
 

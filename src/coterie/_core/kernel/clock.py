@@ -10,7 +10,6 @@ from statistics import median_high, median_low
 from ..errors import CoterieError
 from ..ports.background import cancel_and_wait
 from ..ports.engine import HasClock
-from ..ports.guarantees import SharingScope
 from .members import Member, members_of
 from .node_requests import NodeRequest
 from .runtime import Runtime
@@ -29,8 +28,8 @@ _RETRY_S = 5.0
 class ClusterClock:
     """The time on which all nodes agree, in seconds since 1970.
 
-    This is the clock of the engine's server if the engine has one, and the machine's clock if the engine is
-    embedded. Otherwise it is the median of up to five nodes' clocks, so that one wrong clock is outvoted.
+    This is the engine's clock if the engine has one, as PostgreSQL and SQLite do. Otherwise it is the median
+    of the clocks of up to five nodes, so that one wrong clock is outvoted.
 
     An even number of clocks has two medians. `after` counts from the later median and `now` returns the
     earlier one, so a timer fires late rather than early. Other nodes are queried only when a caller needs the
@@ -97,11 +96,7 @@ class ClusterClock:
             await self._vote(self._voters)
 
     def _choose_voters(self) -> list[Member]:
-        ports = self._runtime.ports
-        if (
-            isinstance(ports.store_engine, HasClock)
-            or ports.store.guarantees.scope is not SharingScope.NETWORK
-        ):
+        if isinstance(self._runtime.ports.store_engine, HasClock):
             return []
         return members_of(self._runtime)[:_VOTERS]
 

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import enum
-import socket
-from contextlib import suppress
-from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -21,7 +18,6 @@ __all__ = [
     "MemberState",
     "MemberView",
     "members_of",
-    "this_machine",
 ]
 
 T = TypeVar("T")
@@ -150,15 +146,6 @@ def members_of(runtime: Runtime) -> list[Member]:
     """Return the members, sorted by name."""
     members = runtime.bindings[MemberView].members.values()
     return sorted(members, key=lambda member: (member.name, member.id))
-
-
-def this_machine() -> str:
-    """Return the value of `Member.machine`. Host names are not enough: clones and containers share them."""
-    parts = [socket.gethostname()]
-    with suppress(OSError):
-        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
-        parts += [str(Path("/proc/self/ns", kind).stat().st_ino) for kind in ("pid", "net")]
-    return "/".join(parts)
 
 
 _decode = msgspec.msgpack.Decoder(Member).decode

@@ -17,9 +17,9 @@ import msgspec
 from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 from ..ports.wire import Channel, Failure, Wire
 from .inbox import DELIVERY_S
-from .members import Member, members_of, this_machine
+from .members import Member, members_of
 from .runtime import Runtime
-from .settings.addresses import is_loopback
+from .settings.addresses import is_loopback, this_machine
 
 __all__ = ["PING", "TIMEOUT_S", "NodeRequest", "NodeResponses"]
 

@@ -6,9 +6,11 @@ import asyncio
 import threading
 
 import pytest
-from virtual import until, virtual
+from virtual import FaultyCluster, until, virtual
 
 from coterie import App
+from coterie.errors import Unavailable
+from coterie.lowlevel import Commit
 from coterie.testing import Cluster
 
 SHUTDOWNS = 22
@@ -62,3 +64,34 @@ async def test_a_task_whose_thread_is_still_running_outlasts_many_deployments() 
             assert await export.handle(run.id).result() == 7
         finally:
             may_end.set()
+
+
+@pytest.mark.parametrize("response", ["late", "lost"])
+@virtual
+async def test_a_claim_that_is_in_flight_at_a_shutdown_fails_no_task(response: str) -> None:
+    app = App("jobs")
+    attempts: list[None] = []
+    is_claimed = asyncio.Event()
+
+    @app.task(crashed="fail")
+    async def send() -> None:
+        attempts.append(None)
+
+    async def delay_the_response(commit: Commit) -> int:
+        revision = await apply(commit)
+        if not is_claimed.is_set() and any("/runs/own/" in put.key for put in commit.puts):
+            is_claimed.set()
+            await asyncio.sleep(1)
+            if response == "lost":
+                raise Unavailable("the connection was lost")
+        return revision
+
+    async with FaultyCluster(app, nodes=1) as cluster:
+        apply = cluster.store.commit
+        cluster.store.commit = delay_the_response
+        run = await send.options(after_s=1).start()
+        await is_claimed.wait()
+        await cluster.stop(0)
+        await cluster.add()
+        await send.handle(run.id).result()
+    assert len(attempts) == 1

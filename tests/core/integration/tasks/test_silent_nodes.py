@@ -1,75 +1,122 @@
-"""A node that has lost its lease, and is still at work, gets some time to finish."""
+"""With default settings, runs move after 30 s of silence, and an outage of the engine does not count."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
 
 import pytest
 from virtual import FaultyCluster, until, virtual
 
-from coterie import App, step
-from coterie._core.ports.context import current
+from coterie import App, Task, Tick
 
-pytestmark = pytest.mark.slow
+DEFAULT_LEASES = 0
 
 
-def cut_off(cluster: FaultyCluster, node: str, seconds: float) -> None:
-    cluster.frozen[node] = asyncio.get_running_loop().time() + seconds
+def cut_off(cluster: FaultyCluster, index: int, seconds: float) -> None:
+    cluster.frozen[cluster.nodes[index].name] = asyncio.get_running_loop().time() + seconds
+
+
+@pytest.fixture(params=["without peers", "with peers"])
+def app(request: pytest.FixtureRequest) -> App:
+    app = App("jobs")
+    if request.param == "with peers":  # The core's tests also run in a copy that has no extensions.
+        app.use(pytest.importorskip("coterie.peers").PeersBlock)
+    return app
+
+
+def endless_task(app: App, attempts: list[None]) -> Task[[], None]:
+    @app.task
+    async def export() -> None:
+        attempts.append(None)
+        await asyncio.Event().wait()
+
+    return export
 
 
 @virtual
-async def test_a_run_waits_for_its_second_unresponsive_node_instead_of_a_third_attempt() -> None:
-    app, attempts = App("jobs"), list[int]()
+async def test_a_run_moves_after_30_seconds_of_silence(app: App) -> None:
+    attempts: list[None] = []
+    export = endless_task(app, attempts)
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+        await export.start()  # It begins on the first node.
+        await asyncio.sleep(38)
+        cut_off(cluster, 0, 35)
+        await asyncio.sleep(26)
+        assert len(attempts) == 1
+        await asyncio.sleep(6)
+        assert len(attempts) == 2
 
-    @app.task
-    async def stall(number: int) -> None:
-        attempts.append(number)
-        cut_off(cluster, current().node, 20)
-        await asyncio.sleep(20)
 
-    async with FaultyCluster(app, nodes=3) as cluster:
-        for number in range(6):
-            await stall(number)
-            await asyncio.sleep(60)
-    assert max(map(attempts.count, attempts)) == 2
+@pytest.mark.parametrize("outage_s", [20, 45])
+@virtual
+async def test_after_an_outage_a_node_gets_its_full_time_again(app: App, outage_s: int) -> None:
+    attempts: list[None] = []
+    export = endless_task(app, attempts)
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+        await export.start()
+        await asyncio.sleep(35)
+        cut_off(cluster, 0, outage_s + 25)
+        cut_off(cluster, 1, outage_s)
+        await asyncio.sleep(outage_s)
+        await cluster.add()  # This node knows nothing of the outage.
+        await asyncio.sleep(40)
+    assert len(attempts) == 1
 
 
 @virtual
-async def test_a_run_that_has_finished_a_step_since_its_last_takeover_does_not_wait() -> None:
-    app, attempts = App("jobs"), dict[str, list[float]]()
-
-    async def silence_the_first_node(name: str) -> None:
-        attempts.setdefault(name, []).append(asyncio.get_running_loop().time())
-        if len(attempts[name]) == 1:
-            cut_off(cluster, current().node, 200)
-            await asyncio.sleep(200)
-
-    @app.workflow
-    async def work() -> None:
-        await step(silence_the_first_node, "first", key="first")
-        await step(silence_the_first_node, "second", key="second")
-
-    async with FaultyCluster(app, nodes=3) as cluster:
-        await work.start()
-        await asyncio.sleep(150)
-    [(_, first_repeat), (second_attempt, second_repeat)] = attempts.values()
-    assert first_repeat <= second_attempt < second_repeat < second_attempt + 30
+async def test_a_node_that_does_not_return_from_an_outage_loses_its_run(app: App) -> None:
+    attempts: list[None] = []
+    export = endless_task(app, attempts)
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+        await export.start()
+        cut_off(cluster, 0, 85)
+        cut_off(cluster, 1, 45)
+        await until(lambda: len(attempts) == 2, within_s=80)
 
 
-async def test_a_thread_is_not_repeated_while_its_node_comes_back_from_an_outage() -> None:
-    app, nodes, may_end = App("jobs"), list[str](), threading.Event()
+@virtual
+async def test_the_runs_of_a_node_that_has_stopped_move_at_once(app: App) -> None:
+    attempts: list[None] = []
+    export = endless_task(app, attempts)
+    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASES) as cluster:
+        await export.start()
+        await until(lambda: attempts)
+        await cluster.stop(0)
+        await cluster.add()
+        await until(lambda: len(attempts) == 2, within_s=1)
 
-    @app.task
-    def export() -> None:
-        nodes.append(current().node)
-        may_end.wait(20)
 
-    async with FaultyCluster(app, nodes=2) as cluster:
-        run = await export.start()
-        await until(lambda: nodes)
-        cut_off(cluster, nodes[0], 2.5)
-        await asyncio.sleep(3)
-        may_end.set()
-        await run.result()
-    assert len(nodes) == 1
+@virtual
+async def test_a_silent_leader_is_replaced_within_seconds() -> None:
+    app = App("jobs")
+    terms: list[None] = []
+
+    @app.leader("relay")
+    async def relay(_lease: object) -> None:
+        terms.append(None)
+        await asyncio.Event().wait()
+
+    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASES) as cluster:
+        await until(lambda: terms)
+        await cluster.add()
+        cut_off(cluster, 0, 10)
+        await until(lambda: len(terms) == 2, within_s=4)
+
+
+@virtual
+async def test_a_tick_outlasts_the_lease_of_its_node() -> None:
+    app = App("jobs")
+    reports = app.map("reports", str)
+    attempts: list[None] = []
+
+    @app.cron("0 3 * * *")
+    async def report(tick: Tick) -> None:
+        attempts.append(None)
+        cut_off(cluster, 0, 40)
+        await asyncio.sleep(40)
+        await reports.put("daily", "sent", fence=tick)
+
+    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASES) as cluster:
+        await report.trigger()
+        await until(lambda: reports.get("daily"))
+    assert len(attempts) == 1

@@ -16,6 +16,7 @@ from coterie._core.ports.context import current
 from coterie.errors import InvalidConfiguration
 from coterie.events import Topic, consumer
 from coterie.events.delegation import is_on_a_thread
+from coterie.peers import PeersBlock
 from coterie.testing import Cluster
 
 
@@ -37,6 +38,7 @@ def test_a_plain_handler_cannot_take_a_transaction() -> None:
 
 async def test_a_retry_waits_for_the_thread_on_an_assistant() -> None:
     app, running, most = App("jobs"), Counter[int](), list[int]()
+    app.use(PeersBlock)
     events, nodes = Topic(app, "events", int, partitions=1), set[str]()
 
     @events.subscribe(group="all", ordered=False, concurrency=2, timeout_s=0.1, retry=QUICK)
@@ -80,6 +82,7 @@ async def test_a_moving_partition_awaits_the_reply_of_an_assistant_whose_thread_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     app = App("jobs")
+    app.use(PeersBlock)
     events = Topic(app, "events", int, partitions=1)
     nodes: list[str] = []
     may_end = threading.Event()

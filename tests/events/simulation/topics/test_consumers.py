@@ -20,6 +20,7 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Page, Store
 from coterie.errors import Fenced, InvalidArgument, InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import Event, Topic
+from coterie.peers import PeersBlock
 
 TWICE = Retry(attempts=2)
 
@@ -230,6 +231,7 @@ async def test_a_rebalance_of_sixteen_stops_only_the_partitions_that_move() -> N
 @virtual
 async def test_more_nodes_than_partitions_share_work_that_needs_no_order() -> None:
     app, numbers, _ = declare()
+    app.use(PeersBlock)
     counts = app.map("counts", int)
 
     @numbers.subscribe(group="g", ordered=False, concurrency=2)
@@ -375,6 +377,7 @@ async def test_parked_events_that_were_handled_stay_so_when_two_owners_die() -> 
 @virtual
 async def test_an_assistant_whose_response_is_lost_has_handled_its_event(fault: str) -> None:
     app, numbers, seen = declare()
+    app.use(PeersBlock)
     copies = Topic(app, "copies", int, partitions=1)
     events = collect(copies)
 

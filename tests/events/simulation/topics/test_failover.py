@@ -13,6 +13,7 @@ from coterie._core.kernel.node_requests import PING
 from coterie._core.ports.context import current
 from coterie.events import Event, Topic
 from coterie.events.admin import topics
+from coterie.peers import PeersBlock
 from coterie.peers.detection import DetectionBlock
 
 Fault = Callable[[FaultyCluster], Awaitable[object]]
@@ -50,6 +51,7 @@ async def pause(cluster: FaultyCluster) -> None:
 def moves(fault: Fault, within_s: float = AWAY_S, lease_s: float = LEASE_S, seed: int = 0) -> bool:
     """Return whether the partition of the last node moves in time. Checks that effects happen once."""
     app = App("post")
+    app.use(PeersBlock)
     numbers, counts = Topic(app, "numbers", int, partitions=4), app.map("counts", int)
     handlers: set[tuple[int, str]] = set()
 

@@ -22,6 +22,7 @@ from coterie._core.ports.system import SystemClock
 from coterie.actors import Actor, actor
 from coterie.errors import Unavailable
 from coterie.events.admin import dead_letters, drop_dead_letters, replay_dead_letters
+from coterie.peers import PeersBlock
 from coterie.services import client, service
 
 
@@ -222,6 +223,7 @@ async def test_an_event_that_kills_its_node_is_parked_and_its_neighbours_are_not
 @virtual
 async def test_an_event_that_kills_only_assistants_is_parked() -> None:
     app, numbers, _ = declare()
+    app.use(PeersBlock)
     letters, dying = collect(numbers.dead_letters), asyncio.Queue[str]()
 
     @numbers.subscribe(group="g", ordered=False, concurrency=1)

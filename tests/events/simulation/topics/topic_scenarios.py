@@ -17,6 +17,7 @@ from typing import Any
 
 from coterie import App, CoterieError, Retry, Transaction
 from coterie.events import Avro, Topic
+from coterie.peers import PeersBlock
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -32,6 +33,7 @@ class Post:
 
     def __init__(self) -> None:
         self.app = app = App("post")
+        app.use(PeersBlock)  # So that nodes without a partition assist the others.
         self.stories = stories = app.map("stories", list[int])
         self.labels = labels = app.map("labels", list[int])
         self.counts = counts = app.map("counts", int)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from core.simulation.detection.detection_scenarios import calling, cluster
+from peers.simulation.detection.detection_scenarios import calling, cluster
 
 from coterie import App, CoterieError, deadline
 from coterie._core.ports.context import current

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from core.simulation.detection.test_detection_simulation import verdicts
+from peers.simulation.detection.test_detection_simulation import verdicts
 
 from coterie.testing.simulation import Verdict
 

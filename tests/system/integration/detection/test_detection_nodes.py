@@ -49,6 +49,8 @@ async def test_a_silent_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -
 async def test_a_crashed_node_is_evicted_and_a_caller_forgets_it(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place, place.calling() as connection:
         await eventually(lambda: len(endpoints(connection.runtime)) == 3)
+        # Only a connection that was open can break.
+        await eventually(lambda: place.nodes["a"].id in place.nodes["b"].facts().detection.loads)
         place.network.kill("b")
         await place.nodes.pop("b").crash()
         await eventually(lambda: len(endpoints(connection.runtime)) == 2)

@@ -24,7 +24,7 @@ from coterie._core.cli.main import _cli
 from coterie._core.gateway.admin.checks import CHECKS, DoctorChecks
 from coterie._core.gateway.admin.diagnosis import Facts, Finding, diagnose
 from coterie._core.gateway.admin.doctor import doctor, gather
-from coterie._core.kernel import Runtime
+from coterie._core.kernel import Runtime, health
 from coterie._core.kernel.members import members_of
 from coterie._core.kernel.membership import MembershipBlock
 from coterie._core.kernel.node_requests import TIMEOUT_S
@@ -34,7 +34,7 @@ from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.system import SystemClock
 from coterie.errors import Outcome, Unavailable
 from coterie.events import Topic
-from coterie.peers.detection import DetectionBlock, health
+from coterie.peers.detection import DetectionBlock
 from coterie.services import Policy, client, service
 from coterie.services.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.testing import Cluster

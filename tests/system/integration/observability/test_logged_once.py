@@ -18,6 +18,7 @@ from coterie._core.node import NodeConfig, connect
 from coterie._core.ports.context import CURRENT, current
 from coterie.errors import InvalidArgument, NotFound, RemoteError
 from coterie.events import Topic
+from coterie.peers import PeersBlock
 from coterie.services import idempotent, service
 from coterie.testing import Cluster
 
@@ -139,6 +140,7 @@ async def test_an_error_of_background_work_is_logged_once(
 
 async def test_an_error_of_a_handler_on_an_assistant_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     own = App("assisted")
+    own.use(PeersBlock)
     events, sent = Topic(own, "events", int, partitions=1), 0
 
     @events.subscribe(group="group", retry=Retry(attempts=1), concurrency=1, ordered=False)

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import asyncpg
 import pytest
@@ -17,23 +14,7 @@ from process_harness import command
 
 from coterie import App, CoterieError
 from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.kernel.members import members_of
-from coterie._core.kernel.node_requests import TIMEOUT_S
-from coterie._core.node import Node, NodeConfig
-from coterie._core.node.connection import connect_without_engine
-from coterie.errors import Unavailable
 from coterie.testing import Cluster
-
-KEY = "only-members-know-this"
-
-
-@asynccontextmanager
-async def running(app: App, config: NodeConfig) -> AsyncIterator[Node]:
-    await (node := Node(app, config)).start()
-    try:
-        yield node
-    finally:
-        await node.close()
 
 
 @pytest.mark.parametrize(
@@ -79,57 +60,3 @@ async def test_a_locked_table_is_named_with_the_process_that_holds_it(tmp_path: 
         assert found["check"] == "engine_locked"
         assert f"coterie.kv is locked by the process {locker.get_server_pid()}" in found["summary"]
         await locker.close()
-
-
-@pytest.mark.slow
-@pytest.mark.servers("postgres")
-async def test_commands_ask_the_nodes_while_the_engine_has_no_connection_or_is_down(tmp_path: Path) -> None:
-    (tmp_path / "a.py").write_text('from coterie import App\napp = App("a")')
-    async with lab.start("postgres") as server:
-        admin = await asyncpg.connect(server.url)
-        await admin.execute("CREATE ROLE shop LOGIN; GRANT ALL ON DATABASE coterie TO shop")
-        url = f"postgresql://shop@{server.url.partition('@')[2]}?timeout_s=2"
-        config = NodeConfig(engine=url, http="off", data=str(tmp_path / ".coterie"), name="a-1", lease_s=3)
-
-        async def ask(name: str, *options: str, engine: str = url) -> Any:
-            words = (*name.split(), "a.py", "--engine", engine, "--json", *options)
-            return json.loads((await asyncio.to_thread(command, *words, folder=tmp_path)).stdout)
-
-        async with running(App("a"), config) as node, App("a").connect(server.url) as operator:
-            await admin.execute("ALTER ROLE shop CONNECTION LIMIT 0")
-            await admin.execute(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'"
-            )
-            await admin.close()
-            while members_of(operator.runtime):
-                await asyncio.sleep(0.1)
-            said = await ask("doctor", engine=server.url)
-            assert (said["nodes"], [each["check"] for each in said["findings"]]) == (1, ["engine_full"])
-            await server.kill(0)
-            said = await ask("doctor")
-            assert said["findings"][0]["summary"].startswith(
-                "This machine cannot reach the engine, nor can a-1"
-            )
-            assert (await ask("logs errors", "--data", "other", "--via", node.wire_address))["silent"] == []
-
-
-async def test_one_address_leads_to_all_nodes_but_only_with_the_key(tmp_path: Path) -> None:
-    async def names(config: NodeConfig, via: str = "", app: str = "a") -> list[str]:
-        async with connect_without_engine(App(app), config, via) as connection:
-            return [each.name for each in members_of(connection.runtime)]
-
-    TIMEOUT_S.set(60.0)
-    config = NodeConfig(data=str(tmp_path), http="off", cluster_key=KEY, lease_s=60)
-    async with running(App("a"), replace(config, name="a-1")) as first:
-        async with running(App("a"), replace(config, name="a-2")):
-            while len(members_of(first.runtime)) < 2:
-                await asyncio.sleep(0.01)
-            assert await names(config) == await names(config, first.wire_address) == ["a-1", "a-2"]
-        assert "a-1" in await names(config)  # The node that has written the file is gone.
-        with pytest.raises(Unavailable):
-            await names(replace(config, engine="postgresql://elsewhere/a"))
-        with pytest.raises(Unavailable):
-            await names(config, first.wire_address, app="b")
-        for key in ("", "a-stranger-guesses-this"):
-            with pytest.raises(CoterieError):
-                await names(replace(config, cluster_key=key), first.wire_address)

@@ -19,11 +19,13 @@ from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.system import SystemClock
 from coterie.errors import InvalidConfiguration
+from coterie.peers import PeersBlock
 from coterie.peers.tls.certificates import Root, parse_pem
 from coterie.peers.tls.credentials import FileCredentials
 
 DAY, CLOCK = 86400, SystemClock()
 app = App("shop")
+app.use(PeersBlock)
 
 
 class Site:

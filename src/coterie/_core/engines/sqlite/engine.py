@@ -30,9 +30,10 @@ class SqliteEngine:
 
     name = "sqlite"
 
-    def __init__(self, member: WriterCandidate, reader: sqlite3.Connection) -> None:
+    def __init__(self, member: WriterCandidate, reader: sqlite3.Connection, clock: Clock) -> None:
         self.member: WriterCandidate = member
         self._reader = reader
+        self._clock = clock
         store, log = guarantees(member.config.synchronous)
         reader.execute("SELECT 1 FROM meta").fetchone()  # SQLite opens the WAL file on the first read.
         file = OpenFile(member.config.path)
@@ -46,10 +47,14 @@ class SqliteEngine:
         member = WriterCandidate(config, clock, entropy)
         await member.join()
         try:
-            return cls(member, connect(member.config, writer=False))
+            return cls(member, connect(member.config, writer=False), clock)
         except BaseException:
             await member.leave()
             raise
+
+    async def server_time(self) -> float:
+        """See `HasClock`. All processes that share the file also share this machine's clock."""
+        return self._clock.time()
 
     def lifeline(self, app: str, node_id: str) -> FileLifeline:
         """See `HasLifelines`."""

@@ -13,8 +13,9 @@ from ...ports.store import Put
 from ...version import __version__
 from .. import Block, Runtime
 from ..clock import ClusterClock
-from ..members import EventKind, Member, MemberEvent, MemberState, MemberView, this_machine
+from ..members import EventKind, Member, MemberEvent, MemberState, MemberView
 from ..node_requests import PING
+from ..settings.addresses import this_machine
 from ..telemetry import Family, counter, gauge
 from ..versions import format_key
 from .liveness import EngineContact, Liveness

@@ -11,7 +11,7 @@ from pathlib import Path
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
 
-__all__ = ["advertised", "advertised_http", "is_loopback", "parse_advertise"]
+__all__ = ["advertised", "advertised_http", "is_loopback", "parse_advertise", "this_machine"]
 
 _HOST_AND_PORT = r"(?:\[([0-9A-Fa-f:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?"
 
@@ -66,6 +66,15 @@ def is_loopback(address: str) -> bool:
     host, _ = _split(address)
     ip = _ip(host)
     return ip.is_loopback if ip else host == "localhost"
+
+
+def this_machine() -> str:
+    """Return the value of `Member.machine`. Host names are not enough: clones and containers share them."""
+    parts = [socket.gethostname()]
+    with suppress(OSError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+        parts += [str(Path("/proc/self/ns", kind).stat().st_ino) for kind in ("pid", "net")]
+    return "/".join(parts)
 
 
 def _own_addresses(*, ipv6: bool) -> list[str]:

@@ -40,7 +40,7 @@ _MAX_CLAIMS_PER_COMMIT = 20
 _KEYS_PER_RUN = 6
 """The keys in one claim with a slot: the head and slot, a check of each, and the old and new index entry."""
 _HEAD_START_S = 0.05
-"""After a hint, nodes check the queue one after the other at this interval, so that they rarely conflict."""
+"""How long the node that should check a queue first is left alone with it, to avoid conflicts."""
 
 
 class Dispatcher:
@@ -82,7 +82,8 @@ class Dispatcher:
         takers = {node.id for node in self._runner.nodes if may_take(node, name, "")}
         ids = sorted(takers | {first, me})
         nodes_ahead = (ids.index(me) - ids.index(first)) % len(ids)
-        self.schedule_check(name, nodes_ahead * _HEAD_START_S)
+        # The delays grow quickly, so that in a large cluster one check covers many hints.
+        self.schedule_check(name, nodes_ahead**2 * _HEAD_START_S)
 
     async def run(self) -> NoReturn:
         """Claim ready runs, forever."""

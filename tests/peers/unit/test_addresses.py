@@ -13,6 +13,7 @@ from coterie._core.kernel.node_requests import PING
 from coterie._core.kernel.settings.addresses import advertised
 from coterie._core.node import Node, NodeConfig, connect
 from coterie.errors import InvalidConfiguration
+from coterie.peers import PeersBlock
 
 
 @pytest.mark.parametrize(
@@ -53,6 +54,7 @@ def test_a_name_is_resolved_for_each_connection(monkeypatch: pytest.MonkeyPatch)
 
 async def move_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
     app, port, dns, resolve = App("moving"), "0", {}, socket.getaddrinfo
+    app.use(PeersBlock)
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, *rest: resolve(dns.get(host, host), *rest))
     async with connect(app, engine="memory:") as caller:
         for ip in ("127.0.0.1", "127.0.0.2"):

@@ -1,0 +1,94 @@
+"""Nodes and callers that share only the engine notice each other's work without waiting for a poll."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from virtual import FaultyCluster, entries, until, virtual
+
+from coterie import App, Retry
+from coterie.errors import Cancelled
+
+
+@pytest.mark.parametrize("after_s", [0, 1])
+@virtual
+async def test_an_idle_node_begins_a_callers_task_promptly(after_s: int) -> None:
+    app = App("jobs")
+
+    @app.task
+    async def ping() -> None: ...
+
+    async with FaultyCluster(app, nodes=3) as cluster, cluster.caller():
+        assert [node.wire_address for node in cluster.nodes] == ["", "", ""]
+        for _ in range(5):
+            async with asyncio.timeout(after_s + 0.2):
+                run = await ping.options(after_s=after_s).start()
+                await run.result()
+
+
+@virtual
+async def test_a_hint_is_not_lost_on_a_node_that_hangs() -> None:
+    app = App("jobs")
+
+    @app.task
+    async def ping() -> None: ...
+
+    async with FaultyCluster(app, nodes=2, lease_s=30) as cluster, cluster.caller():
+        await ping()
+        cluster.frozen["jobs-2"] = asyncio.get_running_loop().time() + 10
+        for _ in range(10):
+            async with asyncio.timeout(0.2):
+                await ping()
+
+
+@virtual
+async def test_a_cancellation_reaches_the_running_task_promptly() -> None:
+    app = App("jobs")
+    has_begun = asyncio.Event()
+
+    @app.task
+    async def export() -> None:
+        has_begun.set()
+        await asyncio.Event().wait()
+
+    async with FaultyCluster(app, nodes=2) as cluster, cluster.caller():
+        run = await export.start()
+        await has_begun.wait()
+        await run.cancel()
+        with pytest.raises(Cancelled):
+            await asyncio.wait_for(run.result(), 0.2)
+
+
+@virtual
+async def test_the_status_names_a_silent_node_and_leaves_no_messages_behind() -> None:
+    app = App("jobs")
+    async with FaultyCluster(app, nodes=2, lease_s=30) as cluster, cluster.caller() as connection:
+        cluster.frozen["jobs-2"] = asyncio.get_running_loop().time() + 5
+        first, second = await connection.status()
+        assert first.facts.name == "jobs-1"
+        assert "timed out" in second.error
+        await asyncio.sleep(10)
+        assert not [entry.key for entry in await entries(cluster.store, app) if "/inbox/" in entry.key]
+
+
+@virtual
+async def test_a_task_waits_for_its_retry_in_the_engine_and_shows_its_error() -> None:
+    app = App("jobs")
+    attempts: list[None] = []
+
+    @app.task(retry=Retry(attempts=2, base_s=60, longest_s=60), crashed="fail")
+    async def webhook() -> None:
+        attempts.append(None)
+        if len(attempts) == 1:
+            raise ConnectionError("the partner is down")
+
+    async with FaultyCluster(app, nodes=1, lease_s=30) as cluster:
+        run = await webhook.start()
+        await until(lambda: attempts)
+        await asyncio.sleep(1)
+        status = await run.status()
+        assert status.error == "ConnectionError: the partner is down"
+        await cluster.replace()  # A task in the memory of this node would fail with it.
+        await webhook.handle(run.id).result()
+    assert len(attempts) == 2

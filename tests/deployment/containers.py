@@ -1,0 +1,114 @@
+"""Runs the project in `project/` as a hosting platform would.
+
+Each container is a process group with an empty folder, and with a network namespace that has only loopback.
+It reaches PgBouncer through a Unix socket, and the test reaches a web container in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from lab.servers import linux
+from lab.servers.pooler import Pooler
+from requirements import program
+
+PROJECT = Path(__file__).with_name("project")
+
+
+async def until(is_met: Callable[[], object]) -> None:
+    while not is_met():
+        await asyncio.sleep(0.1)
+
+
+class Container:
+    def __init__(self, folder: Path, arguments: list[str], environment: dict[str, str]) -> None:
+        self.name = folder.name
+        self.folder = folder
+        self.output = folder.with_suffix(".out")
+        self.log = folder.with_suffix(".log")
+        folder.mkdir()
+        network = linux.new_network()
+        with linux.entered(network), self.output.open("w") as output, self.log.open("w") as log:
+            subprocess.run([program("ip"), "link", "set", "lo", "up"], check=True)
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", *arguments],
+                cwd=folder,
+                env=environment | {"CONTAINER": self.name},
+                stdout=output,
+                stderr=log,
+                start_new_session=True,
+            )
+        os.close(network)
+
+    async def wait_for(self, is_ready: Callable[[], bool]) -> None:
+        await until(lambda: is_ready() or self.process.poll() is not None)
+        assert is_ready(), self.log.read_text()
+
+    async def wait(self) -> str:
+        """Wait for a successful exit, and return what the process has printed."""
+        await until(lambda: self.process.poll() is not None)
+        assert self.process.returncode == 0, self.output.read_text() + self.log.read_text()
+        return self.output.read_text()
+
+    async def stop(self) -> None:
+        self.process.terminate()
+        await self.wait()
+
+    def kill(self) -> None:
+        if self.process.poll() is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
+    def listening_ports(self) -> set[int]:
+        table = Path(f"/proc/{self.process.pid}/net/tcp").read_text()
+        rows = [line.split() for line in table.splitlines()[1:]]
+        return {int(row[1].partition(":")[2], 16) for row in rows if row[3] == "0A"}
+
+
+class Platform:
+    def __init__(self, folder: Path, pooler: Pooler) -> None:
+        self.containers: dict[str, Container] = {}
+        self._folder = folder
+        self._numbers = itertools.count(1)
+        self._environment = {
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(PROJECT),
+            "DJANGO_SETTINGS_MODULE": "store.settings",
+            "DATABASE_HOST": pooler.socket_folder,
+            "DATABASE_PORT": pooler.address.rpartition(":")[2],
+            "ORACLE": str(folder),
+        }
+
+    async def manage(self, *arguments: str) -> str:
+        """Run a management command in a new container, and return its output."""
+        return await self._start("command", "django", *arguments).wait()
+
+    async def start_worker(self) -> Container:
+        worker = self._start("worker", "django", "coterie", "run")
+        await worker.wait_for(lambda: "is ready" in worker.output.read_text())
+        return worker
+
+    async def start_web(self) -> Container:
+        application = "django.core.wsgi:get_wsgi_application()"
+        web = self._start("web", "gunicorn", "--bind=unix:socket", "--threads=4", application)
+        await web.wait_for((web.folder / "socket").exists)
+        return web
+
+    def close(self) -> None:
+        for container in self.containers.values():
+            container.kill()
+            print(f"--- {container.name}\n{container.log.read_text()[-3000:]}")
+
+    def _start(self, role: str, *arguments: str) -> Container:
+        name = f"{role}-{next(self._numbers)}"
+        self.containers[name] = Container(self._folder / name, list(arguments), self._environment)
+        return self.containers[name]

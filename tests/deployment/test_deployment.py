@@ -1,0 +1,201 @@
+"""A Django project with default settings survives what happens to it in production.
+
+Its containers share only PgBouncer in transaction mode. The oracle uses the project's own tables, and a file
+in which the tasks record when they begin and end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import time
+from collections import Counter, defaultdict
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import httpx
+import lab
+import psycopg
+import pytest
+from containers import Container, Platform, until
+from lab.servers.pooler import Pooler
+from requirements import require_network_namespaces
+
+pytestmark = pytest.mark.servers("postgres", "pgbouncer")
+
+TRANSACTIONS = ("charge", "refund")
+PLAIN_CELERY = ("mail", "long_import")
+"""As in Celery, these tasks fail if their worker is killed. All others run again."""
+
+
+class Event(NamedTuple):
+    kind: str
+    container: str
+    time: float
+
+
+class Deployment:
+    web: Container
+
+    def __init__(self, folder: Path, database: lab.Cluster, platform: Platform) -> None:
+        self.folder = folder
+        self.database = database
+        self.platform = platform
+        self.workers: list[Container] = []
+        self.killed = ""
+        self.killed_at = 0.0
+        self.outages_at: list[float] = []
+        self._numbers = itertools.count()
+        (folder / "events").touch()
+
+    def events(self) -> defaultdict[str, list[Event]]:
+        events = defaultdict(list)
+        for line in (self.folder / "events").read_text().splitlines():
+            job, kind, container, at = line.split()
+            events[job].append(Event(kind, container, float(at)))
+        return events
+
+    def column(self, query: str) -> list[str]:
+        with psycopg.connect(self.database.url) as connection:
+            return [value for (value,) in connection.execute(query)]
+
+    async def request(self, kind: str, query: str = "") -> str:
+        job = f"{kind}-{next(self._numbers)}"
+        transport = httpx.AsyncHTTPTransport(uds=str(self.web.folder / "socket"), verify=False)
+        async with httpx.AsyncClient(transport=transport, timeout=None) as client:
+            response = await client.get(f"http://store/{kind}/{job}?{query}")
+        response.raise_for_status()
+        return job
+
+    async def begin(self, kind: str) -> str:
+        """Start a task as soon as the site works, and wait until the task has begun."""
+        while True:
+            with suppress(httpx.HTTPError):
+                job = await self.request(kind)
+                await until(lambda job=job: self.events()[job])
+                return job
+            await asyncio.sleep(0.5)
+
+    async def send_load(self) -> None:
+        for number, kind in enumerate(itertools.cycle(("mail", "charge", "notify", "refund"))):
+            with suppress(httpx.HTTPError):  # The table of jobs says whether the request has committed.
+                await self.request(kind, "rollback" if number % 7 == 0 else "")
+            await asyncio.sleep(0.2)
+
+    async def start(self) -> None:
+        platform = self.platform
+        await platform.manage("migrate", "--run-syncdb")
+        started = await asyncio.gather(platform.start_web(), platform.start_worker(), platform.start_worker())
+        self.web, *self.workers = started
+
+    async def replace_every_process(self) -> None:
+        old_web = self.web
+        self.web = await self.platform.start_web()
+        await old_web.stop()
+        # No worker runs for a while, so whatever was not in the database is lost.
+        await asyncio.gather(*(worker.stop() for worker in self.workers))
+        self.workers = [await self.platform.start_worker(), await self.platform.start_worker()]
+
+    async def add_and_remove_a_worker(self) -> None:
+        extra = await self.platform.start_worker()
+        await until(lambda: any(events[0].container == extra.name for events in self.events().values()))
+        await extra.stop()
+
+    async def freeze_the_database(self) -> None:
+        await self.database.pause(0)
+        self.outages_at.append(time.time())
+        await asyncio.sleep(45)
+        await self.database.resume(0)
+        await self.begin("notify")
+
+    async def restart_the_database(self) -> None:
+        await self.database.stop(0)
+        self.outages_at.append(time.time())
+        await self.database.restart(0)
+        await self.begin("notify")
+
+    async def keep_threads_computing(self) -> None:
+        job = await self.begin("render")
+        await until(lambda: len(self.events()[job]) > 1)
+
+    async def kill_the_worker_of(self, job: str) -> None:
+        self.killed = self.events()[job][0].container
+        self.platform.containers[self.killed].kill()
+        self.killed_at = time.time()
+        await until(lambda: len(self.events()[job]) > 1)
+
+    async def final_statuses(self) -> dict[str, str]:
+        """Wait until no work is left, and return the status of each run as an operator sees it."""
+        await until(lambda: not self.column("SELECT id FROM coterie_outbox"))
+        while await self.runs("due", "running"):
+            await asyncio.sleep(1)
+        return await self.runs("done", "failed", "parked", "cancelled")
+
+    async def runs(self, *statuses: str) -> dict[str, str]:
+        options = [f"--status={status}" for status in statuses]
+        printed = await self.platform.manage("coterie", "workflows", "--json", "--limit=100000", *options)
+        return {run["run"].partition("/")[2]: run["status"] for run in json.loads(printed)["runs"]}
+
+
+async def check_operators_tools(deployment: Deployment) -> None:
+    platform = deployment.platform
+    nodes = json.loads(await platform.manage("coterie", "status", "--json"))["nodes"]
+    assert [node["facts"]["ready"] for node in nodes] == [True, True]
+    assert "Nothing needs you. 2 nodes answered." in await platform.manage("coterie", "doctor")
+    for worker in deployment.workers:
+        assert worker.listening_ports() == {8400}, "a worker listens only for HTTP"
+        assert not list(worker.folder.iterdir())
+
+
+def is_excused(deployment: Deployment, job: str, attempt: Event, following: Event) -> bool:
+    """Return whether a task may begin again: its worker was killed, or an outage hit its own SQL."""
+    if attempt.container == deployment.killed and following.time > deployment.killed_at:
+        return True
+    is_across_an_outage = any(attempt.time < at < following.time for at in deployment.outages_at)
+    return job.startswith(TRANSACTIONS) and is_across_an_outage
+
+
+def check_outcomes(deployment: Deployment, statuses: dict[str, str]) -> None:
+    committed = set(deployment.column("SELECT name FROM store_job"))
+    events = deployment.events()
+    assert set(statuses) == committed, "each committed task has a run, and no other task has"
+    assert set(events) <= committed
+    payments = Counter(deployment.column("SELECT job FROM store_payment"))
+    assert payments == Counter(job for job in committed if job.startswith(TRANSACTIONS))
+    for job in committed:
+        attempts = [event for event in events[job] if event.kind == "began"]
+        for attempt, following in itertools.pairwise(attempts):
+            assert is_excused(deployment, job, attempt, following), f"{job} began again: {events[job]}"
+        if statuses[job] == "done":
+            assert job in payments or events[job][-1].kind == "ended", job
+        else:
+            assert statuses[job] == "failed", job
+            assert job.startswith(PLAIN_CELERY), f"{job} has failed"
+            assert {attempt.container for attempt in attempts} <= {deployment.killed}, f"{job} has failed"
+
+
+async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFactory) -> None:
+    require_network_namespaces()
+    folder = tmp_path_factory.mktemp("d")  # The path of a Unix socket must be short.
+    async with lab.start("postgres") as database, Pooler(database.addresses[0], size=20) as pooler:
+        with closing(Platform(folder, pooler)) as platform:
+            deployment = Deployment(folder, database, platform)
+            await deployment.start()
+            async with asyncio.TaskGroup() as group:
+                load = group.create_task(deployment.send_load())
+                await check_operators_tools(deployment)
+                await deployment.replace_every_process()
+                exports = await asyncio.gather(*(deployment.begin("long_export") for _ in range(6)))
+                await deployment.begin("long_import")
+                await deployment.add_and_remove_a_worker()
+                await deployment.freeze_the_database()
+                await deployment.restart_the_database()
+                await deployment.keep_threads_computing()
+                assert not await deployment.runs("failed", "parked"), "no worker has been killed yet"
+                await deployment.kill_the_worker_of(exports[0])
+                load.cancel()
+            await deployment.web.stop()
+            (folder / "finish").touch()
+            check_outcomes(deployment, await deployment.final_statuses())
