@@ -41,7 +41,7 @@ class Container:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", *arguments],
                 cwd=folder,
-                env=environment | {"CONTAINER": self.name},
+                env=environment | {"CONTAINER": self.name, "HOME": str(folder)},
                 stdout=output,
                 stderr=log,
                 start_new_session=True,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import re
 import time
 from collections import Counter, defaultdict
 from contextlib import closing, suppress
@@ -136,7 +137,8 @@ class Deployment:
     async def runs(self, *statuses: str) -> dict[str, str]:
         options = [f"--status={status}" for status in statuses]
         printed = await self.platform.manage("coterie", "workflows", "--json", "--limit=100000", *options)
-        return {run["run"].partition("/")[2]: run["status"] for run in json.loads(printed)["runs"]}
+        runs = json.loads(printed)["runs"]
+        return {re.search(r"/(\w+-\d+)", run["run"])[1]: run["status"] for run in runs}
 
 
 async def check_operators_tools(deployment: Deployment) -> None:

@@ -39,7 +39,7 @@ def diagnose(
 ) -> None:
     """Report current problems, most urgent first, each with a command that helps.
 
-    Queries every node of TARGET and reads the engine. The exit code is 1 if a problem needs your attention.
+    Queries every node of TARGET, and the engine. The exit code is 1 if a problem needs your attention.
 
     Options:
         --ignore CHECK: Leave out this check.

@@ -46,6 +46,7 @@ class ClusterClock:
         self._votes = 0
         """The largest number of nodes that have agreed on the time so far, capped at three."""
         self._voters: list[Member] = []
+        self._have_members_changed = False
         self._valid_until = -math.inf
         self._sync_task: asyncio.Task[None] | None = None
         _TIME.answer(runtime, lambda _: self._local.time())
@@ -66,14 +67,17 @@ class ClusterClock:
 
     def invalidate(self) -> None:
         """Resynchronize at the next use, if a change of the members has changed whose clocks count."""
-        if self._choose_voters() != self._voters:
-            self._valid_until = -math.inf
+        self._have_members_changed = True
 
     async def close(self) -> None:
         """Cancel any synchronization that is in progress."""
         await cancel_and_wait([self._sync_task] if self._sync_task else [])
 
     async def _refresh(self) -> None:
+        if self._have_members_changed:
+            self._have_members_changed = False
+            if self._choose_voters() != self._voters:
+                self._valid_until = -math.inf
         elapsed = self._local.boottime()
         own = self._local.time() - elapsed
         if self._sync_task is None:

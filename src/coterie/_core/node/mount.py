@@ -66,7 +66,7 @@ class MountedNode:
 
     An ASGI server that runs this app directly starts and drains the node through the lifespan protocol.
     Frameworks do not forward lifespan events to mounted apps, so pass `lifespan` to the framework. Otherwise
-    the first request starts the node, and the node leaves the cluster only when its lease expires. Requests
+    the first request starts the node, and the end of the process counts as a crash of the node. Requests
     that arrive after the lifespan has ended are refused.
 
     With `middleware`, handles also work in the framework's own endpoints, and an error that escapes from an

@@ -100,6 +100,10 @@ class Lifeline(Protocol):
         """Take this node's lock, unless it is held. If that is not possible, there is just no evidence."""
         ...
 
+    async def keep_alive(self, lease: int) -> None:
+        """Try to extend the node's lease in a way that works even if the process gets little CPU time."""
+        ...
+
     async def find_broken(self, members: Collection[str]) -> Collection[str]:
         """Return the ids of the nodes that held their lock and have lost it. In doubt, return none.
 

@@ -144,6 +144,17 @@ async def test_a_database_on_a_server_needs_a_named_engine() -> None:
     assert not Path(".coterie").exists()
 
 
+@pytest.mark.servers("postgres")
+@pytest.mark.parametrize(
+    "urls", ["postgresql+psycopg", "postgresql+psycopg2", "postgresql+asyncpg"], indirect=True
+)
+async def test_the_relay_listens_on_a_direct_connection(shop: Shop) -> None:
+    listeners = "SELECT pid FROM pg_stat_activity WHERE usename = current_user AND query LIKE 'LISTEN%'"
+    async with running(shop.app, "sqlite:///one.db"), asyncio.timeout(30):
+        while not shop.sql(listeners):
+            await asyncio.sleep(0.02)
+
+
 @pytest.mark.servers("postgres", "pgbouncer")
 async def test_the_relay_leaves_no_listener_on_the_connections_of_a_pooler() -> None:
     async with Pooler(shared("postgres").addresses[0], size=1) as pooler:

@@ -34,7 +34,7 @@ async def export() -> None:
     await asyncio.Event().wait()
 
 @app.leader("starter")
-async def start() -> None:
+async def start(lease) -> None:
     await export.options(id="only").start()
     await asyncio.Event().wait()
 """

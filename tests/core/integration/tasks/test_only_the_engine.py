@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 from virtual import FaultyCluster, entries, until, virtual
 
-from coterie import App, Retry
+from coterie import App, Retry, now
+from coterie._core.ports.system import SystemClock
 from coterie.errors import Cancelled
+from coterie.testing import Cluster
 
 
 @pytest.mark.parametrize("after_s", [0, 1])
@@ -35,11 +38,14 @@ async def test_a_hint_is_not_lost_on_a_node_that_hangs() -> None:
     async def ping() -> None: ...
 
     async with FaultyCluster(app, nodes=2, lease_s=30) as cluster, cluster.caller():
-        await ping()
+        for _ in range(10):  # Each process synchronizes its clock on first use.
+            await ping()
+        await asyncio.sleep(1)
         cluster.frozen["jobs-2"] = asyncio.get_running_loop().time() + 10
         for _ in range(10):
             async with asyncio.timeout(0.2):
                 await ping()
+            await asyncio.sleep(0.5)
 
 
 @virtual
@@ -92,3 +98,18 @@ async def test_a_task_waits_for_its_retry_in_the_engine_and_shows_its_error() ->
         await cluster.replace()  # A task in the memory of this node would fail with it.
         await webhook.handle(run.id).result()
     assert len(attempts) == 2
+
+
+@pytest.mark.servers("postgres")
+async def test_on_postgres_a_node_with_a_wrong_clock_follows_the_server(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = App("jobs")
+    monkeypatch.setattr(SystemClock, "time", lambda _: time.time() + 86400)
+
+    @app.workflow
+    async def read_the_clock() -> float:
+        return now().timestamp()
+
+    async with Cluster(app, nodes=1, engine=postgres_url, lease_s=30):
+        assert await read_the_clock() == pytest.approx(time.time(), abs=3600)

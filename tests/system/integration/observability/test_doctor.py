@@ -34,6 +34,7 @@ from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.system import SystemClock
 from coterie.errors import Outcome, Unavailable
 from coterie.events import Topic
+from coterie.peers import PeersBlock
 from coterie.peers.detection import DetectionBlock
 from coterie.services import Policy, client, service
 from coterie.services.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
@@ -49,6 +50,12 @@ class Shifted(SystemClock):
 
     def time(self) -> float:
         return time.time() + self.ahead_s
+
+
+def app_with_peers() -> App:
+    app = App("a")
+    app.use(PeersBlock)
+    return app
 
 
 class Clinic(Cluster):
@@ -114,7 +121,7 @@ async def test_the_doctor_reports_a_silent_a_dead_and_a_crash_looping_node() -> 
 
 
 async def test_one_broken_link_is_found_although_gossip_routes_around_it() -> None:
-    async with Clinic(App("a"), 3) as clinic:
+    async with Clinic(app_with_peers(), 3) as clinic:
         clinic.network.cut("a-2", "a-3")
         await clinic.finds("partition", "a-2 cannot reach a-3")
         clinic.network.heal("a-2", "a-3")
@@ -124,7 +131,7 @@ async def test_one_broken_link_is_found_although_gossip_routes_around_it() -> No
 async def test_a_large_cluster_delays_its_pings_until_a_caller_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "_FEW_PEERS", 1)
     monkeypatch.setattr(health, "_SPREAD_S", 3600.0)
-    async with Clinic(App("a"), 3) as clinic:
+    async with Clinic(app_with_peers(), 3) as clinic:
         ping = Mock(wraps=health.PING.ask)
         monkeypatch.setattr(health, "PING", Mock(ask=ping))  # Failure detection pings too.
         await clinic.checks()
@@ -139,17 +146,20 @@ async def test_a_large_cluster_delays_its_pings_until_a_caller_waits(monkeypatch
 
 
 async def test_a_node_that_answers_calls_but_no_gossip_is_suspected() -> None:
-    async with Clinic(App("a"), 2) as clinic:
+    async with Clinic(app_with_peers(), 2) as clinic:
         await clinic.nodes[1].runtime.block(DetectionBlock).close()
         clinic.nodes[1].runtime.on_datagram = lambda _body, _peer: None
         await clinic.finds("node_suspected", "a-2 answers")
 
 
 async def test_the_doctor_reports_that_no_node_answers() -> None:
-    async with Clinic(App("a")) as clinic:
+    async with Clinic(app_with_peers()) as clinic:
         ports = msgspec.structs.replace(clinic.nodes[0].runtime.ports, wire=clinic.network.wire("laptop"))
         async with connect(clinic.app, config=NodeConfig(), ports=ports) as connection:
             clinic.network.cut("laptop", "a-1")
+            [status] = await connection.status(timeout_s=60)
+            assert status.facts is not None, "a peer that cannot be reached is asked through the engine"
+            await clinic.nodes[0].runtime.inbox.close()
             await clinic.finds("all_silent", runtime=connection.runtime)
             await clinic.nodes.pop().close()
             await clinic.finds("no_nodes", runtime=connection.runtime)

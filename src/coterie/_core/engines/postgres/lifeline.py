@@ -4,6 +4,10 @@ The server releases the lock when the session ends. But sessions also end when t
 the network fails. So a free lock is evidence only to a session that has seen the lock held, and that has had
 prompt responses ever since. A connection pooler keeps and ends sessions as it likes, so a node behind a
 pooler neither takes a lock nor looks at those of others.
+
+The session also extends the node's lease. While 32 threads compete for the GIL, an iteration of the event
+loop can take a second. An ordinary renewal waits for its batch and for a connection, and may time out again
+and again. The statement here is a single message on a connection that is already open.
 """
 
 from __future__ import annotations
@@ -23,6 +27,12 @@ __all__ = ["SessionLifeline"]
 _LOCK = "SELECT pg_advisory_lock(@.lock_id('node', $1))"
 _FREE = """
 SELECT id FROM unnest($1::text[]) AS nodes (id) WHERE pg_try_advisory_xact_lock_shared(@.lock_id('node', id))
+"""
+_EXTEND = """
+SELECT set_config('synchronous_commit', 'off', true);
+UPDATE @.leases SET ends = clock_timestamp() + ttl_us * interval '1 microsecond'
+WHERE id = {lease} AND ends > statement_timestamp() AND ends > clock_timestamp()
+  AND pg_try_advisory_xact_lock(@.lock_id('lease', '{lease}'))
 """
 _PROMPT_S = 2.0
 """A slower response means that the server or the network has stalled, which may have ended other sessions."""
@@ -49,7 +59,7 @@ class SessionLifeline:
 
     async def hold(self) -> None:
         async with self._in_use:
-            if self._is_pooled or self._is_connected:
+            if self._is_connected:
                 return
             self._seen_holding.clear()
             try:
@@ -66,17 +76,27 @@ class SessionLifeline:
         self._connection, _ = await connect(self._config, deadline)
         async with asyncio.timeout_at(deadline):
             self._is_pooled = await is_pooled(self._connection)
-            if self._is_pooled:
-                self.close()
-            else:
+            if not self._is_pooled:
                 await self._connection.execute(_LOCK.replace("@", self._config.schema), self._node_id)
 
+    async def keep_alive(self, lease: int) -> None:
+        statement = _EXTEND.format(lease=lease).replace("@", self._config.schema)
+        async with self._in_use:
+            if not self._is_connected:
+                return
+            try:
+                await self._connection.execute(statement, timeout=_TIMEOUT_S)
+            except (asyncpg.SerializationError, asyncpg.QueryCanceledError, asyncpg.LockNotAvailableError):
+                pass  # The session is intact, and must keep its lock.
+            except _ERRORS:
+                self.close()
+
     async def find_broken(self, members: Collection[str]) -> Collection[str]:
+        began = self._time()
         async with self._in_use:
             others = self._seen_holding.union(members) - {self._node_id}
-            if not others or not self._is_connected:
+            if not others or self._is_pooled or not self._is_connected:
                 return ()
-            began = self._time()
             try:
                 statement = _FREE.replace("@", self._config.schema)
                 rows = await self._connection.fetch(statement, list(others), timeout=_TIMEOUT_S)

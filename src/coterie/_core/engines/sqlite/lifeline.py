@@ -41,6 +41,9 @@ class FileLifeline:
         except OSError:
             self.close()
 
+    async def keep_alive(self, lease: int) -> None:
+        """Do nothing, because only the writer of the database can extend a lease."""
+
     async def find_broken(self, members: Collection[str]) -> Collection[str]:
         try:
             files = sorted(self._folder.iterdir())

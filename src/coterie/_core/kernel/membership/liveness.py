@@ -23,18 +23,20 @@ from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
-from ...errors import CoterieError
+from ...errors import CoterieError, LeaseLost
 from ...ports.background import Background, wait_at_most
 from ...ports.engine import HasLifelines, Lifeline
 from ...ports.store import Commit, Put
+from ..leases import StoreLease
 from ..members import EventKind, Member, MemberEvent, MemberState
-from ..node_lease import NodeLeases
 from ..runtime import Runtime
 from .membership import Membership
 
 __all__ = ["EngineContact", "Liveness"]
 
 _log = logging.getLogger("coterie.membership")
+
+_KEEP_ALIVE_S = 5.0
 
 
 class EngineContact:
@@ -74,7 +76,7 @@ class Liveness:
         self._membership = membership
         self._contact = contact
         self._heartbeats = f"{runtime.app.name}/heartbeat/"
-        self._heartbeat_leases = NodeLeases(ports.store, ports.clock, ports.entropy, runtime.takeover_s)
+        self._heartbeat_lease: StoreLease | None = None
         self._background = Background(ports.entropy.random)
         self._lifeline: Lifeline | None = None
         self._member_joined = asyncio.Event()
@@ -85,12 +87,15 @@ class Liveness:
         """Take this node's lifeline, and start watching the others. Call this before the node joins."""
         runtime = self._runtime
         if runtime.has_peers and runtime.workflows and runtime.lease_s < runtime.takeover_s:
-            await self._background.start("the heartbeat of this node", self._keep_heartbeat)
+            await self._write_heartbeat()
+            self._background.run("the heartbeat of this node", self._keep_heartbeat)
         engine = runtime.ports.store_engine
         if isinstance(engine, HasLifelines):
             self._lifeline = engine.lifeline(runtime.app.name, runtime.id)
             await self._lifeline.hold()
             self._background.run("watching for crashed nodes", partial(self._watch, self._lifeline))
+            keep_alive = partial(self._keep_alive, self._lifeline)
+            self._background.every("extending the lease of this node", _KEEP_ALIVE_S, keep_alive)
 
     async def is_gone(self, id_: str) -> bool:
         """Return whether the runs of a node may move to other nodes."""
@@ -116,22 +121,33 @@ class Liveness:
         await self._background.stop()
         if self._lifeline is not None:
             self._lifeline.forget(self._runtime.id)
-        await self._heartbeat_leases.release()
+        if self._heartbeat_lease is not None:
+            await self._heartbeat_lease.revoke()
 
     async def close(self) -> None:
         """Stop as a crash would. Idempotent."""
         await self._background.stop()
-        await self._heartbeat_leases.close()
         if self._lifeline is not None:
             self._lifeline.close()
 
-    async def _keep_heartbeat(self, ready: Callable[[], None]) -> None:
-        """Write the heartbeat entry. Raises when its lease is lost, and is then called again."""
-        key = self._heartbeats + self._runtime.id
-        lease = await self._heartbeat_leases.current()
-        await lease.commit(key, Commit((Put(key, b"", lease.id),)))
-        ready()
-        await lease.guard(key, asyncio.Event().wait())
+    async def _write_heartbeat(self) -> None:
+        ports = self._runtime.ports
+        lease = await StoreLease.grant(ports.store, ports.clock, self._runtime.takeover_s)
+        await ports.store.commit(Commit((Put(self._heartbeats + self._runtime.id, b"", lease.id),)))
+        self._heartbeat_lease = lease
+
+    async def _keep_heartbeat(self) -> None:
+        while self._heartbeat_lease is not None:
+            await asyncio.sleep(self._heartbeat_lease.renewal_in_s)
+            try:
+                await self._heartbeat_lease.renew()
+            except LeaseLost:
+                await self._write_heartbeat()
+
+    async def _keep_alive(self, lifeline: Lifeline) -> None:
+        lease = self._heartbeat_lease or self._membership.lease
+        if lease is not None:
+            await lifeline.keep_alive(lease.id)
 
     async def _watch(self, lifeline: Lifeline) -> NoReturn:
         while True:

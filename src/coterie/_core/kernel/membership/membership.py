@@ -295,8 +295,9 @@ class Membership:
             except LeaseLost:
                 await lease.revoke()  # An evicted node's lease is still alive, but what it holds is lost.
                 _log.warning(
-                    "the lease of this member has expired: the node was silent for too long. If code has "
-                    "blocked its event loop or held the GIL, move that into a task with process=True"
+                    "the lease of this member has expired: the engine was unreachable, or the node was "
+                    "silent for too long. Code that blocks the event loop or holds the GIL belongs in a task "
+                    "with process=True"
                 )
                 self.leases_lost += 1
                 self._lease = None

@@ -22,7 +22,8 @@ _KEEP_S = 600.0
 class Tick(Lease):
     """One run of a scheduled function.
 
-    `put(..., fence=tick)` fails once another node has taken the run over.
+    `put(..., fence=tick)` fails once another node has taken the run over. As with any task, nothing
+    warns the function before that: `lost` stays false while it runs.
     """
 
     def __init__(

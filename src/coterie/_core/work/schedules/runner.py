@@ -109,7 +109,7 @@ class ScheduleRunner:
 
     async def _step(self) -> None:
         """Wait for the next tick, or decide one that is due."""
-        # `after` uses the later median of the nodes' clocks: a slow clock must not repeat ticks.
+        # If the nodes' clocks disagree, `after` takes the later time: a slow clock must not repeat ticks.
         now = await self._clock.after(0)
         record = self._record
         # Open runs may have finished. Finding out costs reads, so first check whether it would matter.

@@ -41,6 +41,11 @@ _KEYS_PER_RUN = 6
 """The keys in one claim with a slot: the head and slot, a check of each, and the old and new index entry."""
 _HEAD_START_S = 0.05
 """How long the node that should check a queue first is left alone with it, to avoid conflicts."""
+_EMPTY_BACKOFF_S = 1.0
+"""After finding nothing in a queue, a node leaves it alone for this long, unless a hint names that node.
+
+Otherwise all idle nodes would read the queue for every run.
+"""
 
 
 class Dispatcher:
@@ -56,6 +61,7 @@ class Dispatcher:
         """The ready queues whose next run did not fit on this node."""
         self._last_served: dict[str, int] = {}
         """By ready queue, the sequence number of the last round in which this node served the queue."""
+        self._found_nothing_at: dict[str, float] = {}
         self._numbers = itertools.count(1)
         self._woken = asyncio.Event()
         self._names = {workflow.base for workflow in runner.workflows.values()}
@@ -76,14 +82,19 @@ class Dispatcher:
         """Check a queue shortly, in case the node that it was offered to cannot claim its runs."""
         self.schedule_check(name, _HEAD_START_S)
 
-    def check_in_turn(self, name: str, first: str) -> None:
-        """Check a queue after a hint. The nodes take turns in the order of their ids, starting at `first`."""
+    def on_hint(self, subject: str, first: str) -> None:
+        """Handle `RUN_READY`. The nodes check the queue in the order of their ids, starting at `first`."""
+        name, _, workflow = subject.partition("/")
         me = self._runner.runtime.id
-        takers = {node.id for node in self._runner.nodes if may_take(node, name, "")}
-        ids = sorted(takers | {first, me})
+        if first == me:
+            self.schedule_check(name)
+            return
+        ids = sorted({first, *self._runner.takers(name, workflow)})
+        if me not in ids:
+            return
         nodes_ahead = (ids.index(me) - ids.index(first)) % len(ids)
-        # The delays grow quickly, so that in a large cluster one check covers many hints.
-        self.schedule_check(name, nodes_ahead**2 * _HEAD_START_S)
+        backoff_s = self._found_nothing_at.get(name, -math.inf) + _EMPTY_BACKOFF_S - self._time()
+        self.schedule_check(name, max(nodes_ahead * _HEAD_START_S, backoff_s))
 
     async def run(self) -> NoReturn:
         """Claim ready runs, forever."""
@@ -100,6 +111,8 @@ class Dispatcher:
                     queue = self._runner.queues.get(name)
                     if await (self._take_in_order(name) if queue is None else self._take_with_slots(queue)):
                         self._last_served[name] = next(self._numbers)
+                    else:
+                        self._found_nothing_at[name] = self._time()
             times = (at for name, at in self._backlogs.items() if self._workload.room_in(name) > 0)
             await wait_at_most(self._woken, min([search_at, *times]) - self._time())
 

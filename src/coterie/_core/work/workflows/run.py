@@ -667,12 +667,14 @@ class TaskRun(Run):
 
     async def before_retry(self, execution: Execution, verdict: Again) -> None:
         """Leave the task in the engine, where a timer makes it ready after the backoff."""
+        if verdict.error is None:  # That timer has fired, although this node's own clock says otherwise.
+            return
         await self._runtime.supervisor.postpone(execution, verdict)
         due = await self.runs.clock.after(verdict.pause_s)
         # Only the lender can use a borrowed slot, and a tick's slot keeps other ticks from overtaking it.
         keeps_slot = self.head.has_borrowed or self.head.queue == TICKS.name
         slot = self.head.slot if keeps_slot else ""
-        error = "" if verdict.error is None else format_error(verdict.error)
+        error = format_error(verdict.error)
         await self.update_head(
             status=Status.DUE,
             due=due,

@@ -183,11 +183,10 @@ class Runner(NodeRuns):
         if self.workload.leaving:
             self.notify(ready_queue, workflow)
             return
-        others = self._other_takers(ready_queue, workflow)
-        candidates = [self.runtime.id, *others]
-        first = candidates[self.entropy.randbelow(len(candidates))]
-        if others:
-            self.runtime.inbox.send_hint(RUN_READY, ready_queue, first)
+        first = self.runtime.id
+        takers = self.takers(ready_queue, workflow)
+        if any(id_ != self.runtime.id for id_ in takers):
+            first = self._send_ready_hint(ready_queue, workflow, takers)
         if first == self.runtime.id:
             self._dispatcher.schedule_check(ready_queue)
         else:
@@ -219,7 +218,7 @@ class Runner(NodeRuns):
     def prepare(self) -> None:
         """Register the handlers through which other nodes notify this node of work."""
         inbox = self.runtime.inbox
-        inbox.on_hint(RUN_READY, self._dispatcher.check_in_turn)
+        inbox.on_hint(RUN_READY, self._dispatcher.on_hint)
         inbox.on_hint(TIMER_SET, lambda _subject, _text: self.check_timers())
         inbox.on_hint(RUN_CHANGED, self._on_run_changed)
         PACE.answer(self.runtime, self.workload.pace)

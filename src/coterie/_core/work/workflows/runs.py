@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
@@ -90,7 +90,7 @@ __all__ = [
 T = TypeVar("T")
 
 RUN_READY = "ready"
-"""The hint that a ready queue has a run. Its text is the id of the node that should check the queue first."""
+"""The hint that `<ready queue>/<workflow>` has a run. Its text is the id of the node that goes first."""
 TIMER_SET = "timer"
 """The hint that a timer is due before the next poll."""
 RUN_CHANGED = "changed"
@@ -763,15 +763,19 @@ class Runs:
 
     def notify(self, ready_queue: str, workflow: str = "") -> None:
         """Tell the other nodes that a ready queue has a run of `workflow`, or of any workflow."""
-        others = self._other_takers(ready_queue, workflow)
+        others = [id_ for id_ in self.takers(ready_queue, workflow) if id_ != self.runtime.id]
         if others:
-            first = others[self.entropy.randbelow(len(others))]
-            self.runtime.inbox.send_hint(RUN_READY, ready_queue, first)
+            self._send_ready_hint(ready_queue, workflow, others)
 
-    def _other_takers(self, ready_queue: str, workflow: str) -> list[str]:
-        """Return the ids of the other nodes that may claim a run of `workflow` from a ready queue."""
-        takers = (node.id for node in self.nodes if may_take(node, ready_queue, workflow))
-        return [id_ for id_ in takers if id_ != self.runtime.id]
+    def takers(self, ready_queue: str, workflow: str) -> list[str]:
+        """Return the ids of the nodes that may claim a run of `workflow` from a ready queue."""
+        return [node.id for node in self.nodes if may_take(node, ready_queue, workflow)]
+
+    def _send_ready_hint(self, ready_queue: str, workflow: str, candidates: Sequence[str]) -> str:
+        """Choose the candidate that should check a queue first, tell all nodes, and return its id."""
+        first = candidates[self.entropy.randbelow(len(candidates))]
+        self.runtime.inbox.send_hint(RUN_READY, f"{ready_queue}/{workflow}", first)
+        return first
 
 
 def may_take(node: Member, ready_queue: str, workflow: str) -> bool:
