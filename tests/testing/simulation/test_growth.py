@@ -22,6 +22,7 @@ from coterie._core.ports.context import current
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.events import Topic, View
+from coterie.peers import PeersBlock
 from coterie.peers.tcp import TcpWire, WireConfig
 from coterie.services import service
 
@@ -254,7 +255,9 @@ async def test_a_commit_is_filtered_once_for_all_watches_of_the_same_prefix() ->
 async def test_a_node_takes_connections_from_more_than_a_thousand_others() -> None:
     """All nodes ask the same few for the time. If those refused, they would be taken for crashed."""
     key = "the key of this cluster"
-    node = Node(App("shop"), NodeConfig(engine="memory:", listen="127.0.0.1:0", http="off", cluster_key=key))
+    app = App("shop")
+    app.use(PeersBlock)
+    node = Node(app, NodeConfig(engine="memory:", listen="127.0.0.1:0", http="off", cluster_key=key))
     wire = TcpWire(entropy=SystemEntropy(), config=WireConfig(cluster_key=key))
     await node.start()
     try:

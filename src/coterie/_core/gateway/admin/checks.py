@@ -104,8 +104,8 @@ CHECKS = DoctorChecks({
     ),
     "all_silent": DoctorCheck(
         "critical", "nodes", "coterie status TARGET",
-        "Either all nodes hang or have just died, or this machine may not connect to them. Check the "
-        "network and your cluster key or certificate.",
+        "Either all nodes hang or have just died, or this machine may not query them. Check that your "
+        "login may write to the engine and, for peers, your cluster key or certificate.",
     ),
     "crash_loop": DoctorCheck(
         "critical", "nodes", "coterie status TARGET",
@@ -168,8 +168,8 @@ CHECKS = DoctorChecks({
     ),
     "node_silent": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
-        "Calls go to the other nodes. If it is dead or paused, they take over its work when its lease "
-        "expires.",
+        "Calls go to the other nodes. If it is dead or paused, they take over its work, by default "
+        "within 30 s.",
     ),
     "node_not_ready": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
@@ -248,7 +248,7 @@ CHECKS = DoctorChecks({
     ),
     "clocks_apart": DoctorCheck(
         "warning", "nodes", "timedatectl status",
-        "Schedules and timers fire early or late, and valid tokens or certificates may be refused. Check "
+        "Valid tokens or certificates may be refused. Except on PostgreSQL, timers may fire late. Check "
         "time synchronization on both hosts.",
     ),
     "engine_without_sync": DoctorCheck(

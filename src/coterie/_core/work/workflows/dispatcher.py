@@ -82,9 +82,8 @@ class Dispatcher:
         """Check a queue shortly, in case the node that it was offered to cannot claim its runs."""
         self.schedule_check(name, _HEAD_START_S)
 
-    def on_hint(self, subject: str, first: str) -> None:
-        """Handle `RUN_READY`. The nodes check the queue in the order of their ids, starting at `first`."""
-        name, _, workflow = subject.partition("/")
+    def check_in_turn(self, name: str, workflow: str, first: str) -> None:
+        """Check a queue after a hint. The nodes do so in the order of their ids, starting at `first`."""
         me = self._runner.runtime.id
         if first == me:
             self.schedule_check(name)

@@ -187,9 +187,8 @@ class Runner(NodeRuns):
         takers = self.takers(ready_queue, workflow)
         if any(id_ != self.runtime.id for id_ in takers):
             first = self._send_ready_hint(ready_queue, workflow, takers)
-        if first == self.runtime.id:
-            self._dispatcher.schedule_check(ready_queue)
-        else:
+        self._dispatcher.check_in_turn(ready_queue, workflow, first)
+        if ready_queue in self.queues:  # A free slot must not stay unused while the hint is on its way.
             self._dispatcher.check_later(ready_queue)
 
     def _wake_timekeeper(self) -> None:
@@ -199,15 +198,22 @@ class Runner(NodeRuns):
             super()._wake_timekeeper()
 
     def check_timers(self) -> None:
-        """Look for due timers now, if this node is a timekeeper."""
-        if self.timekeeping.is_mine:
-            self._requeuer.wake_timer_loop()
+        """Look for due timers now."""
+        self._requeuer.wake_timer_loop()
 
     def notify_owner(self, head: RunHead) -> None:
         if head.owner == self.runtime.id:
             self._on_run_changed(head.path, head.owner)
         else:
             super().notify_owner(head)
+
+    def _on_run_ready(self, subject: str, first: str) -> None:
+        ready_queue, _, workflow = subject.partition("/")
+        self._dispatcher.check_in_turn(ready_queue, workflow, first)
+
+    def _on_timer_set(self, _subject: str, keeper: str) -> None:
+        if keeper == self.runtime.id:
+            self.check_timers()
 
     def _on_run_changed(self, path: str, owner: str) -> None:
         if owner == self.runtime.id:
@@ -218,8 +224,8 @@ class Runner(NodeRuns):
     def prepare(self) -> None:
         """Register the handlers through which other nodes notify this node of work."""
         inbox = self.runtime.inbox
-        inbox.on_hint(RUN_READY, self._dispatcher.on_hint)
-        inbox.on_hint(TIMER_SET, lambda _subject, _text: self.check_timers())
+        inbox.on_hint(RUN_READY, self._on_run_ready)
+        inbox.on_hint(TIMER_SET, self._on_timer_set)
         inbox.on_hint(RUN_CHANGED, self._on_run_changed)
         PACE.answer(self.runtime, self.workload.pace)
         self.workload.on_slot_free = self._dispatcher.wake

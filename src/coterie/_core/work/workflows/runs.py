@@ -92,7 +92,7 @@ T = TypeVar("T")
 RUN_READY = "ready"
 """The hint that `<ready queue>/<workflow>` has a run. Its text is the id of the node that goes first."""
 TIMER_SET = "timer"
-"""The hint that a timer is due before the next poll."""
+"""The hint that a timer is due before the next poll. Its text is the id of a timekeeper."""
 RUN_CHANGED = "changed"
 """The hint that another party has changed the head of a running run. Its text is the id of the owner."""
 
@@ -758,8 +758,11 @@ class Runs:
         self.notify(head.ready_queue, head.workflow)
 
     def _wake_timekeeper(self) -> None:
-        if self.nodes:
-            self.runtime.inbox.send_hint(TIMER_SET)
+        keepers = [
+            node.id for node in self.timekeeping.owners if node.workflows and node.id != self.runtime.id
+        ]
+        if keepers:
+            self.runtime.inbox.send_hint(TIMER_SET, text=keepers[self.entropy.randbelow(len(keepers))])
 
     def notify(self, ready_queue: str, workflow: str = "") -> None:
         """Tell the other nodes that a ready queue has a run of `workflow`, or of any workflow."""
