@@ -67,9 +67,9 @@ def _holders_write(notebook: Notebook) -> Iterator[Broken]:
 
 
 def _is_retry(ran: Ran, before: Ran) -> bool:
-    """Return whether the holder of a tick has tried it again after it had failed."""
+    """Return whether a tick was claimed and tried again after it had failed."""
     failed = before.noted.error is not None and before.noted.end < ran.noted.start
-    return failed and (ran.noted.host, ran.token) == (before.noted.host, before.token)
+    return failed and ran.token > before.token
 
 
 def _ticks(notebook: Notebook) -> Iterator[Broken]:

@@ -20,7 +20,7 @@ import pytest
 from seeds import exhaustive
 
 KILL_NOTICED = re.compile(
-    r"\S+Z shop-\d WARNING coterie.detection: shop-\d has crashed; its work moves to other nodes\n"
+    r"\S+Z shop-\d WARNING coterie.membership: shop-\d has crashed; its work moves to other nodes\n"
 )
 ROOT = Path(__file__).parents[2]
 BROKEN = Path(__file__).with_name("broken_shops")

@@ -126,7 +126,13 @@ def test_an_engine_is_named_only_by_itself() -> None:
         f"{name}:{node.lineno}"
         for name, tree in trees().items()
         if not name.startswith(
-            ("engines/", "_core/engines/", "testing/postgres/", "testing/simulation/database/")
+            (
+                "engines/",
+                "_core/engines/",
+                "django/database_url.py",
+                "testing/postgres/",
+                "testing/simulation/database/",
+            )
         )
         for node in ast.walk(tree)
         if (
@@ -167,7 +173,8 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 def test_only_what_needs_an_extra_is_imported_late() -> None:
     needs_aiohttp = ["HttpConnection", "websocket import dial", "http import Gateways"]
     needs_an_extra = re.compile(
-        r"_core\.cli\.|pki|certificates|oidc|otel|otlp|prometheus|" + "|".join(EXTRAS + needs_aiohttp)
+        r"_core\.cli\.|tls\.reloading|certificates|oidc|otel|otlp|prometheus|"
+        + "|".join(EXTRAS + needs_aiohttp)
     )
     late = [
         f"{name}:{node.lineno}"

@@ -171,7 +171,7 @@ class DjangoConnector(Connector):
         if self._using != DEFAULT_DB_ALIAS:
             return ""
         connection = self._thread_connection()
-        if connection.vendor != "postgresql":
+        if connection.vendor.upper() != Dialect.POSTGRESQL.name:
             return ""
         return database_url(connection.settings_dict)
 

@@ -10,6 +10,7 @@ from statistics import median_high, median_low
 from ..errors import CoterieError
 from ..ports.background import cancel_and_wait
 from ..ports.engine import HasClock
+from ..ports.guarantees import SharingScope
 from .members import Member, members_of
 from .node_requests import NodeRequest
 from .runtime import Runtime
@@ -28,8 +29,8 @@ _RETRY_S = 5.0
 class ClusterClock:
     """The time on which all nodes agree, in seconds since 1970.
 
-    This is the engine's clock if the engine has one, as PostgreSQL and SQLite do. Otherwise it is the median
-    of the clocks of up to five nodes, so that one wrong clock is outvoted.
+    This is the engine's clock if the engine has one, as PostgreSQL does. Otherwise it is the median of the
+    clocks of up to five nodes, so that one wrong clock is outvoted.
 
     An even number of clocks has two medians. `after` counts from the later median and `now` returns the
     earlier one, so a timer fires late rather than early. Other nodes are queried only when a caller needs the
@@ -101,6 +102,9 @@ class ClusterClock:
 
     def _choose_voters(self) -> list[Member]:
         if isinstance(self._runtime.ports.store_engine, HasClock):
+            return []
+        # Processes on one machine have the same clock, so a vote is not worth commits to the engine.
+        if self._runtime.ports.store.guarantees.scope is SharingScope.MACHINE and not self._runtime.has_peers:
             return []
         return members_of(self._runtime)[:_VOTERS]
 

@@ -154,8 +154,10 @@ class Runtime:
         self._stack.callback(self.audit.flush)
         self._deferred: list[Callable[[], Awaitable[object]]] = []
         self._background = Background(ports.entropy.random)
+        self._create_blocks(tuple(blocks))
+
+    def _create_blocks(self, blocks: Sequence[type[Block]]) -> None:
         self.blocks: tuple[Block, ...] = ()
-        blocks = tuple(blocks)
         self.works_offline: bool = any(block.works_offline for block in blocks)
         """Whether the node can do useful work while its engine is unreachable."""
         self.has_peers: bool = any(block.connects_peers for block in blocks)

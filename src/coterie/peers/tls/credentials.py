@@ -141,7 +141,7 @@ class KeyCredentials(NodeCredentials):
 
     def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
         super().__init__(_node_identity(app, name), clock)
-        self.peers = ("*",)
+        self.peers: Sequence[str] = ("*",)
         self.keys: Sequence[str] = cluster_key.splitlines()
         """The cluster keys. The first signs this node's certificate, and peers may use any of them."""
         self._entropy = entropy

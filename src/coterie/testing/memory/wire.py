@@ -114,6 +114,8 @@ class MemoryChannel:
         self.address: str = address
         self._calls: dict[MemoryCall, None] = {}
         self._closed = False
+        self._waits: dict[asyncio.Timeout, str] = {}
+        """For each call of `wait_lost`, the means to end it, and the node that it watches."""
 
     @property
     def pending(self) -> int:
@@ -135,8 +137,14 @@ class MemoryChannel:
             asyncio.get_running_loop().call_soon(self._deliver, bytes(body))
 
     async def wait_lost(self) -> None:
-        with suppress(Unavailable):
-            await self._wire.reach(self.address).closed.wait()
+        with suppress(Unavailable, TimeoutError):
+            listener = self._wire.reach(self.address)
+            async with asyncio.timeout(None) as wait:
+                self._waits[wait] = listener.node
+                try:
+                    await listener.closed.wait()
+                finally:
+                    del self._waits[wait]
 
     async def close(self) -> None:
         self.abort("the channel was closed")
@@ -152,6 +160,9 @@ class MemoryChannel:
         for call in tuple(self._calls):
             if node is None or call.callee == node:
                 call.lose(why)
+        for wait, watched in self._waits.items():
+            if watched == node and not wait.expired():
+                wait.reschedule(0)
 
     async def _call(
         self, target: str, body: bytes, timeout_s: float | None, metadata: Metadata | None, *, stream: bool

@@ -19,15 +19,18 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Protocol, cast, runtime_checkable
 
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.kernel import Block, Observer
 from coterie._core.kernel.declarations import Inventory
 from coterie._core.node import App, Node, NodeConfig, Ports, connect
+from coterie._core.ports import Entropy, Wire
 from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.wire import NoWire
 from coterie.errors import CoterieError, InvalidArgument, Unsupported
-from coterie.peers.tcp import TcpWire, WireConfig
 
 from ..extensions import settings_for
 from .host.process import Process
@@ -58,6 +61,9 @@ class HostWatcher:
         """Return whether `error` is one of `fatal`, and not caused by the name server or the disk."""
         return isinstance(error, self.fatal) and not isinstance(error.__cause__, OSError)
 
+
+# The simulator works without any extension.
+_tcp = import_module("coterie.peers.tcp") if find_spec("coterie.peers") else None
 
 _CLUSTER_KEY = "the hosts of one universe"
 _EDGE_PORT, _EDGE_TOKEN = 8000, "the-edges-of-one-universe"
@@ -91,12 +97,19 @@ def _without_brokers(app: App) -> App:
     return app
 
 
+def _open_wire(entropy: Entropy) -> Wire:
+    if _tcp is None:
+        return NoWire()
+    # Without TLS: it would slow every universe down, and change nothing that a program can see.
+    config = _tcp.WireConfig(cluster_key=_CLUSTER_KEY, mesh=True)
+    return cast("Wire", _tcp.TcpWire(entropy=entropy, config=config))
+
+
 @asynccontextmanager
 async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
     """Open the ports of this host: its clocks, its entropy, TCP, and the engine, or else one of its own."""
     clock, entropy = SystemClock(), SystemEntropy()
-    # Without TLS: it would slow every universe down, and change nothing that a program can see.
-    wire = TcpWire(entropy=entropy, config=WireConfig(cluster_key=_CLUSTER_KEY, mesh=True))
+    wire = _open_wire(entropy)
     here = cast("SimulationLoop", asyncio.get_running_loop()).environment
     client = MemoryEngine(clock=here.clock.without_jumps()) if engine is None else engine.open()
     try:

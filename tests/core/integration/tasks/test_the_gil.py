@@ -1,4 +1,4 @@
-"""Code that holds the GIL for longer than a lease is soon stopped, and told so."""
+"""Code that holds the GIL for seconds does not cost its node its work."""
 
 from __future__ import annotations
 
@@ -51,4 +51,4 @@ async def three_nodes(source: str, tmp_path: Path) -> AsyncIterator[dict[str, An
 async def test_a_task_that_holds_the_gil_does_not_stall_node_after_node(tmp_path: Path) -> None:
     async with three_nodes(PROGRAM, tmp_path) as declared:
         await declared["task"]()
-    assert len((tmp_path / "attempts").read_text()) <= 2
+    assert len((tmp_path / "attempts").read_text()) == 1

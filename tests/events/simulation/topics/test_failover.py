@@ -36,8 +36,7 @@ async def cut_off_from_store(cluster: FaultyCluster) -> None:
 
 
 async def isolate(cluster: FaultyCluster) -> None:
-    """The node's connections break and its port refuses, as behind a firewall, and it cannot object."""
-    cluster.network.kill(cluster.nodes[-1].name)
+    await cut_off_from_nodes(cluster)
     await cut_off_from_store(cluster)
 
 

@@ -96,9 +96,9 @@ def test_ticks_that_are_over_are_kept_up_to_a_limit() -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "token", "accepted"), [("node-1", 3, True), ("node-1", 4, False), ("node-2", 3, False)]
+    ("host", "token", "accepted"), [("node-1", 4, True), ("node-2", 4, True), ("node-2", 3, False)]
 )
-def test_only_its_holder_tries_a_tick_again_and_only_after_a_failure(
+def test_a_tick_is_tried_again_only_under_a_new_claim_and_after_a_failure(
     host: str, token: int, accepted: bool
 ) -> None:
     book = Book()

@@ -10,12 +10,14 @@ from functools import partial
 
 from coterie import App
 from coterie._core.node import Connection, NodeConfig, NodeStatus, connect
+from coterie.peers import PeersBlock
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn
 
 NODES = ("a", "b", "c", "d")
 EMPTY = App("watched")
+EMPTY.use(PeersBlock)
 
 
 @asynccontextmanager

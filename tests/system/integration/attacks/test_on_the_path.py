@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import suppress
 
 import pytest
@@ -52,7 +53,9 @@ async def test_changed_injected_and_dropped_calls_have_no_effect(hosts: Hosts) -
 async def test_a_call_to_a_dead_node_cannot_be_relayed_to_another(hosts: Hosts) -> None:
     hosts.settings["cluster_key"] = KEY
     await hosts.node("one", gossip_s="0")  # So it does not evict the dead one.
-    (await hosts.node("two")).kill()
+    two = await hosts.node("two")
+    shutil.rmtree(hosts.directory / "vault.db-nodes-vault")  # Nor may the lock files give its death away.
+    two.kill()
     await hosts.intercept("two", to="one")
     await hosts.coterie("client", "status")
     assert "node/one answers at the address of spiffe://coterie/app/vault/node/two" in hosts.log("client")

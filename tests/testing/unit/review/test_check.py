@@ -186,7 +186,7 @@ async def test_postgres_says_how_many_nodes_it_carries_and_gets_no_tables(check:
         await admin.close()
     assert not made
     said = answers(printed)
-    assert said["carry"][0].endswith("busy ones, or 20 idle ones")
+    assert said["carry"][0].endswith("busy ones, or 13 idle ones")
     assert said["failure"][0] == "the engine"
 
 

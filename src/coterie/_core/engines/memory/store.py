@@ -140,6 +140,10 @@ class MemoryStore:
         """Offer no more commits to `watch`."""
         self._watches.pop(watch, None)
 
+    def entries(self) -> Iterable[Entry]:
+        """Return all entries, for a simulator that inspects the Store."""
+        return self._entries.values()
+
     def snapshot(self, prefix: str) -> ChangeBatch:
         """Return a snapshot of all current entries under `prefix`."""
         changes = (Change(entry.key, entry.value, entry.version) for entry in self._entries_under(prefix))

@@ -30,10 +30,9 @@ class SqliteEngine:
 
     name = "sqlite"
 
-    def __init__(self, member: WriterCandidate, reader: sqlite3.Connection, clock: Clock) -> None:
+    def __init__(self, member: WriterCandidate, reader: sqlite3.Connection) -> None:
         self.member: WriterCandidate = member
         self._reader = reader
-        self._clock = clock
         store, log = guarantees(member.config.synchronous)
         reader.execute("SELECT 1 FROM meta").fetchone()  # SQLite opens the WAL file on the first read.
         file = OpenFile(member.config.path)
@@ -47,14 +46,10 @@ class SqliteEngine:
         member = WriterCandidate(config, clock, entropy)
         await member.join()
         try:
-            return cls(member, connect(member.config, writer=False), clock)
+            return cls(member, connect(member.config, writer=False))
         except BaseException:
             await member.leave()
             raise
-
-    async def server_time(self) -> float:
-        """See `HasClock`. All processes that share the file also share this machine's clock."""
-        return self._clock.time()
 
     def lifeline(self, app: str, node_id: str) -> FileLifeline:
         """See `HasLifelines`."""

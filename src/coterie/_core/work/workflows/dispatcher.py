@@ -41,10 +41,10 @@ _KEYS_PER_RUN = 6
 """The keys in one claim with a slot: the head and slot, a check of each, and the old and new index entry."""
 _HEAD_START_S = 0.05
 """How long the node that should check a queue first is left alone with it, to avoid conflicts."""
-_EMPTY_BACKOFF_S = 1.0
-"""After finding nothing in a queue, a node leaves it alone for this long, unless a hint names that node.
+_BACKOFF_PER_NODE_S = 0.125
+"""After finding nothing in a queue, a node backs off for this long for each other node that serves the queue.
 
-Otherwise all idle nodes would read the queue for every run.
+Otherwise all idle nodes would read the queue for every run. A node that a hint names does not back off.
 """
 
 
@@ -92,8 +92,8 @@ class Dispatcher:
         if me not in ids:
             return
         nodes_ahead = (ids.index(me) - ids.index(first)) % len(ids)
-        backoff_s = self._found_nothing_at.get(name, -math.inf) + _EMPTY_BACKOFF_S - self._time()
-        self.schedule_check(name, max(nodes_ahead * _HEAD_START_S, backoff_s))
+        backoff_until = self._found_nothing_at.get(name, -math.inf) + (len(ids) - 1) * _BACKOFF_PER_NODE_S
+        self.schedule_check(name, max(nodes_ahead * _HEAD_START_S, backoff_until - self._time()))
 
     async def run(self) -> NoReturn:
         """Claim ready runs, forever."""

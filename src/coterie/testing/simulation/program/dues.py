@@ -73,7 +73,11 @@ class Dues:
 
     def retentions(self) -> list[float]:
         """Return when the engine has just forgotten replies, runs or ids."""
-        return [end_s + 60 - self._loop.time() for end_s in self._stage.engine.long_leases.values()]
+        app = self._stage.app.name
+        invisible = (f"{app}/inbox/", f"{app}/member-tombstone/")  # No program notices when these expire.
+        leases = {entry.lease for entry in self._store.entries() if not entry.key.startswith(invisible)}
+        ends = (end_s for lease, end_s in self._stage.engine.long_leases.items() if lease in leases)
+        return [end_s + 60 - self._loop.time() for end_s in ends]
 
     def frequent(self) -> list[Schedule]:
         """Return the schedules that have too many ticks to stop at each."""
