@@ -23,11 +23,13 @@ FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests client
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 
 # The tests of PACKAGE. Three folders have other names, because they would hide the libraries that they test.
+PACKAGE :=
 FOLDER_OF_agents := agent_adapters
 FOLDER_OF_celery := celery_adapter
 FOLDER_OF_django := django_adapter
 TESTS := tests/$(or $(FOLDER_OF_$(PACKAGE)),$(PACKAGE))
 PACKAGES := $(filter-out __pycache__,$(patsubst tests/%/,%,$(filter %/,$(wildcard tests/*/))))
+$(if $(wildcard $(TESTS)),,$(error There is no package $(PACKAGE). Choose one of: $(PACKAGES)))
 
 .PHONY: help run check test test-slow test-all universe bench docs dist format clean
 .DEFAULT_GOAL := help
@@ -54,7 +56,6 @@ test-slow: $(call installed,dev $(FOR_SLOW)) ## The rest of CI: slow tests of th
 	$(PYTEST) --tier slow $(ARGS)
 
 test-all: $(call installed,dev) ## Every test, with all seeds, engines, Pythons and integrations (PACKAGE=events)
-	@test -d $(TESTS) || { echo "There is no package $(PACKAGE). Choose one of: $(PACKAGES)"; exit 2; }
 	@$(MAKE) -s --keep-going $(call installed,$(FOR_ALL)) || echo "The tests that need what is missing will be skipped."
 	COTERIE_TEST_SEED=$(or $(COTERIE_TEST_SEED),$(shell date +%s)) $(PYTEST) --tier all $(if $(PACKAGE),$(TESTS)) $(ARGS)
 

@@ -237,11 +237,15 @@ class Runtime:
         self.threads.close()
         # Otherwise another node would repeat the work of these threads while they are still running.
         if self.node and self.threads.attempts:
-            _log.warning(
-                "threads are still running, so others take over only when this node is known to be gone"
-            )
+            _log.warning("threads are still running, so other nodes take over only in %g s", self.lease_s)
+            await _within(_LEAVE_S, self._leave_later())
         else:
             await _within(_LEAVE_S, self._leave())
+
+    async def _leave_later(self) -> None:
+        for block in reversed(self.blocks):
+            await block.leave_later()
+        await self.inbox.flush()
 
     async def _leave(self) -> None:
         for block in reversed(self.blocks):
@@ -345,6 +349,9 @@ class Block:
 
     async def leave(self) -> None:
         """Release what the node holds in the Store, so that other nodes need not wait for its leases."""
+
+    async def leave_later(self) -> None:
+        """Called in place of `leave` if threads are still at work. The process gets `lease_s` to exit."""
 
     async def close(self) -> None:
         """Stop without notifying the Store or other nodes, as a crash would.

@@ -84,6 +84,16 @@ async def test_an_engine_is_known_by_its_data_and_not_by_its_url(shop: Shop) -> 
 
 
 @on_sqlite
+async def test_a_caller_on_another_engine_is_refused(shop: Shop) -> None:
+    async with shop.app.connect("sqlite:///two.db"):  # A caller records nothing.
+        pass
+    await start_and_stop(shop.app, "sqlite:///one.db")
+    with pytest.raises(InvalidConfiguration, match="belongs to the engine"):
+        async with shop.app.connect("sqlite:///two.db"):
+            pass
+
+
+@on_sqlite
 async def test_a_node_stops_draining_once_another_engine_is_recorded(shop: Shop) -> None:
     task = shop.app.task(note)
     async with running(shop.app, "sqlite:///one.db"), shop.session() as call:

@@ -9,7 +9,7 @@ import pytest
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App
-from coterie.errors import Unavailable
+from coterie.errors import Cancelled, Unavailable
 from coterie.lowlevel import Commit
 from coterie.testing import Cluster
 
@@ -95,3 +95,23 @@ async def test_a_claim_that_is_in_flight_at_a_shutdown_fails_no_task(response: s
         await cluster.add()
         await send.handle(run.id).result()
     assert len(attempts) == 1
+
+
+@virtual
+async def test_a_run_that_is_cancelled_on_a_draining_node_ends_at_once() -> None:
+    app = App("jobs")
+
+    @app.task
+    async def export() -> None:
+        await asyncio.Event().wait()
+
+    async with Cluster(app, nodes=2) as cluster:
+        await export.start()  # It keeps the first node draining.
+        run = await export.start()
+        await asyncio.sleep(1)
+        stopping = asyncio.create_task(cluster.stop(0))
+        await asyncio.sleep(1)
+        await export.handle(run.id).cancel()
+        with pytest.raises(Cancelled):
+            await asyncio.wait_for(export.handle(run.id).result(), 1)
+        await stopping

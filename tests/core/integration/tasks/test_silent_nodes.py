@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 from virtual import FaultyCluster, until, virtual
@@ -120,3 +121,39 @@ async def test_a_tick_outlasts_the_lease_of_its_node() -> None:
         await report.trigger()
         await until(lambda: reports.get("daily"))
     assert len(attempts) == 1
+
+
+@virtual
+async def test_a_node_that_keeps_stalling_still_takes_over_in_the_end() -> None:
+    app = App("jobs")
+    attempts: list[None] = []
+    export = endless_task(app, attempts)
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+        await export.start()
+        cut_off(cluster, 0, 240)
+        for _ in range(6):
+            cut_off(cluster, 1, 19)
+            await asyncio.sleep(39)
+        assert len(attempts) == 2
+
+
+@virtual
+async def test_a_thread_that_outlasts_the_drain_delays_its_run_only_by_the_short_lease(app: App) -> None:
+    attempts: list[None] = []
+    may_end = threading.Event()
+
+    @app.task
+    def export() -> None:
+        attempts.append(None)
+        may_end.wait()
+
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+        await export.start()
+        try:
+            await until(lambda: attempts)
+            await cluster.stop(0)
+            await asyncio.sleep(2)
+            assert len(attempts) == 1
+            await until(lambda: len(attempts) == 2, within_s=2)
+        finally:
+            may_end.set()

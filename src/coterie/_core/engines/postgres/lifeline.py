@@ -77,6 +77,7 @@ class SessionLifeline:
         async with asyncio.timeout_at(deadline):
             self._is_pooled = await is_pooled(self._connection)
             if not self._is_pooled:
+                await self._connection.execute("SET idle_session_timeout = 0")  # A blocked node is idle.
                 await self._connection.execute(_LOCK.replace("@", self._config.schema), self._node_id)
 
     async def keep_alive(self, lease: int) -> None:

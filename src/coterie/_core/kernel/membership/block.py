@@ -71,6 +71,7 @@ class MembershipBlock(Block):
         await self.runtime.with_engine(self.membership.start)
 
     async def prepare(self) -> None:
+        await self.runtime.with_engine(self.liveness.start)
         await self.runtime.with_engine(self._check_name)
 
     async def _check_name(self) -> None:
@@ -102,6 +103,8 @@ class MembershipBlock(Block):
                     await self.membership.wait_changed()
         except TimeoutError:
             raise name_taken(member, runtime.id) from None
+        # The member cannot return while this node has its name, so its runs need not wait any longer.
+        await self.membership.record_death(member.id)
 
     async def run(self) -> None:
         runtime = self.runtime
@@ -125,7 +128,6 @@ class MembershipBlock(Block):
             zone=runtime.config.zone,
             identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
         )
-        await runtime.with_engine(self.liveness.start)
         await runtime.with_engine(lambda: self._join(me))
 
     async def _join(self, me: Member) -> None:
@@ -149,6 +151,9 @@ class MembershipBlock(Block):
     async def leave(self) -> None:
         await self.membership.leave()
         await self.liveness.leave()
+
+    async def leave_later(self) -> None:
+        await self.membership.leave_in(self.runtime.lease_s)
 
     async def close(self) -> None:
         await self.membership.close()

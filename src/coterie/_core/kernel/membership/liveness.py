@@ -45,6 +45,8 @@ class EngineContact:
     def __init__(self, time: Callable[[], float], max_gap_s: float) -> None:
         self._time = time
         self._max_gap_s = max_gap_s
+        self.total_s: float = 0.0
+        """The sum of all periods of contact."""
         self._since = -math.inf
         self._renewed_at = -math.inf
 
@@ -55,6 +57,8 @@ class EngineContact:
             return
         if self._is_broken:
             self._since = self._time()
+        else:
+            self.total_s += self._time() - self._renewed_at
         self._renewed_at = self._time()
 
     @property
@@ -80,6 +84,8 @@ class Liveness:
         self._background = Background(ports.entropy.random)
         self._lifeline: Lifeline | None = None
         self._member_joined = asyncio.Event()
+        self._missed_at: dict[str, float] = {}
+        """For each silent node, `EngineContact.total_s` when this node began to wait for it."""
         self._doubted: set[str] = set()
         """The ids of the nodes whose lifeline is broken, while they have time to object."""
 
@@ -104,8 +110,14 @@ class Liveness:
         if await self._membership.has_tombstone(id_):
             return True
         if await self._runtime.ports.store.get(self._heartbeats + id_) is not None:
+            self._missed_at.pop(id_, None)
             return False
-        return self._contact.unbroken_s >= self._runtime.takeover_s
+        if self._contact.unbroken_s >= self._runtime.takeover_s:
+            self._missed_at.pop(id_, None)
+            return True
+        # A node whose contact keeps breaking must not wait forever.
+        missed_at = self._missed_at.setdefault(id_, self._contact.total_s)
+        return self._contact.total_s - missed_at >= 2 * self._runtime.takeover_s
 
     def report_crash(self, id_: str) -> None:
         """Evict a node in the background, unless it objects. The caller must have evidence of its death."""
@@ -114,6 +126,7 @@ class Liveness:
     def note_event(self, event: MemberEvent) -> None:
         """React to a change of the members."""
         if event.kind is EventKind.JOINED:
+            self._missed_at.pop(event.member.id, None)
             self._member_joined.set()
 
     async def leave(self) -> None:

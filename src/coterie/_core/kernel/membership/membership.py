@@ -145,6 +145,22 @@ class Membership:
             with suppress(Unavailable):
                 await lease.revoke()
 
+    async def leave_in(self, seconds: float) -> None:
+        """Leave the cluster after `seconds`, without further action by this process."""
+        old_lease = self._lease
+        await self.close()
+        if old_lease is None or self.me is None:
+            return
+        short_lease = await StoreLease.grant(self._store, self._clock, seconds)
+        puts = [await self._tombstone(self.me.id)]  # It takes effect when the record is gone.
+        checks = []
+        for key in (self._prefix + self.me.id, self._names + self.me.name):
+            entry = await self._store.get(key)
+            if entry is not None and entry.lease == old_lease.id:
+                puts.append(Put(key, entry.value, short_lease.id))
+                checks.append(Check(key, entry.version))
+        await self._store.commit(Commit(tuple(puts), (), tuple(checks)))
+
     async def close(self) -> None:
         """Stop without leaving, as a crash would. Idempotent."""
         await self._background.stop()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from functools import partial
 
+from ...errors import CoterieError
 from ...kernel import Block, Declarations, Requirement, Runtime
 from ..workflows import Runs
 from .binding import TablesBinding
@@ -12,6 +14,8 @@ from .schema import check_tables
 from .tables import BaseTables
 
 __all__ = ["TablesBlock"]
+
+_CHECK_S = 2.0
 
 
 class TablesBlock(Block):
@@ -39,6 +43,9 @@ class TablesBlock(Block):
             runtime.bindings[TablesBinding, tables.connector] = binding
             if (runs := runtime.bindings.get(Runs)) is not None:
                 runs.outboxes.append(binding)
+            # The connections of an async database may belong to another event loop than a caller's.
+            if not (runtime.serves or runtime.ports.is_for_tests or tables.connector.is_async):
+                await _check_callers_engine(binding)
 
     async def prepare(self) -> None:
         for binding in self.databases:
@@ -51,3 +58,17 @@ class TablesBlock(Block):
     async def close(self) -> None:
         for binding in self.databases:
             await binding.close()
+
+
+async def _check_callers_engine(binding: TablesBinding) -> None:
+    """Refuse a caller whose engine is not the recorded one, because no node would see the runs it starts.
+
+    A caller can work without the database, so a record that cannot be read is no error.
+    """
+    try:
+        async with asyncio.timeout(_CHECK_S):
+            recorded = await binding.execute("SELECT 1 FROM coterie_engine WHERE source = :source")
+    except (CoterieError, TimeoutError):
+        return
+    if recorded.rows:
+        await binding.check_engine()

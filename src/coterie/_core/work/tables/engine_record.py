@@ -71,7 +71,11 @@ class EngineRecord:
             return
         message = f"the outbox of {self._source} belongs to the engine {recorded}, and not to {engine}"
         if recorded.url == engine.url:
-            message += ", which has the same address but other data"
+            raise InvalidConfiguration(
+                f"{message}, which has the same address but other data",
+                hint="if the first engine was deleted, run `coterie data reset-engine`; if it is in another "
+                "container, set COTERIE_ENGINE to a server that all containers share",
+            )
         raise InvalidConfiguration(
             message,
             hint="set COTERIE_ENGINE to the first engine, or move its data with `coterie data copy`; "

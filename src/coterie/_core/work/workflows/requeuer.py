@@ -153,7 +153,7 @@ class Requeuer:
             self._has_orphans.clear()
             doubtful, now, self._doubtful = self._doubtful, self._time(), {}
             try:
-                await for_each(partial(self._release_own, unused_claims=doubtful), [*doubtful])
+                await for_each(partial(self.release_own, unused_claims=doubtful), [*doubtful])
             except BaseException:
                 for path, claim in doubtful.items():
                     self.check(path, unused_claim=claim)
@@ -174,7 +174,7 @@ class Requeuer:
     async def release_unused_claims(self) -> None:
         """Release the runs whose claim got no response. Only this node knows that they have not begun."""
         unused = {path: claim for path, claim in self._doubtful.items() if claim}
-        release = partial(self._release_own, unused_claims=unused)
+        release = partial(self.release_own, unused_claims=unused)
         await retry_during_outage(partial(for_each, release, [*unused]), self._runner.entropy.random)
 
     async def _reconcile_owned(self) -> None:
@@ -187,9 +187,10 @@ class Requeuer:
         entries = await read_all(self._store, f"{self._keys.owned}{self._me}/")
         owned = {path_in_index(entry.key): entry.value for entry in entries}
         await for_each(runner.refresh, sorted(path for path in known if owned.get(path) != b""))
-        await for_each(self._release_own, [path for path in owned if path not in known][:PAGE])
+        await for_each(self.release_own, [path for path in owned if path not in known][:PAGE])
 
-    async def _release_own(self, path: str, unused_claims: Mapping[str, int] = {}) -> None:
+    async def release_own(self, path: str, unused_claims: Mapping[str, int] = {}) -> None:
+        """Release a run that the Store assigns to this node, unless the node is working on it."""
         runner = self._runner
         if path in runner.runs or path in runner.claiming:
             return

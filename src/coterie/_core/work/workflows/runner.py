@@ -272,8 +272,12 @@ class Runner(NodeRuns):
             released = replace(head.released(head.began), is_orphaned=head.is_orphaned)
             commit = self.keys.change(head, run.version, released)
             with suppress(CoterieError):  # On failure, another node takes over after this node has left.
-                await run.retry_outages(partial(self.store.commit, commit))
-                self.announce(released)
+                try:
+                    await run.retry_outages(partial(self.store.commit, commit))
+                except Conflict:  # The run may have been cancelled.
+                    await self._requeuer.release_own(run.path)
+                else:
+                    self.announce(released)
 
     async def _record_shutdown(self, runs: Collection[Run]) -> None:
         """Record that this node was told to stop, so that a takeover of its runs counts as no crash.
@@ -375,9 +379,8 @@ class Runner(NodeRuns):
         kind = TaskRun if isinstance(workflow, Task) else WorkflowRun
         run = self._context.run(kind, self, self.workload, workflow, head, version, adopted=adopted)
         self.runs[run.path] = run
-        if (
-            self.workload.leaving
-        ):  # The claim was in flight when the shutdown began. The run executes no step.
+        if self.workload.leaving:
+            # The claim was in flight when the shutdown began. The run will execute no step.
             self._retired.append(run)
         run.task.add_done_callback(partial(self._on_run_stopped, run, taken), context=self._context)
         return run
