@@ -134,7 +134,7 @@ class CeleryConsumer:
         self.active.append(active := ActiveTask(delivery, self.runtime.ports.clock.time()))
         self.total[task.name] += 1
         try:
-            if wants_process and workers.size and workers.are_real:
+            if wants_process and workers.size and workers.uses_processes:
                 return await self._execute_in_process(workers, task, active)
             return await in_thread(execute, self.app, delivery, None)
         finally:

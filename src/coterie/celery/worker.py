@@ -177,7 +177,9 @@ class CeleryBlock(Extension):
         consumer = self._consumer = self.runtime.bindings[CeleryConsumer]
         worker = self.runtime.app.declared(CeleryWorker)["celery"]
         workers = self.runtime.bindings[Workers]
-        forks = workers.size and workers.are_real and any(map(needs_process, worker.celery.tasks.values()))
+        forks = (
+            workers.size and workers.uses_processes and any(map(needs_process, worker.celery.tasks.values()))
+        )
         if forks and not worker.app.presence.imports:
             raise InvalidConfiguration(
                 "a worker process could not import the Celery app",

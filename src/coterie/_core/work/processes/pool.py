@@ -136,7 +136,7 @@ class Workers:
     `program` says what the workers import, and how they log.
     """
 
-    are_real: bool = True
+    uses_processes: bool = True
     """False in the simulator, whose workers receive no signals and cannot send requests to their node."""
 
     def __init__(self, size: int, program: WorkerProgram, *, keeps_idle: bool = False) -> None:

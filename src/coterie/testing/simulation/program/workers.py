@@ -38,7 +38,7 @@ def workers_block(world: World, aim: Aim, exceptions: Exceptions) -> type[Block]
 
 
 class _SimulatedWorkers(Workers):
-    are_real = False
+    uses_processes = False
 
     def __init__(self, world: World, aim: Aim, exceptions: Exceptions) -> None:
         super().__init__(_WORKERS, WorkerProgram([], {}))
