@@ -5,7 +5,7 @@ A test's markers and its folder decide to which tier it belongs. The first row t
     end_to_end                 `make test`, although it is slow; the list is short on purpose
     exhaustive                 `make test-all`
     neither slow nor servers   `make test`; the test takes less than about 0.25 s of CPU time
-    in_ci                      `make test-slow`; one test of each extension, and the conformance of engines
+    in_ci                      `make test-slow`; such as one end-to-end test of each extension
     in `FOLDERS_IN_CI`         `make test-slow`, if it needs no other servers than `CORE_SERVERS`
     any other test             `make test-all`
 

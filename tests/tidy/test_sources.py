@@ -88,6 +88,7 @@ def test_a_function_fits_a_screen() -> None:
     assert not long_functions
 
 
+@pytest.mark.slow
 def test_a_file_says_what_it_is() -> None:
     assert not [
         name
@@ -205,6 +206,7 @@ def test_a_decision_does_no_io() -> None:
     assert not {name: lines for name, text in machines.items() if (lines := imports_of(text, *io))}
 
 
+@pytest.mark.slow
 def test_every_exported_name_exists_once() -> None:
     for module_info in walk_packages(coterie.__path__, "coterie."):
         if module_info.name.endswith("__main__") or module_info.name in {*NEED_A_PROJECT, NEEDS_SPARK}:

@@ -27,6 +27,8 @@ from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import Cancelled, InvalidConfiguration, Parked, RemoteError
 from coterie.testing import Cluster, run_workflow
 
+pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # The frameworks take seconds to import.
+
 Framework = Callable[..., Ask]
 on_both = pytest.mark.parametrize("framework", [on_pydantic_ai, on_openai_agents])
 QUICKLY = Retry(attempts=3, base_s=0.001)
@@ -54,8 +56,6 @@ def refusal(framework: Framework, status: int) -> Exception:
 
 @pytest.mark.parametrize("streams", [False, pytest.param(True, marks=pytest.mark.slow)])
 @on_both
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_crash_at_any_write_repeats_no_finished_call(framework: Framework, streams: bool) -> None:
     app, calls = App("agent"), list[str]()
     tokens, refunds = app.output("tokens", str), app.map("refunds", int)
@@ -198,7 +198,6 @@ async def test_an_open_run_continues_after_a_change_unless_it_has_used_what_is_g
             assert await run.result() == "Done: a, b"
 
 
-@pytest.mark.slow
 @on_both
 async def test_the_stored_bytes_grow_in_proportion_to_the_turns(framework: Framework) -> None:
     async def stored_after(turns: int) -> int:

@@ -11,6 +11,8 @@ from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("scheme", ["redis", "etcd", "kafka"])
 @pytest.mark.parametrize("mark", "/?#[]")
 async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: str, mark: str) -> None:

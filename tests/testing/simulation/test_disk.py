@@ -213,6 +213,8 @@ operations = st.lists(
 )
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @given(operations, st.integers(0, 1000))
 def test_synced_data_survives_a_crash(steps: list[tuple[str, str, int]], seed: int) -> None:
     """After any history, a file whose last change was a sync is, at its name, as it was synced."""

@@ -95,6 +95,8 @@ FAULTS: dict[str, tuple[Callable[[World], object], float, str, str]] = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_doctor_names_the_cause_of_a_fault(fault: str) -> None:
     inject, after_s, check, text = FAULTS[fault]

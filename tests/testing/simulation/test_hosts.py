@@ -116,6 +116,8 @@ def apart(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(block, "this_machine", lambda: str(random.random()))
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.usefixtures("apart")
 @pytest.mark.parametrize("seed", range(4))
 def test_two_nodes_of_one_name_are_never_both_ready(seed: int) -> None:

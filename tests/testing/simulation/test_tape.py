@@ -66,6 +66,8 @@ def test_any_tape_is_legal_in_every_domain(values: list[float | None]) -> None:
         assert stream.choose("abc") in "abc"
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @given(st.dictionaries(st.text(max_size=8), st.builds(Edit, st.none() | st.integers(0, 9))))
 def test_edits_survive_json(plain: dict[str, Edit]) -> None:
     edits = Edits(plain)

@@ -164,6 +164,8 @@ def test_a_failure_is_shrunk_to_the_one_fault_that_matters(failing: Result) -> N
     assert again.fired == shrunk.result.fired
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 def test_shrinking_keeps_to_its_budget_and_to_the_promise(failing: Result) -> None:
     runs: list[UniverseRequest] = []
 

@@ -113,6 +113,8 @@ async def test_two_clocks_that_never_agreed_delay_timers_until_one_is_gone(wrong
         await cluster.check()
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S])
 @virtual
 async def test_one_of_two_clocks_that_jumps_moves_no_timer(wrong_s: float) -> None:

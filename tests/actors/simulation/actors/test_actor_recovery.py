@@ -168,6 +168,8 @@ async def test_a_call_that_took_effect_does_not_fail_with_its_actors_activation(
         assert await c.settled() == (4, 5)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_a_reminder_waits_out_an_outage_and_keeps_its_actor() -> None:
     async with Bank(recovery_attempts=3) as c:

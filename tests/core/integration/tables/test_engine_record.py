@@ -120,6 +120,7 @@ app.sqlalchemy(sqlalchemy.create_engine("sqlite:///shop.db"))
 """
 
 
+@pytest.mark.slow
 @on_sqlite
 async def test_the_data_commands_move_and_reset_the_record(shop: Shop) -> None:
     Path("recorded.py").write_text(PROGRAM)

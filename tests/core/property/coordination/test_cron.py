@@ -141,6 +141,7 @@ def test_cron_intervals_match_a_minute_by_minute_search(expression: str, zone: s
     assert due(cron, start, end, most=10_000)[0] == slowly(cron, start, end)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 23), st.integers(0, 59), ZONES, st.integers(2020, 2035), st.integers(1, 366))
 def test_a_daily_time_runs_once_on_every_day(hour: int, minute: int, zone: str, year: int, day: int) -> None:

@@ -96,6 +96,7 @@ def test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(fault: Fault) 
         simulate(lambda number=number: tick_despite(number + 1, fault))
 
 
+@pytest.mark.slow
 def test_the_takeover_is_needed() -> None:
     with fails_without("takeover"):
         test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(("killed", 0))

@@ -109,6 +109,7 @@ def test_a_shell_completes_commands_options_and_files(
     assert ran.stdout.split()[:2] == offered.split()
 
 
+@pytest.mark.slow
 def test_schedules_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
     assert run("schedules", "APP").stdout == "The app 'sample' schedules nothing.\n"
     assert run("schedules", "APP", "--json").json["schedules"] == []
@@ -136,6 +137,7 @@ def test_schedules_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
     assert (ran.returncode, "coterie schedules list --help" in ran.stderr) == (2, True)
 
 
+@pytest.mark.slow
 def test_a_schedule_is_paused_resumed_and_backfilled_without_a_node(run: Run, tmp_path: Path) -> None:
     (tmp_path / "daily_for_commands.py").write_text(
         "from coterie import App\n"
@@ -196,6 +198,7 @@ WRONG = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "message", "hint"), WRONG, ids=[" ".join(words) for words, *_ in WRONG])
 def test_what_is_wrong_is_told_to_people_and_machines(
     run: Run, words: tuple[str, ...], message: str, hint: str
@@ -239,6 +242,7 @@ def test_a_command_warns_when_the_engine_has_no_data(run: Run, words: tuple[str,
     assert "note:" not in run(*words, "--engine", place).stderr
 
 
+@pytest.mark.slow
 def test_maps_are_read_and_written(run: Run) -> None:
     put = run("maps", "put", "APP", "numbers", "a", "1", "--json").json
     assert put["key"] == "a"
@@ -281,6 +285,7 @@ def test_long_values_are_neither_cut_nor_wrapped_without_a_terminal(run: Run) ->
     assert "x" * 5000 in run("maps", "scan", "APP", "notes").stdout
 
 
+@pytest.mark.slow
 def test_data_copy_moves_an_app_to_another_engine(run: Run) -> None:
     run("maps", "put", "APP", "numbers", "a", "1")
     there = "sqlite:///there.db"

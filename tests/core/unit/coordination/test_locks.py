@@ -262,6 +262,7 @@ async def test_a_waiter_is_not_rejected_because_of_later_requests(place: Place) 
         task.cancel()
 
 
+@pytest.mark.slow
 @in_memory
 async def test_a_dead_holder_is_followed_when_its_lease_ends(place: Place) -> None:
     a, b = await place.node("a"), await place.node("b")

@@ -125,6 +125,7 @@ async def test_a_run_stays_within_its_budget_of_python_calls(work: Workflow[[], 
     assert counted.total() / 20 <= budget, counted.most_common(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", [None, line])
 @virtual
 async def test_a_run_started_by_a_caller_needs_no_recovery_scan(queue: Queue | None) -> None:

@@ -137,6 +137,7 @@ async def impatient() -> bool | None:
     return answer
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_wait_ends_in_time_whichever_write_the_node_dies_at() -> None:
     assert await run_workflow(app, impatient) is None
@@ -147,6 +148,7 @@ async def patient() -> list[bool]:
     return [await receive(answered), await receive(answered)]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_run_gets_its_signals_in_order_whichever_write_the_node_dies_at() -> None:
     signals = [(answered, True), (answered, False)]

@@ -125,6 +125,7 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
 
 
+@pytest.mark.slow
 def test_the_run_list_mentions_failures_that_it_omits(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 500, 501)
@@ -154,6 +155,7 @@ def test_a_task_that_waits_for_a_thread_counts_as_waiting(run: Run) -> None:
     assert [each["waiting"] for each in run("queues", "only_a_task.py", "--json")["queues"]] == [1]
 
 
+@pytest.mark.slow
 def test_a_run_is_terminated_without_a_node(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13)
@@ -163,6 +165,7 @@ def test_a_run_is_terminated_without_a_node(run: Run) -> None:
     assert run("terminate", target, "buy/5") == "buy/5 was left as it is\n"
 
 
+@pytest.mark.slow
 def test_the_signal_command_wakes_a_waiting_run(run: Run) -> None:
     target = "flows_for_commands.py"
     app = load_app(target)
@@ -257,6 +260,7 @@ def settle_one(target: str) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.slow
 def test_runs_are_forked_from_a_step_once(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)
@@ -268,6 +272,7 @@ def test_runs_are_forked_from_a_step_once(run: Run) -> None:
     assert "--id is for one run" in run("fork", target, "--all", "--from-step", "1", "--id", "new", fails=2)
 
 
+@pytest.mark.slow
 def test_exported_runs_are_replayed(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)

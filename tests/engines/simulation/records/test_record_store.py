@@ -23,6 +23,8 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("ranges", [False, True], ids=["stamps", "ranges"])
 @pytest.mark.parametrize("check", StoreSuite().checks(), ids=lambda check: check.name)
 @virtual

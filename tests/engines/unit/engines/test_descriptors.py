@@ -65,6 +65,8 @@ async def test_another_package_adds_an_engine_by_its_descriptor(site: Path) -> N
         find_engine("quux:")
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
 def test_every_reference_of_an_engine_descriptor_can_be_loaded(engine: Any) -> None:
     references = engine.open, engine.describe, engine.open_topic, engine.open_rows, engine.guarantees

@@ -56,6 +56,8 @@ async def test_a_bad_event_is_refused_before_any_sql(urls: Urls) -> None:
     assert shop.seen == []
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 async def test_a_handler_commits_once_although_answers_are_lost(
     urls: Urls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,6 +104,8 @@ async def test_outbox_rows_are_relayed_once_and_in_order(urls: Urls, monkeypatch
     await moves_once(urls, monkeypatch)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
 async def test_without_the_relay_receipt_outbox_rows_are_relayed_twice(
     urls: Urls, monkeypatch: pytest.MonkeyPatch

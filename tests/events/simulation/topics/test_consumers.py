@@ -33,6 +33,8 @@ def memory_used(cluster: FaultyCluster) -> float:
     return max(each.value for each in ratios.samples if each.labels[0] == "consumer")
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("how", ["fails", "hangs"])
 @virtual
 async def test_a_stuck_key_with_thousands_of_events_stops_no_other(how: str) -> None:
@@ -246,6 +248,8 @@ async def test_more_nodes_than_partitions_share_work_that_needs_no_order() -> No
         assert [item.value async for item in counts.scan()] == [10] * 4
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize(("keys", "partitions", "commits"), [(1, 1, 10), (1000, 1, 70), (1, 4, 60)])
 @virtual
 async def test_publishers_share_appends_and_handlers_share_commits(
@@ -322,6 +326,8 @@ async def test_consumer_memory_is_bounded_in_bytes() -> None:
         assert 1 <= memory_used(cluster) < 2
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
     app, numbers, accepted = declare(lambda _: "one")
@@ -437,6 +443,8 @@ async def publish_between_two_pages() -> None:
     assert values(events) == list(range(2002))
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_events_keep_their_order_if_they_are_committed_between_two_pages_of_a_scan() -> None:
     await publish_between_two_pages()

@@ -82,6 +82,8 @@ class Tally(FaultyCluster):
         return [key for key in keys if "/done/" in key or "/step/" in key or "/reply/~" in key]
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("kind", [{}, {"keyed": False}, {"batches": True}], ids=str)
 @virtual
 async def test_a_replay_repeats_no_write_after_failures_and_takeovers(kind: dict[str, Any]) -> None:

@@ -80,6 +80,8 @@ async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of
         assert await notes.get("receipt") == "receipt"
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_a_callback_of_a_view_that_exits_does_not_end_its_node() -> None:
     app, exits = App("windows"), [SystemExit()]

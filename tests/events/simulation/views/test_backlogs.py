@@ -253,6 +253,8 @@ async def test_a_rebuild_with_missing_events_must_be_requested_explicitly() -> N
         assert await asked.declared(StrongMap)["counts"].get("a") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_a_table_can_lose_a_key_and_keeps_nothing_of_it() -> None:
     app, met = App("prices"), list[tuple[str, str | None]]()
@@ -321,6 +323,8 @@ def reading(sensor: str, off_s: float = 0) -> Reading:
     return Reading(sensor, datetime.now(UTC) + timedelta(seconds=off_s))
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("before", [None, Tumbling(86400), Sliding(2, most=10)], ids=repr)
 @virtual
 async def test_a_rebuild_gets_through_more_events_than_a_buffer_holds(before: Any) -> None:
@@ -365,6 +369,8 @@ async def test_a_session_takes_a_burst_and_survives_a_fold_that_exits() -> None:
         assert (closed, len(await errors(cluster, topic))) == ([1199], 1)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_a_window_that_hangs_delays_the_others_only_by_seconds() -> None:
     closed = set[str]()

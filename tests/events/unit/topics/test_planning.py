@@ -24,6 +24,8 @@ def test_groups_with_one_partition_spread_as_nodes_join() -> None:
         assert {planned[f"{group}/{topic}"][0] for topic in "tuv"} == set("abc")
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @given(SIZES, st.lists(MEMBERS, min_size=1, max_size=5))
 def test_partition_plans_are_balanced_and_stable(sizes: dict[str, int], history: list[list[str]]) -> None:
     planned: dict[str, tuple[str, ...]] = {}

@@ -35,6 +35,8 @@ rumors = st.builds(
 )
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @given(st.lists(rumors, max_size=5))
 def test_all_nodes_converge_on_one_view_in_any_message_order(heard: list[Rumor]) -> None:
     all_come_to_the_same_view(CONFIG, heard)

@@ -27,6 +27,8 @@ from coterie.services import client, idempotency_key
 from coterie.testing import Cluster
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 async def test_calls_run_in_the_centre_under_its_rules() -> None:
     async with Halls(2, api_keys=True, max_body_bytes=1000) as c:
         edge = await c.sensor("a", "")

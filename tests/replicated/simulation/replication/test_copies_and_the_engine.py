@@ -165,6 +165,8 @@ async def test_a_keeper_that_lags_does_not_lose_the_deletion_of_a_step(
     await site.agree("ab", {"x": 40}, visits)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("wrong", "abc")
 @simulated
 async def test_a_clock_a_year_ahead_neither_expires_keys_nor_keeps_them(site: Site, wrong: str) -> None:
@@ -209,6 +211,8 @@ async def test_a_map_that_changes_its_consistency_is_refused(site: Site, begins_
     await site.start("a", strong if begins_strong else spread)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("running", [True, False])
 @simulated
 async def test_a_restored_engine_wins_and_the_nodes_say_so(
@@ -366,6 +370,8 @@ EDGE: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @simulated
 async def test_an_edge_sends_again_what_a_restore_has_lost(site: Site) -> None:
     await site.start("a", spread, **CENTRE)

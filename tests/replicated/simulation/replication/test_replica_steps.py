@@ -129,6 +129,8 @@ async def test_the_next_owner_counts_the_update_once(
     await run.ends_with_one("ab".strip(run.host))
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("away_s", [0, 10, 600])
 @pytest.mark.parametrize("fault", ["crash", "partition"])
 @simulated

@@ -283,6 +283,8 @@ async def test_keys_are_safe_and_bounded_however_the_query_is_spelled(web: httpx
         assert got.headers["surrogate-key"] == f"Shop.price {key} Shop:count=1"
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 async def test_allow_and_openapi_name_get_only_where_it_is_served() -> None:
     async with served() as (node, web):
         for method, path, status, allowed in (

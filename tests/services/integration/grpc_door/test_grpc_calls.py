@@ -192,6 +192,8 @@ async def test_a_stream_that_nobody_reads_waits_and_is_dropped(tmp_path: Path, s
             _ = [each async for each in call]
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 async def test_a_run_is_started_followed_and_signalled(client: Client) -> None:
     run = {"id": (await client.value("WorkflowsShip/Start", {"arguments": {"sku": "tea"}})).id}
     states = client.begin("WorkflowsShip/Follow", run)

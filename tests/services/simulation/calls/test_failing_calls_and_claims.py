@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from virtual import FaultyCluster, virtual
 
 from coterie import App, services
 from coterie.services import idempotency_key, idempotent, service
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_many_failing_calls_do_not_cost_a_healthy_one_its_claim() -> None:
     app = App("bank")

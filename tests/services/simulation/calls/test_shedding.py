@@ -46,6 +46,8 @@ async def outcomes(
     return counts
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_at_three_times_its_capacity_a_method_keeps_working_and_then_recovers() -> None:
     pool = asyncio.Semaphore(2)

@@ -161,6 +161,8 @@ async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch
         assert (await api("scan_map", name="stock", prefix="a"))["entries"], "an action ends the sharing"
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 async def test_a_node_that_hangs_is_listed_as_silent() -> None:
     async with Cluster(App("hangs"), lease_s=60) as cluster:
         first, second, _ = (node.runtime for node in cluster.nodes)

@@ -93,6 +93,8 @@ def test_promtool_accepts_a_scrape(scrapes: list[tuple[str, str]]) -> None:
         promtool("check", "metrics", given=text)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 def test_the_docs_list_every_metric_and_queue(scrapes: list[tuple[str, str]]) -> None:
     page, text = (ROOT / "docs/metrics.md").read_text(), "".join(text for text, _ in scrapes)
     metrics = re.findall(r"# TYPE (?!coterie_engine_)(\w+) (\w+)", text)

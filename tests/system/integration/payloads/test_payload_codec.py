@@ -296,6 +296,8 @@ async def test_work_is_replayed_after_a_crash_although_each_encoding_differs() -
     assert attempts == [(12, 1, 600_000)] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("codec", [None, Encrypting()], ids=["without a codec", "with a codec"])
 @virtual
 async def test_a_parked_batch_and_a_failed_call_of_a_view_are_replayed(codec: PayloadCodec | None) -> None:

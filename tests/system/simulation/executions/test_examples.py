@@ -38,12 +38,16 @@ RULES: dict[str, tuple[Block, list[str]]] = {
 """For each rule, a program and the faults under which it needs that rule."""
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("rule", RULES)
 def test_each_replay_rule_holds(rule: str) -> None:
     body, story = RULES[rule]
     check(Case(Program(body, ("locked",) if rule == "locks" else ()), "call"), *story)
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize(("rule", "verdict"), [("recorded reads", "NEEDLESS"), ("digests", "WRONG")])
 def test_a_disabled_replay_rule_is_detected(rule: str, verdict: str) -> None:
     body, story = RULES[rule]
@@ -51,6 +55,8 @@ def test_a_disabled_replay_rule_is_detected(rule: str, verdict: str) -> None:
         assert verdict in {finding.verdict for finding in provoke(Case(Program(body, ()), "call"), *story)}
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 def test_a_message_with_a_value_from_outside_is_a_new_one() -> None:
     findings = provoke(Case(Program((RANDOM, PUBLISH, GET_A, GET_B)), "call"), "outage")
     assert {each.verdict for each in findings} == {"right", "sent more by the outside"}

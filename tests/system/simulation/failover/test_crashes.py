@@ -132,6 +132,8 @@ def own(cluster: FaultyCluster) -> dict[str, object]:
     return {"wire": cluster.network.wire("caller"), "store": cluster.store}
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", KINDS)
 def test_work_resumes_within_half_a_second_of_a_crash_and_counts_once(kind: str, seed: int) -> None:

@@ -29,6 +29,8 @@ class Forgetful(Cluster):
         return await super()._start(config.with_settings(services.ServiceSettings(replies_s=60)))
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @virtual
 async def test_a_call_whose_key_has_expired_is_not_sent_again() -> None:
     app, bugs = App("bank"), [KeyError("a bug")]

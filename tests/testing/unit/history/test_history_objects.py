@@ -99,6 +99,8 @@ def test_each_anomaly_of_a_set_is_named(anomaly: str) -> None:
     assert 1 <= len(verdict.witness) <= 4
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @settings(max_examples=400, deadline=None)
 @given(seeds)
 def test_a_set_agrees_with_trying_every_order(seed: int) -> None:
@@ -138,6 +140,8 @@ def counter_step(state: Any, op: Interval) -> tuple[Any] | None:
     return (state,) if op.outcome == "unknown" or op.result == state else None
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @settings(max_examples=400, deadline=None)
 @given(seeds)
 def test_a_counter_agrees_with_trying_every_order(seed: int) -> None:

@@ -86,6 +86,8 @@ def test_each_rule_has_a_broken_program() -> None:
     }
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "example", [*EXAMPLES, ROOT / "examples" / "busy_shop.py"], ids=lambda path: path.stem
 )
