@@ -49,6 +49,7 @@ async def check(seed: int) -> None:
                 await run.signal(number, value)
                 if cancels and value == seed % 4:
                     await asyncio.sleep(chance.random() * 10)
+                    await run.resume()  # Cancelling a parked run would interrupt even its cleanup steps.
                     await run.cancel()
                 await asyncio.sleep(chance.choice([0, 0.002, 3]))
         kept = await outcome(run)

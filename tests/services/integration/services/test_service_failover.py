@@ -98,8 +98,11 @@ async def test_calls_go_elsewhere_when_a_node_cannot_be_reached(nodes: Nodes) ->
 
 async def test_calls_go_elsewhere_while_a_node_drains(nodes: Nodes) -> None:
     await nodes.ask(20)
-    accepted = [asyncio.ensure_future(nodes.client.wait()) for _ in range(12)]
-    await eventually(lambda: nodes.applied.total() == 32)
+    nodes.applied.clear()
+    accepted = []
+    while len(accepted) < 12 or len(nodes.applied) < 3:  # The balancer may pass over a node for a while.
+        accepted.append(asyncio.ensure_future(nodes.client.wait()))
+        await eventually(lambda: nodes.applied.total() == len(accepted))
     draining = asyncio.ensure_future(nodes.place.listeners["b"].drain(20))
     await asyncio.sleep(0)
     assert "b" not in await nodes.ask(100)  # Of the others, the one with fewer calls under way gets all.
