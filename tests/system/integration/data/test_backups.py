@@ -110,7 +110,7 @@ async def test_a_redis_backup_can_be_restored(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.servers("etcd")
+@pytest.mark.servers("etcd", "etcdutl")
 async def test_an_etcd_backup_can_be_restored(tmp_path: Path) -> None:
     """`etcdctl snapshot save` uses this request."""
     etcdutl = lab.find("etcdutl")
