@@ -26,7 +26,7 @@ from requirements import require_network_namespaces
 
 pytestmark = pytest.mark.servers("postgres", "pgbouncer")
 
-TRANSACTIONS = ("charge", "refund")
+TRANSACTIONS = ("charge", "slow_charge", "refund")
 PLAIN_CELERY = ("mail", "long_import")
 """As in Celery, these tasks fail if their worker is killed. All others run again."""
 
@@ -47,7 +47,8 @@ class Deployment:
         self.workers: list[Container] = []
         self.killed = ""
         self.killed_at = 0.0
-        self.outages_at: list[float] = []
+        self.thawed_at = 0.0
+        self.restarted_at = 0.0
         self._numbers = itertools.count()
         (folder / "events").touch()
 
@@ -105,15 +106,17 @@ class Deployment:
         await extra.stop()
 
     async def freeze_the_database(self) -> None:
+        await self.begin("slow_charge")
         await self.database.pause(0)
-        self.outages_at.append(time.time())
         await asyncio.sleep(45)
+        self.thawed_at = time.time()
         await self.database.resume(0)
         await self.begin("notify")
 
     async def restart_the_database(self) -> None:
+        await self.begin("slow_charge")
         await self.database.stop(0)
-        self.outages_at.append(time.time())
+        self.restarted_at = time.time()
         await self.database.restart(0)
         await self.begin("notify")
 
@@ -155,8 +158,17 @@ def is_excused(deployment: Deployment, job: str, attempt: Event, following: Even
     """Return whether a task may begin again: its worker was killed, or an outage hit its own SQL."""
     if attempt.container == deployment.killed and following.time > deployment.killed_at:
         return True
-    is_across_an_outage = any(attempt.time < at < following.time for at in deployment.outages_at)
+    outages_end_at = (deployment.thawed_at, deployment.restarted_at)
+    is_across_an_outage = any(attempt.time < at < following.time for at in outages_end_at)
     return job.startswith(TRANSACTIONS) and is_across_an_outage
+
+
+def was_aborted_by_the_freeze(deployment: Deployment, job: str) -> bool:
+    """Return whether a Celery task's own SQL failed: PostgreSQL ends a transaction that was idle for 30 s."""
+    events = deployment.events()[job]
+    if "charge" not in job or [event.kind for event in events] != ["began"]:
+        return False
+    return deployment.thawed_at - 55 < events[0].time < deployment.thawed_at
 
 
 def check_outcomes(deployment: Deployment, statuses: dict[str, str]) -> None:
@@ -165,7 +177,9 @@ def check_outcomes(deployment: Deployment, statuses: dict[str, str]) -> None:
     assert set(statuses) == committed, "each committed task has a run, and no other task has"
     assert set(events) <= committed
     payments = Counter(deployment.column("SELECT job FROM store_payment"))
-    assert payments == Counter(job for job in committed if job.startswith(TRANSACTIONS))
+    assert payments == Counter(
+        job for job in committed if job.startswith(TRANSACTIONS) and statuses[job] == "done"
+    )
     for job in committed:
         attempts = [event for event in events[job] if event.kind == "began"]
         for attempt, following in itertools.pairwise(attempts):
@@ -174,6 +188,8 @@ def check_outcomes(deployment: Deployment, statuses: dict[str, str]) -> None:
             assert job in payments or events[job][-1].kind == "ended", job
         else:
             assert statuses[job] == "failed", job
+            if was_aborted_by_the_freeze(deployment, job):
+                continue
             assert job.startswith(PLAIN_CELERY), f"{job} has failed"
             assert {attempt.container for attempt in attempts} <= {deployment.killed}, f"{job} has failed"
 
@@ -195,7 +211,8 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
                 await deployment.freeze_the_database()
                 await deployment.restart_the_database()
                 await deployment.keep_threads_computing()
-                assert not await deployment.runs("failed", "parked"), "no worker has been killed yet"
+                for job in await deployment.runs("failed", "parked"):
+                    assert was_aborted_by_the_freeze(deployment, job), "no worker has been killed yet"
                 await deployment.kill_the_worker_of(exports[0])
                 load.cancel()
             await deployment.web.stop()

@@ -35,10 +35,10 @@ def wait_for_the_test(job):
             time.sleep(0.2)
 
 
-def pay(job):
+def pay(job, seconds=0.1):
     record(job, "began")
     Payment.objects.create(job=job)
-    time.sleep(0.1)
+    time.sleep(seconds)
     transaction.on_commit(lambda: record(job, "ended"))
 
 
@@ -52,6 +52,13 @@ def mail(job):
 @db.transaction
 def charge(job):
     pay(job)
+
+
+@shared_task
+@db.transaction
+def slow_charge(job):
+    """Keep a transaction open until the test has taken the database away."""
+    pay(job, seconds=1)
 
 
 @shared_task
@@ -95,5 +102,5 @@ def render(job: str) -> None:
             thread.join()
 
 
-CELERY = {"mail": mail, "charge": charge, "long_import": long_import}
+CELERY = {"mail": mail, "charge": charge, "slow_charge": slow_charge, "long_import": long_import}
 NATIVE = {"notify": notify, "refund": refund, "long_export": long_export, "render": render}

@@ -209,5 +209,15 @@ def _trouble_of_driver(error: BaseException) -> DriverErrorKind | None:
     if error.args and type(error.args[0]) is int and error.args[0]:
         return _BY_CODE.get(error.args[0])
     if state := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
-        return DriverErrorKind.AWAY if state.startswith("08") and state != "08P01" else _BY_CODE.get(state)
+        # PostgreSQL uses this code for mistakes in a statement, but PgBouncer uses it for all its own errors.
+        if state == "08P01" and _is_from_postgres_itself(error):
+            return None
+        return DriverErrorKind.AWAY if state.startswith("08") else _BY_CODE.get(state)
     return DriverErrorKind.AWAY if type(error).__name__ in {"OperationalError", "InterfaceError"} else None
+
+
+def _is_from_postgres_itself(error: BaseException) -> bool:
+    """Return whether an error names a source file of the server, which the errors of a pooler do not."""
+    if hasattr(error, "diag"):  # psycopg and psycopg2
+        return bool(error.diag.source_file)
+    return bool(getattr(error, "server_source_filename", None))
