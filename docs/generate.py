@@ -22,15 +22,15 @@ from generate_stub import package_of, stubs
 import coterie
 from coterie import lowlevel
 from coterie._core import errors
-from coterie._core.cli.extensions import installed_extensions
-from coterie._core.cli.operators import commands
 from coterie._core.engines import all_engines, configurations
 from coterie._core.kernel.runtime import Block
 from coterie._core.kernel.settings.config import OPTIONS, Option
 from coterie._core.node.settings import all_options
 from coterie._core.ports import LogGuarantees, StoreGuarantees, WireGuarantees
-from coterie._core.ports.system import SystemEntropy
-from coterie._core.work.workflows.block import WorkflowBlock
+from coterie._core.system import SystemEntropy
+from coterie._core.worker.block import WorkflowBlock
+from coterie._ops.cli.extensions import installed_extensions
+from coterie._ops.cli.operators import commands
 from coterie.peers.tcp import TcpWire
 
 __all__ = ["out_of_date"]

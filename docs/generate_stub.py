@@ -1,4 +1,4 @@
-"""Writes the types of `.sync` from the signatures of the real classes: one `forms.pyi` for each package.
+"""Writes the types of `.sync` from the signatures of the real classes: one `sync_types.pyi` for each package.
 
 `python docs/generate.py` calls it. The rules are those that `blocking.py` follows at run time.
 """
@@ -20,18 +20,18 @@ from typing import ParamSpec, TypeVar, TypeVarTuple
 
 import coterie
 from coterie import App
-from coterie._core.kernel.synchronous import Synchronous
+from coterie._core.concurrency.synchronous import Synchronous
 from coterie._core.node import Connection
-from coterie._core.work.schedules.functions import TickTask
+from coterie._core.schedules.functions import TickTask
 from coterie.testing import Cluster
 
 __all__ = ["stubs"]
 
 CORE = "coterie._core"
 FORMS = {
-    CORE: f"{CORE}.kernel.synchronous.forms",
+    CORE: f"{CORE}.concurrency.synchronous.sync_types",
     **{
-        f"coterie.{name}": f"coterie.{name}.forms"
+        f"coterie.{name}": f"coterie.{name}.sync_types"
         for name in ("events", "ledger", "replicated", "services", "testing")
     },
 }
@@ -144,7 +144,7 @@ def importable(package: str, module: str, name: str) -> str:
         return owner
     if name in coterie.__all__:
         return "coterie"
-    return module if package == "coterie.testing" else "coterie.lowlevel"
+    return module
 
 
 def methods(cls: type) -> Iterator[Function]:

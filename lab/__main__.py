@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from coterie._core.cli.main import run_group
-from coterie._core.cli.options import Group
+from coterie._ops.cli.main import run_group
+from coterie._ops.cli.options import Group
 
 from .cli import servers, verify
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.peers.tls.certificates import Key, Root
 
 DAY_S = 86400

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from coterie._core.cli import main
+from coterie._ops.cli import main
 
 
 class Ran(NamedTuple):

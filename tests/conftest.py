@@ -20,7 +20,7 @@ import servers
 from hypothesis import HealthCheck, settings
 from seeds import SEED
 
-from coterie._core.kernel.telemetry import logs
+from coterie._core.telemetry import logs
 
 pytest_plugins = ("gate",)
 

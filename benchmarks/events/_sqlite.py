@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 __all__ = ["GET", "KEYS", "SWAP", "UPSERT", "VALUE", "RawWriter", "connect_raw", "open_sqlite"]
 

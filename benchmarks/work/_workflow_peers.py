@@ -22,7 +22,7 @@ from typing import Any
 
 import aiohttp
 
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 
 from ._workflow_node import STEPS, nothing
 

@@ -28,7 +28,7 @@ from lab import servers as lab
 
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

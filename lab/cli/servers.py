@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
-from coterie._core.cli import generator
-from coterie._core.cli.generator import Terminal
-from coterie._core.cli.options import as_json, run_async
-from coterie._core.cli.output import echo, print_json, print_table
-from coterie._core.gateway.admin.registry import Cli
+from coterie._ops.admin.registry import Cli
+from coterie._ops.cli import generator
+from coterie._ops.cli.generator import Terminal
+from coterie._ops.cli.options import as_json, run_async
+from coterie._ops.cli.output import echo, print_json, print_table
 from coterie.errors import InvalidArgument
 
 from .. import servers as lab

@@ -16,11 +16,11 @@ from typing import Annotated, Literal
 import click
 from msgspec import Meta
 
-from coterie._core.cli import generator
-from coterie._core.cli.generator import File, Length, Terminal, comma_separated
-from coterie._core.cli.options import as_json, run_async
-from coterie._core.cli.output import note
-from coterie._core.gateway.admin.registry import Cli
+from coterie._ops.admin.registry import Cli
+from coterie._ops.cli import generator
+from coterie._ops.cli.generator import File, Length, Terminal, comma_separated
+from coterie._ops.cli.options import as_json, run_async
+from coterie._ops.cli.output import note
 from coterie.errors import InvalidArgument
 
 from ..verify import Report, Run, VerifyConfig, verify

@@ -10,8 +10,8 @@ from typing import Any, TypeAlias
 
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from coterie._core.cli.output import Cell, console, echo, print_json, print_styled, print_table
 from coterie._core.ports import mask_url
+from coterie._ops.cli.output import Cell, console, echo, print_json, print_styled, print_table
 
 from ..verify import Judgement, Report, Run, VerifyConfig
 from ..verify.report import Part

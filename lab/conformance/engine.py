@@ -7,7 +7,7 @@ from contextlib import aclosing, asynccontextmanager
 from typing import TypeVar
 
 from coterie._core.ports import Engine, Log, OpenEngine, SharingScope, Store
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 from .log import LogFixture
 from .store import StoreFixture

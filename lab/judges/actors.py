@@ -12,7 +12,7 @@ from collections import defaultdict
 
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel import Observer, Operation
+from coterie._core.kernel.operations import Observer, Operation
 from coterie._core.ports.store import ABSENT, ChangeBatch
 from coterie.services import ServiceSettings
 from coterie.testing.simulation.program.broken import Broken

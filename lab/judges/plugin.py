@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 __all__ = ["Judges"]
 
 
-from coterie._core.kernel import Observer
+from coterie._core.kernel.operations import Observer
 from coterie.events import Subscription
 from coterie.testing.simulation.program.broken import Broken
 from coterie.testing.simulation.program.extensions.events import Events

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import re
 
+from coterie._core.effects import TRIES
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel.executions import TRIES
-from coterie._core.kernel.names import unquoted
 from coterie._core.ports.store import ChangeBatch
-from coterie._core.work.schedules import TickStatus
-from coterie._core.work.schedules.policy import read_record
-from coterie._core.work.workflows.keys import RunKeys
-from coterie._core.work.workflows.payloads import is_verbatim
-from coterie._core.work.workflows.records import START_SUFFIX, read_head, read_journal
+from coterie._core.runs.keys import RunKeys
+from coterie._core.runs.payloads import is_verbatim
+from coterie._core.runs.state import START_SUFFIX, read_head, read_journal
+from coterie._core.schedules import TickStatus
+from coterie._core.schedules.policy import read_record
+from coterie._core.storage.names import unquoted
 from coterie.events.parked import BATCH, PARKED
 from coterie.testing.simulation.program.notebook import Notebook
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import cast
 
-from coterie._core.ports.background import cancel_and_wait
+from coterie._core.concurrency.background import cancel_and_wait
 
 from . import linux
 from .network import CLEAR, Conditions

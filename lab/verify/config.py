@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from coterie._core.ports.ranges import DAY_S, Range, check_fields
+from coterie._core.ranges import DAY_S, Range, check_fields
 from coterie.errors import InvalidArgument
 
 from .plan import CLASSES, DEFAULT_CLASSES

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie._core.ports.background import wait_at_most
+from coterie._core.concurrency.background import wait_at_most
 from coterie.errors import CoterieError, Outcome, Unavailable
 
 from .plan import Fault

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from coterie._core.ports.background import cancel_and_wait
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, InvalidArgument
 from coterie.testing.history import Recorder
 

@@ -10,11 +10,11 @@ from itertools import count
 from typing import TypeVar
 
 from coterie._core.engines import find_storage
-from coterie._core.kernel import read_all
-from coterie._core.kernel.commits import erase
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine, OpenEngine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.storage.commits import erase
+from coterie._core.storage.reading import read_all
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, InvalidArgument
 
 from ..conformance import LogSuite, Report, StoreSuite, log_fixture, run_suite, store_fixture

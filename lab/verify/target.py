@@ -8,13 +8,13 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from coterie._core.kernel.commits import erase
-from coterie._core.kernel.executions import PLAIN
+from coterie._core.effects import PLAIN
 from coterie._core.ports import Log, Store
 from coterie._core.ports.log import Record
 from coterie._core.ports.rows import Rows
 from coterie._core.ports.store import ABSENT, Check, Commit, Fence, Put, version_of
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.storage.commits import erase
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict, CoterieError, Outcome, Unavailable
 from coterie.replicated.crdt import AddWinsSet, CrdtEntries, Delta, Dot, kind_of
 from coterie.replicated.large.on_rows import OnRows

@@ -16,42 +16,30 @@ Start a node with `coterie run shop:app`. The errors are in `coterie.errors`, an
 `coterie.testing`. Import extensions such as `coterie.services` and `coterie.events` when you need them.
 """
 
+from ._core.codec import PayloadCodec
+from ._core.concurrency.deadlines import deadline, remaining_s
+from ._core.effects import remember
+from ._core.effects.retry import Retry
 from ._core.kernel.authorization import Authorizer, acting_as, principal
-from ._core.kernel.deadlines import deadline, remaining_s
-from ._core.kernel.executions import remember
-from ._core.kernel.retry import Retry
 from ._core.kernel.settings.config import NodeConfig
-from ._core.kernel.telemetry.log_output import LogFormatter, LogHandler
+from ._core.locks import Lease
+from ._core.maps import Item, MapChange, StrongMap, Transaction
 from ._core.node import App, Node
-from ._core.ports.codec import PayloadCodec
 from ._core.ports.context import Principal, RunInfo
 from ._core.ports.guarantees import Durability
-from ._core.state.coordination import Lease
-from ._core.state.strong import Item, MapChange, StrongMap, Transaction
+from ._core.runs.queues import Queue
+from ._core.schedules import SchedulePolicy, Tick
+from ._core.tasks.batch import Batch
+from ._core.tasks.branches import first, gather, uninterrupted
+from ._core.tasks.outputs import Output, OutputItem
+from ._core.tasks.queries import Query
+from ._core.tasks.signals import Signal
+from ._core.tasks.status import RunStatus
+from ._core.tasks.steps import current_run, now, patched, receive, sleep, step, step_key
+from ._core.tasks.task import Task
+from ._core.tasks.workflow import Handle, Workflow
+from ._core.telemetry.log_output import LogFormatter, LogHandler
 from ._core.version import __version__ as __version__
-from ._core.work.schedules import SchedulePolicy, Tick
-from ._core.work.workflows import (
-    Batch,
-    Handle,
-    Output,
-    OutputItem,
-    Query,
-    Queue,
-    RunStatus,
-    Signal,
-    Task,
-    Workflow,
-    current_run,
-    first,
-    gather,
-    now,
-    patched,
-    receive,
-    sleep,
-    step,
-    step_key,
-    uninterrupted,
-)
 from .errors import CoterieError
 
 __all__ = [

@@ -2,7 +2,7 @@
 
 import gc
 
-from ._core import cli
+from ._ops import cli
 
 __all__ = ["main"]
 

@@ -10,38 +10,38 @@ from typing import TYPE_CHECKING
 # isort: off
 
 # Blocks, settings and the cluster
-from ._core.ports.codec import result_codec
-from ._core.work.workflows.steps import encode_result
-from ._core.kernel.telemetry.recent import RecentCount
-from ._core.work.workflows.calls import FinalError
-from ._core.work.workflows.body import is_in_body
-from ._core.work.processes import Job
+from ._core.codec import result_codec
+from ._core.tasks.steps import encode_result
+from ._core.telemetry.recent import RecentCount
+from ._core.replay.commands import FinalError
+from ._core.replay.body import is_in_body
+from ._core.processes import Job
 from ._core.errors import error_of_code
-from ._core.gateway.admin.schedules import schedules
-from ._core.gateway.admin.workflows import list_runs, show_run
-from ._core.work.workflows.steps import worker_step
-from ._core.work.workflows.workload import WORKERS
-from ._core.work.workflows.runs import Start
-from ._core.work.workflows.queues import ImplicitQueues
-from ._core.work.tables.outbox import apply_row, of_start
-from ._core.work.processes.link import ask_node, is_worker_process
-from ._core.work.processes import Workers
-from ._core.work.workflows.queues import run_queues_of
-from ._core.cli.output import DeclaredFailure
-from ._core.kernel.node_lease import NodeLease
+from ._ops.admin.schedules import schedules
+from ._ops.admin.workflows import list_runs, show_run
+from ._core.tasks.steps import worker_step
+from ._core.worker.capacity import WORKERS
+from ._core.runs.client import Start
+from ._core.runs.queues import ImplicitQueues
+from ._core.sql.outbox import apply_row, of_start
+from ._core.processes.link import ask_node, is_worker_process
+from ._core.processes import Workers
+from ._core.runs.queues import run_queues_of
+from ._ops.cli.output import DeclaredFailure
+from ._core.cluster.node_lease import NodeLease
 from ._core.errors import most_similar
-from ._core.gateway.extension import Extension, OpenEngines, OpenedEngines
+from ._ops.http.extension import Extension, OpenEngines, OpenedEngines
 from ._core.kernel.authorization import Authorize, OBSERVER, OPERATOR, VIEWER
 from ._core.kernel.channels import Channels
-from ._core.kernel.clock import ClusterClock
+from ._core.cluster.clock import ClusterClock
 from ._core.kernel.declarations import Declarations, Inventory, checked_function, checked_name
-from ._core.kernel.error_registry import ErrorRegistry, mark_confidential
-from ._core.kernel.members import Announcement, MemberEvent, EventKind, Member, MemberState, members_of
-from ._core.kernel.membership.block import MembershipBlock
-from ._core.kernel.membership.membership import Membership
+from ._core.effects.error_registry import ErrorRegistry, mark_confidential
+from ._core.cluster.members import Announcement, MemberEvent, EventKind, Member, MemberState, members_of
+from ._core.cluster.membership.block import MembershipBlock
+from ._core.cluster.membership.membership import Membership
 from ._core.kernel.operations import Operation, Operations
-from ._core.kernel.outcomes import AUTO_RETRIED_STATUSES, correct_outcome, withheld
-from ._core.kernel.node_requests import NodeRequest, TIMEOUT_S
+from ._core.effects.outcomes import AUTO_RETRIED_STATUSES, correct_outcome, withheld
+from ._core.cluster.node_requests import NodeRequest, TIMEOUT_S
 from ._core.kernel.remote_methods import describe_with, remote_method
 from ._core.kernel.requirement import Requirement
 from ._core.kernel.runtime import Block, Ports, Runtime
@@ -51,16 +51,16 @@ from ._core.node.connection import connect
 from ._core.node.engines import open_engine
 from ._core.node.preparation import prepare_engine
 from ._core.node.target import load_app
-from ._core.security.api_keys import ApiKeys
+from ._ops.http.api_keys import ApiKeys
 
 # Journals, leases, timers and other building blocks on the Store
-from ._core.kernel.maintenance import MaintenanceJob
-from ._core.kernel.claims import Claim, Lost
-from ._core.kernel.commits import EXECUTION_KEYS, erase, items_per_commit, in_parts, joined, piece_bytes
-from ._core.kernel.contention import Attempts
-from ._core.kernel.executions.execution import Execution
-from ._core.kernel.executions.journal import Journal, Owner, PendingCommits, RAW, StepRecord, read_record
-from ._core.kernel.executions.outages import (
+from ._core.cluster.maintenance import MaintenanceJob
+from ._core.cluster.claims import Claim, Lost
+from ._core.storage.commits import EXECUTION_KEYS, erase, items_per_commit, in_parts, joined, piece_bytes
+from ._core.storage.contention import Attempts
+from ._core.effects.execution import Execution
+from ._core.effects.journal import Journal, Owner, PendingCommits, RAW, StepRecord, read_record
+from ._core.effects.outages import (
     OUTAGES,
     is_cancelled,
     is_outage,
@@ -68,10 +68,10 @@ from ._core.kernel.executions.outages import (
     outage_backoff_s,
     retry_during_outage,
 )
-from ._core.kernel.executions.pages import EFFECT, Tries
-from ._core.kernel.executions.records import Ask, RecordKind, digest_of
-from ._core.kernel.executions.replay import diverged
-from ._core.kernel.executions.steps import (
+from ._core.effects.pages import EFFECT, Tries
+from ._core.effects.records import Ask, RecordKind, digest_of
+from ._core.effects.replay import diverged
+from ._core.effects.steps import (
     FinalStep,
     Intent,
     NoEffects,
@@ -86,28 +86,28 @@ from ._core.kernel.executions.steps import (
     recording,
     within_scope,
 )
-from ._core.kernel.executions.supervisor import Again, Done, Failed, RetryPolicy, SUSPECT
-from ._core.kernel.leases import StoreLease
-from ._core.kernel.names import quoted, unquoted
-from ._core.kernel.node_lease import NodeLeases
-from ._core.kernel.partitions.groups import Groups, Ownership, Unit, Worker
-from ._core.kernel.partitions.keys import GroupKeys, MOSTLY_IDLE
+from ._core.effects.supervisor import Again, Done, Failed, RetryPolicy, SUSPECT
+from ._core.cluster.leases import StoreLease
+from ._core.storage.names import quoted, unquoted
+from ._core.cluster.node_lease import NodeLeases
+from ._core.cluster.partitions.groups import Groups, Ownership, Unit, Worker
+from ._core.cluster.partitions.keys import GroupKeys, MOSTLY_IDLE
 from ._core.kernel.rate import Rate, grant_units
-from ._core.kernel.reading import follow, pages, read_all
-from ._core.kernel.retention import Retention
-from ._core.kernel.table import Table
-from ._core.kernel.timers import Timers, timer_key
+from ._core.storage.reading import follow, pages, read_all
+from ._core.storage.retention import Retention
+from ._core.storage.table import Table
+from ._core.cluster.timers import Timers, timer_key
 
 # Code that is not async
-from ._core.kernel.synchronous.blocking import Blocking, Synchronous, blocking, blocking_type
-from ._core.kernel.synchronous.misuse import require_event_loop
-from ._core.kernel.synchronous.plain import as_async, in_thread, is_plain
-from ._core.kernel.synchronous.portal import Portal, has_loop
-from ._core.kernel.synchronous.presence import Presence
+from ._core.concurrency.synchronous.blocking import Blocking, Synchronous, blocking, blocking_type
+from ._core.concurrency.synchronous.misuse import require_event_loop
+from ._core.concurrency.synchronous.plain import as_async, in_thread, is_plain
+from ._core.concurrency.synchronous.portal import Portal, has_loop
+from ._core.concurrency.synchronous.presence import Presence
 
 # Metrics, logs and traces
-from ._core.kernel.telemetry.failures import Failures, RECENT_S
-from ._core.kernel.telemetry.logs import (
+from ._core.telemetry.failures import Failures, RECENT_S
+from ._core.telemetry.logs import (
     ErrorGroups,
     conceal,
     describe_error,
@@ -117,9 +117,9 @@ from ._core.kernel.telemetry.logs import (
     request_id,
     unexpected,
 )
-from ._core.kernel.telemetry.metrics import Counter, Family, counter, counters, gauge, gauges
-from ._core.kernel.telemetry.red import Key, Meter, Reading, WorkKind
-from ._core.kernel.telemetry.tracing import (
+from ._core.telemetry.metrics import Counter, Family, counter, counters, gauge, gauges
+from ._core.telemetry.red import Key, Meter, Reading, WorkKind
+from ._core.telemetry.tracing import (
     Attributes,
     Span,
     carrier_in,
@@ -131,22 +131,22 @@ from ._core.kernel.telemetry.tracing import (
 )
 
 # Maps, transactions, runs and own tables
-from ._core.state.coordination.coordination import Coordination
-from ._core.state.maps import Map, declare_map, maps_of
-from ._core.state.strong.batches import in_batches, read_many
-from ._core.state.strong.binding import MapBinding, binding_of
-from ._core.state.strong.catalog import MapCatalog
-from ._core.state.strong.deadlines import deadline_of, without_deadline
-from ._core.state.strong.draft import Draft
-from ._core.state.strong.fencing import commit_fenced, mark_not_applied
-from ._core.state.strong.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
-from ._core.state.strong.prefixes import declarations_prefix, entries_prefix, wrong_map_kind_error
-from ._core.state.strong.staged import Destination, Serialized, Staged
-from ._core.state.strong.transactions import TransactionBinding, Transactional, no_effects
-from ._core.work.schedules.policy import ScheduleRecord, TickRecord, TickStatus
-from ._core.work.schedules.runner import ScheduleRunner
-from ._core.work.schedules.schedule import Schedule
-from ._core.work.tables.connector import (
+from ._core.locks.coordination import Coordination
+from ._core.maps.kinds import Map, declare_map, maps_of
+from ._core.maps.batches import in_batches, read_many
+from ._core.maps.binding import MapBinding, binding_of
+from ._core.maps.catalog import MapCatalog
+from ._core.maps.deadlines import deadline_of, without_deadline
+from ._core.maps.draft import Draft
+from ._core.maps.fencing import commit_fenced, mark_not_applied
+from ._core.maps.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
+from ._core.maps.prefixes import declarations_prefix, entries_prefix, wrong_map_kind_error
+from ._core.maps.staged import Destination, Serialized, Staged
+from ._core.maps.transactions import TransactionBinding, Transactional, no_effects
+from ._core.schedules.policy import ScheduleRecord, TickRecord, TickStatus
+from ._core.schedules.runner import ScheduleRunner
+from ._core.schedules.schedule import Schedule
+from ._core.sql.connector import (
     Connector,
     Dialect,
     Isolation,
@@ -156,34 +156,34 @@ from ._core.work.tables.connector import (
     DriverErrorKind,
     classify_error,
 )
-from ._core.work.tables.outbox import arguments_in, lane_of
-from ._core.work.tables.steps import SqlStep
-from ._core.work.tables.tables import AnyHandle, AnyWorkflow, BaseTables
-from ._core.work.workflows.records import Status
-from ._core.work.workflows.runs import Runs
-from ._core.work.workflows.calls import Coro
-from ._core.work.workflows.steps import running_step_key, step_here
-from ._core.work.workflows.updates import Update
-from ._core.work.workflows.workload import THREADS
+from ._core.sql.outbox import arguments_in, lane_of
+from ._core.sql.steps import SqlStep
+from ._core.sql.tables import AnyHandle, AnyWorkflow, BaseTables
+from ._core.runs.state import Status
+from ._core.runs.client import Runs
+from ._core.replay.commands import Coro
+from ._core.tasks.steps import running_step_key, step_here
+from ._core.tasks.updates import Update
+from ._core.worker.capacity import THREADS
 
 # Queries, actions and the doctor
-from ._core.gateway.admin.checks import DoctorCheck, DoctorChecks, ENGINE_DOWN, Finding
-from ._core.gateway.admin.diagnosis import Facts, LAG_S, MAX_COUNTED, at_least
-from ._core.gateway.admin.maps import MapSummary, maps
-from ._core.gateway.admin.metrics import activities_by_node
-from ._core.gateway.admin.registry import Cli, Columns, action, find_declared, query
-from ._core.gateway.admin.text import counted, listed, moment, span
-from ._core.gateway.admin.values import Json, Limit, CliLimit, json_of, shown
+from ._ops.admin.checks import DoctorCheck, DoctorChecks, ENGINE_DOWN, Finding
+from ._ops.admin.diagnosis import Facts, LAG_S, MAX_COUNTED, at_least
+from ._ops.admin.maps import MapSummary, maps
+from ._ops.admin.metrics import activities_by_node
+from ._ops.admin.registry import Cli, Columns, action, find_declared, query
+from ._ops.admin.text import counted, listed, moment, span
+from ._ops.admin.values import Json, Limit, CliLimit, json_of, shown
 
 # HTTP
-from ._core.gateway.accepted import AcceptedClient, AcceptedConnections, too_many_connections
-from ._core.gateway.access import Access, unauthorized
-from ._core.gateway.app import Gateway, Route
-from ._core.gateway.config import GatewayConfig
-from ._core.gateway.exchange import Exchange, JSON, NDJSON, PEER, StreamFormat
-from ._core.gateway.html.markup import Markup, element
-from ._core.gateway.html.page import Template
-from ._core.gateway.problems import (
+from ._ops.http.accepted import AcceptedClient, AcceptedConnections, too_many_connections
+from ._ops.http.access import Access, unauthorized
+from ._ops.http.app import Gateway, Route
+from ._ops.http.config import GatewayConfig
+from ._ops.http.exchange import Exchange, JSON, NDJSON, PEER, StreamFormat
+from ._ops.html.markup import Markup, element
+from ._ops.html.page import Template
+from ._ops.http.problems import (
     ArgumentFault,
     BadArguments,
     HttpError,
@@ -194,13 +194,13 @@ from ._core.gateway.problems import (
     http_problem,
     internal_problem,
 )
-from ._core.gateway.request import AsgiMessage, Disconnected, Headers, read_body
-from ._core.gateway.server import HttpListener
-from ._core.gateway.tracing import start_span
+from ._ops.http.request import AsgiMessage, Disconnected, Headers, read_body
+from ._ops.http.server import HttpListener
+from ._ops.http.tracing import start_span
 
 # The codec
-from ._core.ports.codec.defaults import with_explicit_defaults
-from ._core.ports.codec.descriptions import (
+from ._core.codec.defaults import with_explicit_defaults
+from ._core.codec.descriptions import (
     Choice,
     LISTS,
     Portable,
@@ -212,12 +212,12 @@ from ._core.ports.codec.descriptions import (
     parts,
     portable_type,
 )
-from ._core.ports.codec.immutable import is_immutable
-from ._core.ports.codec.losses import loss_check
-from ._core.ports.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
-from ._core.ports.codec.records import record_decoder
-from ._core.ports.codec.unknown import Find, field_finder
-from ._core.ports.codec.values import (
+from ._core.codec.immutable import is_immutable
+from ._core.codec.losses import loss_check
+from ._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
+from ._core.codec.records import record_decoder
+from ._core.codec.unknown import Find, field_finder
+from ._core.codec.values import (
     Buffer,
     Codec,
     ENCODER,
@@ -230,11 +230,11 @@ from ._core.ports.codec.values import (
     refuse_loss,
     type_name,
 )
-from ._core.ports.codec.versions import canonical, canonical_digest, fields_with_defaults
+from ._core.codec.versions import canonical, canonical_digest, fields_with_defaults
 
 # The ports, and what both sides of them use
-from ._core.ports.annotations import signature_of, unaliased, with_types
-from ._core.ports.background import (
+from ._core.codec.annotations import signature_of, unaliased, with_types
+from ._core.concurrency.background import (
     Background,
     Work,
     backoff_s,
@@ -269,7 +269,7 @@ from ._core.ports.external import (
     as_bytes,
     as_text,
 )
-from ._core.ports.forks import keep_from_children, keep_transport_from_children, return_to_children
+from ._core.concurrency.forks import keep_from_children, keep_transport_from_children, return_to_children
 from ._core.ports.guarantees import Consistency, SharingScope
 from ._core.ports.log import (
     Bounds,
@@ -286,7 +286,7 @@ from ._core.ports.log import (
 )
 from ._core.ports.participant import Branch, Participant, SqlConnection, is_host
 from ._core.ports.queue import ExternalQueue, QueueMessage
-from ._core.ports.ranges import (
+from ._core.ranges import (
     Count,
     DAY_S,
     StringPattern,
@@ -297,9 +297,9 @@ from ._core.ports.ranges import (
     check_known,
     field_rules,
 )
-from ._core.ports.repeats import LogRateLimiter
+from ._core.telemetry.repeats import LogRateLimiter
 from ._core.ports.rows import Row, Rows
-from ._core.ports.stepping import within
+from ._core.concurrency.stepping import within
 from ._core.ports.store import (
     ABSENT,
     Change,
@@ -318,9 +318,9 @@ from ._core.ports.store import (
     validate_key,
     version_of,
 )
-from ._core.ports.system.clock import SystemClock
-from ._core.ports.system.entropy import SystemEntropy
-from ._core.ports.threads import ATTEMPT_THREADS, AttemptThreads, Threads, run_in_own_thread
+from ._core.system.clock import SystemClock
+from ._core.system.entropy import SystemEntropy
+from ._core.concurrency.threads import ATTEMPT_THREADS, AttemptThreads, Threads, run_in_own_thread
 from ._core.ports.tls import strict_tls
 from ._core.ports.usage import Usage, queues_of
 from ._core.ports.wire import Channel, Failure, Handlers, Link, Request
@@ -338,11 +338,11 @@ from ._core.engines.common.waiters import Waiters
 
 if TYPE_CHECKING:
     # Commands
-    from ._core.cli.api_keys import Roles, checked_roles
-    from ._core.cli.generator import File, Generated, CliProgram, Terminal, command, confirm, view
-    from ._core.cli.main import main
-    from ._core.cli.options import as_json, connected, no_node, read_json, run_async
-    from ._core.cli.output import (
+    from ._ops.cli.api_keys import Roles, checked_roles
+    from ._ops.cli.generator import File, Generated, CliProgram, Terminal, command, confirm, view
+    from ._ops.cli.main import main
+    from ._ops.cli.options import as_json, connected, no_node, read_json, run_async
+    from ._ops.cli.output import (
         Cell,
         OutputRow,
         echo,
@@ -827,7 +827,7 @@ def __getattr__(name: str) -> object:
     """Import the helpers of commands when they are first used, so that a node need not load click."""
     if name in __all__:
         for each in _COMMAND_MODULES:
-            module = import_module(f"._core.cli.{each}", __package__)
+            module = import_module(f"._ops.cli.{each}", __package__)
             if name in module.__all__:
                 return getattr(module, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from coterie._core.cli.extensions import installed_extensions
-from coterie._core.gateway.admin.registry import Preview, endpoints
+from coterie._ops.admin.registry import Preview, endpoints
+from coterie._ops.cli.extensions import installed_extensions
 
 OUTPUT = Path(__file__).parents[2] / "build" / "console" / "api.d.ts"
 

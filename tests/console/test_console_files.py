@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 def test_the_wheel_has_every_file(tmp_path: Path) -> None:
     source = ROOT / "src"
     files = {str(file.relative_to(source)): file.read_bytes() for file in source.glob("coterie/**/console/*")}
-    assert {"coterie/_core/gateway/console/index.html", "coterie/events/console/topics.page.js"} <= {*files}
+    assert {"coterie/_ops/console/index.html", "coterie/events/console/topics.page.js"} <= {*files}
     [built] = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with ZipFile(built) as wheel:
         assert {name: wheel.read(name) for name in files} == files

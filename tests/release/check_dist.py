@@ -32,7 +32,7 @@ MODULES = {
     "kafka": "coterie.engines.kafka.clients",
     "avro": "fastavro",
     "protobuf": "google.protobuf.descriptor_pb2",
-    "sqlalchemy": "coterie._core.work.tables.sqlalchemy",
+    "sqlalchemy": "coterie._core.sql.sqlalchemy",
     "django": "coterie.django",
     "celery": "coterie.celery",
     "pydantic-ai": "coterie.agents.pydantic_ai",
@@ -42,9 +42,9 @@ MODULES = {
     "spanner": "coterie.engines.spanner.client",
     "spark": "coterie.integrations.spark",
     "yarn": "coterie.integrations.yarn",
-    "otel": "coterie._core.kernel.telemetry.otlp, coterie._core.kernel.telemetry.otlp_metrics",
+    "otel": "coterie._core.telemetry.otlp, coterie._core.telemetry.otlp_metrics",
     "ethereum": "coterie.ledger.ethereum.sending",
-    "security": "coterie._core.gateway.oidc, coterie.peers.tls.certificates",
+    "security": "coterie._ops.http.oidc, coterie.peers.tls.certificates",
 }
 """What each extra must be enough to import."""
 
@@ -138,7 +138,7 @@ def install(folder: Path, extra: str = "", resolution: str = "lowest-direct") ->
 
 def test_the_wheel_has_every_file_of_the_package() -> None:
     sources = run(ROOT, "git", "-C", "src", "ls-files").splitlines()
-    assert {"coterie/py.typed", "coterie/_core/gateway/console/index.html"} < set(sources)
+    assert {"coterie/py.typed", "coterie/_ops/console/index.html"} < set(sources)
     with ZipFile(built("*.whl")) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == set(sources)
 

@@ -7,16 +7,15 @@ from typing import Any
 
 import pytest
 
-from coterie._core.kernel import Journal
-from coterie._core.kernel.executions import Ask, steps
-from coterie._core.kernel.executions.pages import Pages
+from coterie._core.effects import Ask, Journal, steps
+from coterie._core.effects.pages import Pages
 from coterie._core.ports.context import current
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit
-from coterie._core.work.tables import SqlStep
-from coterie._core.work.tables.relay import Relay
-from coterie._core.work.workflows import ownership
-from coterie._core.work.workflows.ownership import read_records
+from coterie._core.runs import writer as ownership
+from coterie._core.runs.writer import read_records
+from coterie._core.sql import SqlStep
+from coterie._core.sql.relay import Relay
 
 from .switches import safeguard
 from .wrapping import await_nothing

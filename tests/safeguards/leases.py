@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from coterie._core.kernel import StoreLease
+from coterie._core.cluster.leases import StoreLease
 from coterie._core.ports.store import Put
-from coterie._core.work.workflows.ownership import OwnedRun
-from coterie._core.work.workflows.requeuer import Requeuer
+from coterie._core.runs.writer import OwnedRun
+from coterie._core.worker.rescuer import Requeuer
 
 from .switches import safeguard
 from .wrapping import await_nothing

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.work.workflows import runs
+from coterie._core.runs import client as runs
 
 from .switches import safeguard
 from .wrapping import around, await_nothing

@@ -21,7 +21,7 @@ PACKAGE = ROOT / "src" / "coterie"
 EXTENSIONS = sorted(
     each.name
     for each in PACKAGE.iterdir()
-    if (each / "__init__.py").exists() and each.name not in {"_core", "testing"}
+    if (each / "__init__.py").exists() and each.name not in {"_core", "_ops", "testing"}
 )
 PUBLIC_SUBPACKAGES = {
     "coterie.events.lowlevel",
@@ -82,7 +82,7 @@ def test_importing_coterie_loads_no_extension() -> None:
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     ).stdout
     packages = {name.split(".")[1] for name in loaded.split() if name.startswith("coterie.")}
-    assert packages == {"_core", "errors"}
+    assert packages == {"_core", "_ops", "errors"}
 
 
 @pytest.mark.exhaustive

@@ -12,8 +12,8 @@ import pytest
 
 import coterie.errors
 from coterie import access, actors, events, ledger, replicated, services, two_phase
-from coterie._core.cli.extensions import WORDS
-from coterie._core.cli.main import _cli
+from coterie._ops.cli.extensions import WORDS
+from coterie._ops.cli.main import _cli
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples/README.md"])

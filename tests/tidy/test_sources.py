@@ -24,10 +24,8 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "coterie"
 TEXTS = {path.relative_to(PACKAGE).as_posix(): path.read_text() for path in sorted(PACKAGE.rglob("*.py"))}
 MAX_FUNCTION_LINES = 65
-MAY_ASK_THE_MACHINE = ("_core/ports/system/", "_core/engines/", "engines/", "_core/cli/", "testing/")
-MAY_ASK_THE_MACHINE += (
-    "_core/kernel/telemetry/log_output.py",
-)  # Its thread serves the process, and no node.
+MAY_ASK_THE_MACHINE = ("_core/system/", "_core/engines/", "engines/", "_ops/cli/", "testing/")
+MAY_ASK_THE_MACHINE += ("_core/telemetry/log_output.py",)  # Its thread serves the process, and no node.
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += [
@@ -174,7 +172,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 def test_only_what_needs_an_extra_is_imported_late() -> None:
     needs_aiohttp = ["HttpConnection", "websocket import dial", "http import Gateways"]
     needs_an_extra = re.compile(
-        r"_core\.cli\.|tls\.reloading|certificates|oidc|otel|otlp|prometheus|"
+        r"_ops\.cli\.|tls\.reloading|certificates|oidc|otel|otlp|prometheus|"
         + "|".join(EXTRAS + needs_aiohttp)
     )
     late = [

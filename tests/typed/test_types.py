@@ -62,5 +62,5 @@ def test_the_wheel_has_the_types(tmp_path: Path) -> None:
         directory=str(tmp_path), versions=["standard"]
     )
     with ZipFile(built) as wheel:
-        stubs = {"coterie/_core/kernel/synchronous/forms.pyi", "coterie/events/forms.pyi"}
+        stubs = {"coterie/_core/concurrency/synchronous/sync_types.pyi", "coterie/events/sync_types.pyi"}
         assert {"coterie/py.typed", *stubs} <= {*wheel.namelist()}

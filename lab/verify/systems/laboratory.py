@@ -8,7 +8,7 @@ from coterie._core.engines import find_engine, load_reference
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine
 from coterie._core.ports.rows import Rows
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 from ... import servers as lab
 from .system import System

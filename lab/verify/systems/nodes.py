@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node import App
 from coterie._core.ports import Engine
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.errors import CoterieError, Unavailable
 from coterie.events import Topic
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine, SharingScope
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 from .system import System
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.testing.postgres.linux import die_with_parent
 
 from .process import read_message, write_message

@@ -6,20 +6,14 @@ import sys
 from typing import Annotated
 
 from coterie import App, Principal, Workflow
+from coterie._core.errors import most_similar
+from coterie._core.maps.kinds import maps_of
+from coterie._ops.admin.registry import Cli
+from coterie._ops.cli.api_keys import Roles, checked_roles
+from coterie._ops.cli.generator import CliProgram, command
+from coterie._ops.cli.options import as_json
+from coterie._ops.cli.output import echo, print_json, print_table
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import (
-    Cli,
-    CliProgram,
-    Roles,
-    as_json,
-    checked_roles,
-    command,
-    echo,
-    maps_of,
-    most_similar,
-    print_json,
-    print_table,
-)
 
 from .permissions import permissions_of
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import TypedDict, TypeVar, Unpack, cast, overload
 
 from coterie import App, Workflow
+from coterie._core.maps.kinds import maps_of
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import maps_of
 
 from .permissions import permissions_of
 from .rules import Grant, Role, Who

@@ -15,6 +15,14 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from coterie import Principal
+from coterie._core.concurrency.threads import ATTEMPT_THREADS, AttemptThreads
+from coterie._core.effects.journal import StepRecord, read_record
+from coterie._core.effects.outages import is_cancelled, is_outage, is_panic
+from coterie._core.effects.pages import EFFECT
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.store import ABSENT, Entry, Put, version_of
+from coterie._core.ports.wire import Failure
+from coterie._core.telemetry.tracing import resumed_span
 from coterie.errors import (
     CallCycle,
     CoterieError,
@@ -23,25 +31,6 @@ from coterie.errors import (
     Outcome,
     Overloaded,
     outcome_of,
-)
-from coterie.lowlevel import (
-    ABSENT,
-    ATTEMPT_THREADS,
-    CURRENT,
-    EFFECT,
-    AttemptThreads,
-    Call,
-    Entry,
-    Failure,
-    Metadata,
-    Put,
-    StepRecord,
-    is_cancelled,
-    is_outage,
-    is_panic,
-    read_record,
-    resumed_span,
-    version_of,
 )
 
 from .detector import DeadlockDetector

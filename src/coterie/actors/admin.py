@@ -6,21 +6,13 @@ from typing import Annotated
 
 import msgspec
 
+from coterie._core.cluster.members import members_of
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import Entry, version_of
+from coterie._core.storage.reading import read_all
+from coterie._ops.admin.registry import Cli, action, find_declared, query
+from coterie._ops.admin.values import Limit, json_of, shown
 from coterie.errors import Conflict, NotFound
-from coterie.lowlevel import (
-    Cli,
-    Entry,
-    Limit,
-    Runtime,
-    action,
-    find_declared,
-    json_of,
-    members_of,
-    query,
-    read_all,
-    shown,
-    version_of,
-)
 
 from .doctor import ReminderSummary, find_reminders
 from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors

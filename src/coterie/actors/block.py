@@ -11,33 +11,24 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from coterie import NodeConfig
+from coterie._core.cluster.members import EventKind, MemberEvent
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.cluster.partitions.groups import Groups, Unit
+from coterie._core.codec.values import UNREADABLE
+from coterie._core.concurrency.background import Background, cancel_and_wait
+from coterie._core.kernel.channels import Channels
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.requirement import Requirement
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.store import Entry
+from coterie._core.ports.usage import Usage
+from coterie._core.storage.reading import follow
+from coterie._core.telemetry.metrics import Counter, Family, gauges
+from coterie._ops.admin.checks import DoctorCheck, Finding
+from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.http.extension import Extension
 from coterie.errors import NotFound, NotRunning
-from coterie.lowlevel import (
-    CURRENT,
-    UNREADABLE,
-    Background,
-    Call,
-    Channels,
-    Counter,
-    Declarations,
-    DoctorCheck,
-    Entry,
-    EventKind,
-    Extension,
-    Facts,
-    Family,
-    Finding,
-    Groups,
-    MemberEvent,
-    MembershipBlock,
-    Requirement,
-    Runtime,
-    Unit,
-    Usage,
-    cancel_and_wait,
-    follow,
-    gauges,
-)
 from coterie.peers import PeersBlock
 from coterie.services import ServiceBlock, ServiceSettings
 from coterie.services.lowlevel import MethodSpec, Receiver, ServiceBinding, names_in

@@ -7,18 +7,10 @@ from types import SimpleNamespace
 
 from msgspec.structs import asdict
 
-from coterie.lowlevel import (
-    CliProgram,
-    Generated,
-    Runtime,
-    command,
-    echo,
-    pick,
-    print_json,
-    print_rows,
-    span,
-    view,
-)
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.text import span
+from coterie._ops.cli.generator import CliProgram, Generated, command, view
+from coterie._ops.cli.output import echo, pick, print_json, print_rows
 
 from .admin import ActorDetail, Actors, activations, actor, actors, reminders
 from .doctor import ReminderSummary

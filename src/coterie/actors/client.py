@@ -8,8 +8,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from coterie._core.concurrency.background import backoff_s, wait_at_most
+from coterie._core.concurrency.stepping import within
+from coterie._core.kernel.channels import Channels
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.wire import Failure
 from coterie.errors import CallCycle, CoterieError, Outcome, Unavailable
-from coterie.lowlevel import CURRENT, Call, Channels, Failure, Metadata, backoff_s, wait_at_most, within
 from coterie.services import ServiceBlock
 from coterie.services.lowlevel import MethodPlan, Peer, PendingCall, Remote, callee, too_late
 from coterie.services.resilience import Load

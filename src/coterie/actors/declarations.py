@@ -6,8 +6,9 @@ from collections.abc import Callable
 from typing import Any, TypeVar, Unpack
 
 from coterie import App
+from coterie._core.codec.values import type_name
+from coterie._core.kernel.declarations import checked_function
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import checked_function, type_name
 from coterie.services import ServiceBlock
 from coterie.services.lowlevel import check_class, method_of, typevars_of
 

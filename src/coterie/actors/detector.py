@@ -6,8 +6,10 @@ import asyncio
 from itertools import islice
 from typing import NoReturn
 
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.kernel.runtime import Runtime
 from coterie.errors import CoterieError
-from coterie.lowlevel import MembershipBlock, NodeRequest, Runtime
 
 from .cycles import MailboxWait, deadlocks
 from .mailbox import Mailbox

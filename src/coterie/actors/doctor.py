@@ -4,18 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from coterie.lowlevel import (
-    ENGINE_DOWN,
-    MAX_COUNTED,
-    DoctorCheck,
-    DoctorChecks,
-    Facts,
-    Finding,
-    Runtime,
-    counted,
-    pages,
-    unquoted,
-)
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.storage.names import unquoted
+from coterie._core.storage.reading import pages
+from coterie._ops.admin.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
+from coterie._ops.admin.diagnosis import MAX_COUNTED, Facts
+from coterie._ops.admin.text import counted
 
 from .records import UNFINISHED, read_reminder
 from .spec import ActorSpec

@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from coterie._core.codec.values import UNREADABLE
+from coterie._core.ports.store import Check, Entry
 from coterie.errors import InvalidArgument
 from coterie.events import Topic
 from coterie.events.lowlevel import EventWrite
-from coterie.lowlevel import UNREADABLE, Check, Entry
 from coterie.services.lowlevel import stored_call
 
 from .records import Reminder, derived_id, encode, read_reminder

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from coterie.lowlevel import NodeRequest
+from coterie._core.cluster.node_requests import NodeRequest
 
 __all__ = ["ACTIVATIONS", "ACTORS", "EDITED", "ActiveActor", "NodeActors"]
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 
+from coterie._core.cluster.claims import Lost
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie.errors import Conflict, TooLarge, Unavailable
-from coterie.lowlevel import ABSENT, Check, Commit, Lost, Put
 
 from .effects import Effects
 from .records import ERROR_BYTES, ActorMessage, Interrupted, Reminder, encode

@@ -9,21 +9,14 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from coterie._core.effects.journal import StepRecord
+from coterie._core.effects.pages import EFFECT
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import Check, Commit, Entry, Put, Store
+from coterie._core.storage.commits import erase, joined
+from coterie._core.storage.reading import read_all
+from coterie._core.storage.retention import Retention
 from coterie.errors import Cancelled, Conflict, Outcome
-from coterie.lowlevel import (
-    EFFECT,
-    Check,
-    Commit,
-    Entry,
-    Put,
-    Retention,
-    Runtime,
-    StepRecord,
-    Store,
-    erase,
-    joined,
-    read_all,
-)
 from coterie.services import ServiceSettings
 
 from .records import (

@@ -5,8 +5,12 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import ChangeBatch, Commit, Put
+from coterie._core.storage.retention import Retention
 from coterie.errors import CoterieError, LeaseLost
-from coterie.lowlevel import ChangeBatch, Commit, MembershipBlock, NodeRequest, Put, Retention, Runtime
 from coterie.services import ServiceBlock
 
 from .records import PARTITIONS, group_keys

@@ -7,8 +7,9 @@ import shlex
 from collections.abc import Awaitable, Callable
 
 from coterie import Principal
+from coterie._core.effects.supervisor import Again, Done, Failed
+from coterie._core.ports.store import Check, Commit, Entry, Put
 from coterie.errors import Outcome, Parked
-from coterie.lowlevel import Again, Check, Commit, Done, Entry, Failed, Put
 
 from .effects import Effects
 from .intents import TurnIntent, commit_intent

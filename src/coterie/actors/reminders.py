@@ -14,8 +14,12 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from coterie._core.cluster.claims import Lost
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.effects.supervisor import Again, Done
+from coterie._core.ports.store import Check, Commit, Entry, Put
+from coterie._core.storage.reading import pages
 from coterie.errors import Conflict, Unavailable
-from coterie.lowlevel import Again, Check, Commit, Done, Entry, Lost, Put, pages, wait_at_most
 
 from .activation import Activation
 from .agenda import MAX_EXPECTED

@@ -9,21 +9,17 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.codec.values import UNREADABLE
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.effects.supervisor import Again, Failed
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import Store, StoreGuarantees
+from coterie._core.storage.retention import Retention
+from coterie._core.telemetry.logs import unexpected
+from coterie._core.telemetry.metrics import Counter
 from coterie.errors import Diverged, NotFound
-from coterie.lowlevel import (
-    UNREADABLE,
-    Again,
-    ClusterClock,
-    Counter,
-    ErrorRegistry,
-    Failed,
-    PayloadHook,
-    Retention,
-    Runtime,
-    Store,
-    StoreGuarantees,
-    unexpected,
-)
 from coterie.services import ServiceSettings
 
 from .placement import Placement

@@ -12,8 +12,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from coterie._core.cluster.claims import Lost
+from coterie._core.ports.store import ABSENT, Check, Commit, Put, validate_key
 from coterie.errors import CoterieError, InvalidArgument, LeaseLost, TooLarge
-from coterie.lowlevel import ABSENT, Check, Commit, Lost, Put, validate_key
 
 from .records import Interrupted
 from .stored import StoredActor

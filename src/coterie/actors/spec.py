@@ -10,19 +10,14 @@ from typing import Annotated, Any, NamedTuple, TypedDict
 import msgspec
 
 from coterie import App, Durability, StrongMap
+from coterie._core.codec.annotations import signature_of
+from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.concurrency.synchronous.plain import is_plain
+from coterie._core.effects.supervisor import RetryPolicy
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.ranges import Count, Range, check_known, field_rules
 from coterie.access import Who, rule_of
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
-from coterie.lowlevel import (
-    Count,
-    Range,
-    RetryPolicy,
-    Synchronous,
-    check_known,
-    checked_name,
-    field_rules,
-    is_plain,
-    signature_of,
-)
 from coterie.services import Policy, client, service
 from coterie.services.lowlevel import (
     MethodSpec,

@@ -8,20 +8,13 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.journal import Journal
+from coterie._core.effects.outages import is_cancelled, is_outage
+from coterie._core.effects.steps import NoEffects, Step, called_without_effects
+from coterie._core.ports.context import CURRENT, Call, Caller
+from coterie._core.ports.store import Put
 from coterie.errors import CoterieError, Diverged, InvalidArgument
-from coterie.lowlevel import (
-    CURRENT,
-    Call,
-    Caller,
-    Execution,
-    Journal,
-    NoEffects,
-    Put,
-    Step,
-    called_without_effects,
-    is_cancelled,
-    is_outage,
-)
 from coterie.services.lowlevel import stored_call
 
 from .effects import Effects

@@ -40,8 +40,8 @@ from pydantic import BaseModel, TypeAdapter
 from pydantic_core import from_json, to_json
 
 from coterie import Output, Retry
+from coterie._core.replay.body import is_in_body
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import is_in_body
 
 from .steps import RETRY, ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 

@@ -33,7 +33,7 @@ from pydantic_ai.tools import AgentDepsT
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
 from coterie import Output, Retry
-from coterie.lowlevel import is_in_body
+from coterie._core.replay.body import is_in_body
 
 from .steps import RETRY, ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 

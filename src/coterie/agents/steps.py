@@ -8,8 +8,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie import Output, Retry, current_run, step
+from coterie._core.concurrency.synchronous.plain import as_async
+from coterie._core.effects.supervisor import RetryPolicy
+from coterie._core.replay.commands import FinalError
+from coterie._core.tasks.steps import running_step_key
 from coterie.errors import CoterieError
-from coterie.lowlevel import FinalError, RetryPolicy, as_async, running_step_key
 
 __all__ = ["RETRY", "ToolOptions", "is_transient", "record", "warn_of_unknown_tools", "write_token"]
 

@@ -17,7 +17,8 @@ from celery.utils.time import maybe_make_aware
 from kombu.utils.imports import symbol_by_name
 
 from coterie import Lease, StrongMap
-from coterie.lowlevel import DAY_S, in_thread
+from coterie._core.concurrency.synchronous.plain import in_thread
+from coterie._core.ranges import DAY_S
 
 from .messages import ORIGIN, Origin, digest
 

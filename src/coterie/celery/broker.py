@@ -14,22 +14,17 @@ from celery.utils.functional import maybe_list
 from kombu.utils import json
 
 from coterie import App, Handle, Queue, Retry, StrongMap, Task, Workflow
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.concurrency.synchronous.portal import has_loop
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.ports.context import current
+from coterie._core.processes.link import is_worker_process
+from coterie._core.ranges import DAY_S
+from coterie._core.runs.client import Runs, Start
+from coterie._core.runs.queues import ImplicitQueues, run_queues_of
+from coterie._core.sql.outbox import apply_row, of_start
+from coterie._core.sql.tables import AnyWorkflow
 from coterie.errors import CoterieError, InvalidArgument
-from coterie.lowlevel import (
-    DAY_S,
-    AnyWorkflow,
-    ErrorRegistry,
-    ImplicitQueues,
-    NodeRequest,
-    Runs,
-    Start,
-    apply_row,
-    current,
-    has_loop,
-    is_worker_process,
-    of_start,
-    run_queues_of,
-)
 
 from . import requests
 from .execution import run_name

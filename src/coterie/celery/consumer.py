@@ -16,8 +16,12 @@ from celery import states
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.time import rate
 
+from coterie._core.concurrency.synchronous.plain import in_thread
+from coterie._core.effects.outages import retry_during_outage
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.processes import Job, Workers
+from coterie._core.tasks.steps import step_here, worker_step
 from coterie.errors import RateLimited, RemoteError
-from coterie.lowlevel import Job, Runtime, Workers, in_thread, retry_during_outage, step_here, worker_step
 
 from .broker import Broker
 from .execution import SOFT_LIMIT, CeleryDelivery, TaskOutcome, execute, needs_process, report, transaction_of

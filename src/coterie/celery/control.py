@@ -17,8 +17,8 @@ from celery.worker.control import Panel
 from kombu.matcher import match
 from kombu.utils import json
 
+from coterie._core.concurrency.synchronous.plain import in_thread
 from coterie.errors import Unsupported
-from coterie.lowlevel import in_thread
 
 from .consumer import CeleryConsumer
 from .messages import revocations_of, revoked_by

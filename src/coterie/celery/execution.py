@@ -25,7 +25,9 @@ from kombu.utils import json
 from kombu.utils.encoding import ensure_bytes
 from kombu.utils.imports import symbol_by_name
 
-from coterie.lowlevel import SqlStep, SystemClock, quoted
+from coterie._core.sql.steps import SqlStep
+from coterie._core.storage.names import quoted
+from coterie._core.system.clock import SystemClock
 
 from .messages import ORIGIN, CeleryMessage, Origin
 

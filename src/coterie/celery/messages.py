@@ -19,7 +19,7 @@ import msgspec
 from celery.utils.functional import maybe_list
 from kombu.utils import json
 
-from coterie.lowlevel import SystemEntropy
+from coterie._core.system.entropy import SystemEntropy
 
 __all__ = [
     "ORIGIN",

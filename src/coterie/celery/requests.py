@@ -7,8 +7,9 @@ from typing import TypeAlias
 
 import msgspec
 
+from coterie._core.errors import error_of_code
+from coterie._core.processes.link import ask_node
 from coterie.errors import Outcome
-from coterie.lowlevel import ask_node, error_of_code
 
 from .messages import CeleryMessage
 

@@ -20,8 +20,13 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 
 from coterie import StrongMap
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import current
+from coterie._core.runs.client import Runs
+from coterie._core.runs.state import Status
+from coterie._ops.admin.schedules import schedules
+from coterie._ops.admin.workflows import list_runs, show_run
 from coterie.errors import CoterieError, NotFound
-from coterie.lowlevel import Runs, Runtime, Status, current, list_runs, schedules, show_run
 
 from .models import Run, Schedule
 from .project import app

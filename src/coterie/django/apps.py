@@ -15,8 +15,8 @@ from django.core.management import CommandError
 from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
 
+from coterie._core.node.preparation import prepare_engine
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
-from coterie.lowlevel import prepare_engine
 
 from .project import SIMULATED, app, app_name, db
 

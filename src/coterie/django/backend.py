@@ -26,18 +26,15 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from coterie import Handle, Queue
+from coterie._core.concurrency.synchronous.plain import in_thread
+from coterie._core.ports.context import current
+from coterie._core.runs.state import Status
+from coterie._core.sql.outbox import arguments_in, lane_of
+from coterie._core.system.clock import SystemClock
+from coterie._core.system.entropy import SystemEntropy
+from coterie._core.tasks.steps import step_here
+from coterie._core.worker.capacity import THREADS
 from coterie.errors import CoterieError, InvalidArgument, NotFound
-from coterie.lowlevel import (
-    THREADS,
-    Status,
-    SystemClock,
-    SystemEntropy,
-    arguments_in,
-    current,
-    in_thread,
-    lane_of,
-    step_here,
-)
 
 from .models import Outbox
 from .project import app, db

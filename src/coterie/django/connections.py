@@ -18,8 +18,10 @@ from asgiref.sync import sync_to_async
 from django.db import DatabaseError, close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from coterie._core.concurrency.background import Background
+from coterie._core.sql.connector import DriverErrorKind, classify_error
+from coterie._core.system.entropy import SystemEntropy
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Background, DriverErrorKind, SystemEntropy, classify_error
 
 __all__ = [
     "SharedTestConnections",

@@ -12,8 +12,8 @@ from django.core.management import call_command
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from coterie._core.sql.connector import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 
 from .connections import (
     SharedTestConnections,

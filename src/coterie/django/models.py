@@ -1,4 +1,4 @@
-"""Django models for Coterie's SQL tables, whose schema is described in `_core/work/tables/schema.py`.
+"""Django models for Coterie's SQL tables, whose schema is described in `_core/sql/schema.py`.
 
 The tables are declared as models so that Django's tests empty them.
 """

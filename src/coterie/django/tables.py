@@ -8,7 +8,10 @@ from typing import Any, ParamSpec, Protocol, TypeVar, overload
 from asgiref.sync import sync_to_async
 
 from coterie import App, Handle, Signal
-from coterie.lowlevel import AnyHandle, AnyWorkflow, BaseTables, Isolation, SqlStep, Staged
+from coterie._core.maps.staged import Staged
+from coterie._core.sql.connector import Isolation
+from coterie._core.sql.steps import SqlStep
+from coterie._core.sql.tables import AnyHandle, AnyWorkflow, BaseTables
 
 from .connector import DjangoConnector
 

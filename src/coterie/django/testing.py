@@ -19,8 +19,9 @@ from unittest.mock import patch
 from asgiref.sync import SyncToAsync
 from django.db import connections
 
+from coterie._core.concurrency.synchronous.portal import Portal
+from coterie._core.concurrency.threads import Threads
 from coterie.errors import InvalidConfiguration, NotRunning
-from coterie.lowlevel import Portal, Threads
 from coterie.testing import Cluster
 
 from .connections import SharedTestConnections, in_transaction

@@ -12,8 +12,10 @@ from typing import Annotated, Any
 
 import msgspec
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.registry import Cli, action, find_declared, query
+from coterie._ops.admin.values import CliLimit, json_of, shown
 from coterie.errors import InvalidArgument, NotFound, Unavailable
-from coterie.lowlevel import Cli, CliLimit, Runtime, action, find_declared, json_of, query, shown
 
 from . import Topic
 from .dead_letter_format import CALL

@@ -11,8 +11,9 @@ from typing import TypeVar
 
 import msgspec
 
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.ports.log import Record
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import Record, cancel_and_wait
 
 __all__ = ["MAX_APPEND_BYTES", "Appender", "chunks", "size_of"]
 

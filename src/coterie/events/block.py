@@ -10,36 +10,23 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from coterie import NodeConfig
+from coterie._core.cluster.partitions.groups import Groups, Ownership, Unit, Worker
+from coterie._core.codec.descriptions import fingerprint
+from coterie._core.concurrency.background import Background
+from coterie._core.engines import find_engine, load_reference
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.requirement import Requirement
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.external import ExternalTopic
+from coterie._core.ports.queue import ExternalQueue
+from coterie._core.ports.store import Entry
+from coterie._core.ports.usage import Usage, queues_of
+from coterie._core.telemetry.metrics import Counter, Family, gauge
+from coterie._core.telemetry.red import Key, Meter, Reading, WorkKind
+from coterie._ops.admin.checks import DoctorCheck, Finding
+from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.http.extension import Extension
 from coterie.errors import Unsupported
-from coterie.lowlevel import (
-    Background,
-    Counter,
-    Declarations,
-    DoctorCheck,
-    Entry,
-    Extension,
-    ExternalQueue,
-    ExternalTopic,
-    Facts,
-    Family,
-    Finding,
-    Groups,
-    Key,
-    Meter,
-    Ownership,
-    Reading,
-    Requirement,
-    Runtime,
-    Unit,
-    Usage,
-    Worker,
-    WorkKind,
-    find_engine,
-    fingerprint,
-    gauge,
-    load_reference,
-    queues_of,
-)
 
 from .checkpoints import fix_start
 from .consumer import Consumer

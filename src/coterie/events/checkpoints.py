@@ -17,27 +17,17 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.cluster.partitions.groups import Ownership
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.journal import Journal, Owner, StepRecord
+from coterie._core.effects.outages import OUTAGES, outage_backoff_s, retry_during_outage
+from coterie._core.effects.steps import FinalStep, Step
+from coterie._core.effects.supervisor import SUSPECT
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.storage.commits import in_parts
 from coterie.errors import Conflict, Outcome, outcome_of
-from coterie.lowlevel import (
-    ABSENT,
-    OUTAGES,
-    SUSPECT,
-    Check,
-    Commit,
-    Execution,
-    FinalStep,
-    Journal,
-    Owner,
-    Ownership,
-    Put,
-    Runtime,
-    Step,
-    StepRecord,
-    Stored,
-    in_parts,
-    outage_backoff_s,
-    retry_during_outage,
-)
 
 from .events import encode, journal_of
 from .keys import TopicKeys

@@ -9,29 +9,13 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.registry import Cli, find_declared
+from coterie._ops.admin.text import counted, moment, span
+from coterie._ops.admin.values import Json, json_of
+from coterie._ops.cli.generator import CliProgram, command, confirm, view
+from coterie._ops.cli.output import Cell, echo, json_line, pick, print_json, print_rows, print_table, visible
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import (
-    Cell,
-    Cli,
-    CliProgram,
-    Json,
-    Runtime,
-    command,
-    confirm,
-    counted,
-    echo,
-    find_declared,
-    json_line,
-    json_of,
-    moment,
-    pick,
-    print_json,
-    print_rows,
-    print_table,
-    span,
-    view,
-    visible,
-)
 
 from . import Event, Subscription, Topic, View
 from .admin import (

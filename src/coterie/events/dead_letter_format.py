@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import traceback
 
-from coterie.lowlevel import Record, Store, redact
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Store
+from coterie._core.telemetry.logs import redact
 
 from .events import OMITTED, PARTITION, RESERVED, TIME, encode
 

@@ -14,8 +14,12 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Bounds, Record, Stored
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.storage.commits import erase
+from coterie._core.storage.reading import read_all
 from coterie.errors import Conflict, NotFound, TooLarge
-from coterie.lowlevel import ABSENT, Bounds, Check, Commit, Put, Record, Runtime, Stored, erase, read_all
 
 from .dead_letter_format import CALL, FAILURE
 from .events import ID, JOURNAL, OMITTED, ONLY, default_id, header, number_of

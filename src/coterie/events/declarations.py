@@ -8,11 +8,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie import App, StrongMap, Transaction
+from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie.access import Who, permissions_of
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Synchronous
 
-from . import forms
+from . import sync_types
 from .block import TopicBlock
 from .formats import Format
 from .topic import BaseTopic, Subscription, Topics
@@ -94,7 +94,7 @@ class Topic(BaseTopic[E], Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> forms.BlockingTopic[E]: ...
+        def sync(self) -> sync_types.BlockingTopic[E]: ...
 
 
 class View(BaseView):

@@ -7,19 +7,13 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
+from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
+from coterie._core.codec.values import Codec, codec_for, type_name
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.ports.external import TOMBSTONE
+from coterie._core.ports.log import Record
+from coterie._core.ranges import Range
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import (
-    PLAIN_PAYLOADS,
-    TOMBSTONE,
-    Codec,
-    PayloadHook,
-    Range,
-    Record,
-    UndecodablePayload,
-    checked_name,
-    codec_for,
-    type_name,
-)
 
 from .formats import Format, Json, MessagePack, when_ready
 

@@ -14,23 +14,17 @@ from functools import partial
 
 import msgspec
 
+from coterie._core.cluster.members import members_of
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.cluster.partitions.groups import Ownership
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.outages import is_cancelled, is_outage
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import Check, Fence
+from coterie._core.ports.wire import Channel
+from coterie._core.telemetry.logs import mark_logged, redact, unexpected
 from coterie.errors import CoterieError, Diverged, Outcome, Unavailable
-from coterie.lowlevel import (
-    Channel,
-    Check,
-    Execution,
-    Fence,
-    NodeRequest,
-    Ownership,
-    Runtime,
-    Stored,
-    is_cancelled,
-    is_outage,
-    mark_logged,
-    members_of,
-    redact,
-    unexpected,
-)
 
 from .checkpoints import EventExecution, ProgressCheckpoint, open_journal
 from .handling import EventHandler, Undecodable

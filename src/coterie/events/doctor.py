@@ -7,21 +7,12 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
+from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
+from coterie._ops.admin.diagnosis import LAG_S, MAX_COUNTED, Facts, at_least
+from coterie._ops.admin.text import counted, span
 from coterie.errors import CoterieError
-from coterie.lowlevel import (
-    ENGINE_DOWN,
-    LAG_S,
-    MAX_COUNTED,
-    TIMEOUT_S,
-    DoctorCheck,
-    DoctorChecks,
-    Facts,
-    Finding,
-    Runtime,
-    at_least,
-    counted,
-    span,
-)
 
 from .dead_letters import DeadLetters
 from .facts import facts_of

@@ -8,8 +8,10 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
+from coterie._core.ports.external import ESCAPE, TOMBSTONE, as_bytes
+from coterie._core.ports.log import Record, Stored
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import ESCAPE, TOMBSTONE, Record, Stored, as_bytes, record_decoder
 
 __all__ = [
     "JOURNAL",

@@ -8,21 +8,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from coterie._core.concurrency.background import Background
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.external import ExternalTopic
+from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, Stored
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie.errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable, Unsupported
-from coterie.lowlevel import (
-    ABSENT,
-    Background,
-    Bounds,
-    Check,
-    Commit,
-    ExternalTopic,
-    LogGuarantees,
-    Put,
-    Record,
-    Runtime,
-    Segment,
-    Stored,
-)
 
 from .definition import TopicDefinition
 from .events import ID, RESERVED, escaped, header, unescaped

@@ -8,8 +8,8 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
+from coterie._core.ports.log import Segment
 from coterie.errors import NotFound
-from coterie.lowlevel import Segment
 
 from .appending import size_of
 from .handling import EventHandler

@@ -14,8 +14,10 @@ from urllib.parse import quote
 
 import msgspec
 
+from coterie._core.codec.values import UNREADABLE, Codec, type_name
+from coterie._core.ports.engine import EngineDescriptor
+from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import UNREADABLE, Codec, EngineDescriptor, Record, type_name
 
 __all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Raw", "SchemaPending", "when_ready"]
 

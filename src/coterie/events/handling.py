@@ -11,24 +11,19 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.codec.values import UNREADABLE
+from coterie._core.effects.supervisor import Again
+from coterie._core.kernel.operations import Operation
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import Put
+from coterie._core.telemetry.logs import unexpected
+from coterie._core.telemetry.metrics import Counter
+from coterie._core.telemetry.red import Meter
+from coterie._core.telemetry.tracing import Span, is_tracing
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie.lowlevel import (
-    CURRENT,
-    UNREADABLE,
-    Again,
-    Call,
-    Counter,
-    MembershipBlock,
-    Metadata,
-    Meter,
-    Operation,
-    Put,
-    Runtime,
-    Span,
-    Stored,
-    is_tracing,
-    unexpected,
-)
 
 from .checkpoints import EventExecution
 from .dead_letter_format import letter_of

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Log, Record
 from coterie.errors import Unavailable
-from coterie.lowlevel import Log, Record, Runtime
 
 __all__ = ["LogClock"]
 

@@ -7,17 +7,15 @@ from collections import defaultdict
 from collections.abc import Callable, Container
 from functools import partial
 
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.cluster.timers import timer_key
+from coterie._core.concurrency.background import Background
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Put
+from coterie._core.storage.names import quoted
+from coterie._core.storage.reading import read_all
 from coterie.errors import InvalidArgument, Overloaded
-from coterie.lowlevel import (
-    Background,
-    ClusterClock,
-    Put,
-    Record,
-    Runtime,
-    quoted,
-    read_all,
-    timer_key,
-)
 
 from .events import ID, encode, read_outgoing, with_header
 from .keys import TopicKeys

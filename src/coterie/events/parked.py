@@ -11,18 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie.lowlevel import (
-    RAW,
-    Commit,
-    Journal,
-    Ownership,
-    Put,
-    StepRecord,
-    Stored,
-    piece_bytes,
-    read_all,
-    record_decoder,
-)
+from coterie._core.cluster.partitions.groups import Ownership
+from coterie._core.codec.records import record_decoder
+from coterie._core.effects.journal import RAW, Journal, StepRecord
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import Commit, Put
+from coterie._core.storage.commits import piece_bytes
+from coterie._core.storage.reading import read_all
 
 from .events import encode
 

@@ -10,8 +10,8 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
+from coterie._core.ports.log import Log, Stored
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import Log, Stored
 
 from .definition import TopicDefinition
 

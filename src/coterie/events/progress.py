@@ -16,7 +16,9 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from coterie.lowlevel import Again, Segment, Stored, record_decoder
+from coterie._core.codec.records import record_decoder
+from coterie._core.effects.supervisor import Again
+from coterie._core.ports.log import Segment, Stored
 
 from .appending import size_of
 from .events import ONLY, header, journal_of, number_of

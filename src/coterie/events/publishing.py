@@ -13,36 +13,22 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from coterie._core.effects.outages import OUTAGES
+from coterie._core.effects.steps import PLAIN, Step, begin_messages
+from coterie._core.kernel.operations import Operations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.fencing import commit_fenced, mark_not_applied
+from coterie._core.ports.context import CURRENT
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.external import ExternalTopic
+from coterie._core.ports.log import Bounds, Log, Record, validate_records
+from coterie._core.ports.store import ABSENT, Check, Commit, Put, Store
+from coterie._core.ports.usage import Usage
+from coterie._core.storage.commits import EXECUTION_KEYS, items_per_commit
+from coterie._core.storage.retention import Retention
+from coterie._core.telemetry.logs import describe_error
+from coterie._core.telemetry.red import Meter, WorkKind
 from coterie.errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
-from coterie.lowlevel import (
-    ABSENT,
-    CURRENT,
-    EXECUTION_KEYS,
-    OUTAGES,
-    PLAIN,
-    Bounds,
-    Check,
-    Commit,
-    Entropy,
-    ExternalTopic,
-    Log,
-    Meter,
-    Operations,
-    Put,
-    Record,
-    Retention,
-    Runtime,
-    Step,
-    Store,
-    Usage,
-    WorkKind,
-    begin_messages,
-    commit_fenced,
-    describe_error,
-    items_per_commit,
-    mark_not_applied,
-    validate_records,
-)
 
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition

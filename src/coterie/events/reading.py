@@ -16,8 +16,10 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
+from coterie._core.concurrency.background import Background
+from coterie._core.effects.outages import OUTAGES
+from coterie._core.ports.log import Log, Segment, Stored
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import OUTAGES, Background, Log, Segment, Stored
 
 from .appending import size_of
 from .definition import TopicDefinition

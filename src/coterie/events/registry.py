@@ -18,8 +18,10 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 from uuid import UUID
 
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.external import as_bytes
+from coterie._core.ports.tls import strict_tls
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import as_bytes, mask_url, strict_tls
 
 from .formats import Headers, SchemaPending
 

@@ -22,22 +22,16 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.cluster.partitions.groups import Ownership
+from coterie._core.cluster.timers import Timers
+from coterie._core.codec.records import record_decoder
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Record, Stored
+from coterie._core.ports.store import Commit, Entry, Put
+from coterie._core.storage.commits import in_parts, items_per_commit
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import (
-    ClusterClock,
-    Commit,
-    Entry,
-    Ownership,
-    Put,
-    Record,
-    Runtime,
-    Stored,
-    Timers,
-    in_parts,
-    items_per_commit,
-    record_decoder,
-    wait_at_most,
-)
 
 from .appending import MAX_APPEND_BYTES, chunks
 from .dead_letter_format import letter_of

@@ -6,7 +6,9 @@ import logging
 import math
 from typing import Any
 
-from coterie.lowlevel import Bounds, MembershipBlock, Runtime
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Bounds
 
 from .dead_letters import expendable_below
 from .keys import INBOX, RELAY

@@ -11,8 +11,9 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import Check, Commit, Put
 from coterie.errors import Conflict, Unsupported
-from coterie.lowlevel import Check, Commit, Put, Runtime
 
 from .checkpoints import fix_start
 from .events import encode, number_of

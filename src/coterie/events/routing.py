@@ -23,22 +23,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.codec.records import record_decoder
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.fencing import mark_not_applied
+from coterie._core.ports.log import Bounds, Log, LogGuarantees, Record, Segment, no_partition
+from coterie._core.ports.store import Check, Commit, Put, version_of
 from coterie.errors import Conflict
-from coterie.lowlevel import (
-    Bounds,
-    Check,
-    Commit,
-    Log,
-    LogGuarantees,
-    Put,
-    Record,
-    Runtime,
-    Segment,
-    mark_not_applied,
-    no_partition,
-    record_decoder,
-    version_of,
-)
 
 from .definition import TopicDefinition
 from .events import encode

@@ -15,8 +15,10 @@ from typing import Any, Self, TypeVar
 
 import msgspec
 
+from coterie._core.codec.defaults import with_explicit_defaults
+from coterie._core.codec.descriptions import decodable
+from coterie._core.codec.values import Codec, encode_hook, received_hook, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import Codec, decodable, encode_hook, received_hook, type_name, with_explicit_defaults
 
 from .formats import Format, Headers, when_ready
 from .registry import Registry, prefix_of, split_prefix, versions_path

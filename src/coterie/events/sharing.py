@@ -13,21 +13,15 @@ from operator import attrgetter
 from typing import Any, NoReturn
 
 from coterie import Transaction
+from coterie._core.concurrency.background import backoff_s
+from coterie._core.effects.outages import OUTAGES, outage_backoff_s
+from coterie._core.kernel.operations import Operation
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
+from coterie._core.maps.transactions import TransactionBinding, no_effects
+from coterie._core.ports.context import current
+from coterie._core.ports.log import Stored
 from coterie.errors import Conflict
-from coterie.lowlevel import (
-    OUTAGES,
-    MemberDraft,
-    NeedsOwnCommit,
-    Operation,
-    Runtime,
-    Stored,
-    TransactionBinding,
-    TransactionGroup,
-    backoff_s,
-    current,
-    no_effects,
-    outage_backoff_s,
-)
 
 from .checkpoints import EventExecution, ProgressCheckpoint, done_step
 from .handling import EventHandler

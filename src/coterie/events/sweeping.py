@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from typing import NoReturn
 
-from coterie.lowlevel import ChangeBatch, ClusterClock, MaintenanceJob, Runtime, follow
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.cluster.maintenance import MaintenanceJob
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import ChangeBatch
+from coterie._core.storage.reading import follow
 
 from .keys import RELAY, TopicKeys
 from .outbox import TopicOutbox, staged_at

@@ -29,34 +29,26 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie import Retry, Transaction
+from coterie._core.codec.annotations import signature_of
+from coterie._core.codec.records import record_decoder
+from coterie._core.codec.values import UNENCODABLE
+from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.concurrency.synchronous.plain import as_async, is_plain
+from coterie._core.effects.steps import recording
+from coterie._core.effects.supervisor import RetryPolicy
+from coterie._core.kernel.authorization import Authorize
+from coterie._core.kernel.declarations import checked_function, checked_name
+from coterie._core.maps.draft import Draft
+from coterie._core.maps.staged import Destination, Serialized, Staged
+from coterie._core.maps.transactions import Transactional
+from coterie._core.ports.context import bound
+from coterie._core.ports.external import TOMBSTONE, as_text
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Put, validate_key
+from coterie._core.ranges import Range
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import (
-    TOMBSTONE,
-    UNENCODABLE,
-    Authorize,
-    Destination,
-    Draft,
-    Put,
-    Range,
-    Record,
-    RetryPolicy,
-    Serialized,
-    Staged,
-    Synchronous,
-    Transactional,
-    as_async,
-    as_text,
-    bound,
-    checked_function,
-    checked_name,
-    is_plain,
-    record_decoder,
-    recording,
-    signature_of,
-    validate_key,
-)
 
-from . import forms
+from . import sync_types
 from .definition import TopicDefinition
 from .events import ID, PROGRAMS_ID, Event, checked_id, encode, escaped
 from .formats import Format, MessagePack, SchemaPending, when_ready
@@ -527,7 +519,7 @@ class Subscription(Synchronous, Generic[E]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> forms.BlockingSubscription[E]: ...
+        def sync(self) -> sync_types.BlockingSubscription[E]: ...
 
     def make_internal(self) -> None:
         """Stop using the broker's own consumer group. The simulator needs this, as it has no brokers."""

@@ -8,16 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie.lowlevel import (
-    Attributes,
-    Record,
-    Span,
-    Stored,
-    carrier_in,
-    child_span,
-    is_tracing,
-    resumed_span,
-)
+from coterie._core.ports.log import Record, Stored
+from coterie._core.telemetry.tracing import Attributes, Span, carrier_in, child_span, is_tracing, resumed_span
 
 from .events import header, with_header
 

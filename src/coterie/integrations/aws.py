@@ -10,7 +10,9 @@ from pkgutil import resolve_name
 from typing import Any
 from uuid import NAMESPACE_OID, uuid5
 
-from coterie.lowlevel import SystemClock, SystemEntropy, running_step_key
+from coterie._core.system.clock import SystemClock
+from coterie._core.system.entropy import SystemEntropy
+from coterie._core.tasks.steps import running_step_key
 
 __all__ = ["invoke"]
 

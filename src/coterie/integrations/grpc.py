@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any
 
+from coterie._core.ports.context import CURRENT
+from coterie._core.telemetry.tracing import current_carrier
 from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import CURRENT, current_carrier
 from coterie.services.resilience import Guard, Policy
 
 try:

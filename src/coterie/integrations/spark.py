@@ -22,10 +22,15 @@ from typing import Any, NamedTuple, TypeAlias
 from msgspec import UNSET, inspect, to_builtins
 
 from coterie import StrongMap
+from coterie._core.codec.descriptions import LISTS, fields_of, is_model
+from coterie._core.codec.values import encode_hook
+from coterie._core.concurrency.synchronous.blocking import blocking
+from coterie._core.maps.binding import binding_of
+from coterie._core.node.target import load_app
+from coterie._core.storage.reading import pages
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.events import Topic
 from coterie.events.lowlevel import Gap, Position
-from coterie.lowlevel import LISTS, binding_of, blocking, encode_hook, fields_of, is_model, load_app, pages
 
 try:
     from pyspark.sql import types

@@ -22,8 +22,12 @@ from typing import Any
 import msgspec
 
 from coterie import App, Query, step, step_key
+from coterie._core.effects.outages import retry_during_outage
+from coterie._core.ports.engine import mask_url
+from coterie._core.replay.commands import Coro
+from coterie._core.system.entropy import SystemEntropy
+from coterie._core.tasks.steps import step_here
 from coterie.errors import InvalidArgument, Outcome, RemoteError, Unavailable
-from coterie.lowlevel import Coro, SystemEntropy, mask_url, retry_during_outage, step_here
 
 try:
     import httpx

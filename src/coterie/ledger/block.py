@@ -6,19 +6,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
+from coterie._core.kernel.settings.config import Settings
+from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.admin.diagnosis import LAG_S, Facts
+from coterie._ops.admin.text import span
+from coterie._ops.http.app import Gateway, Route
+from coterie._ops.http.extension import Extension
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import (
-    LAG_S,
-    DoctorCheck,
-    DoctorChecks,
-    Extension,
-    Facts,
-    Finding,
-    Gateway,
-    Route,
-    Settings,
-    span,
-)
 
 from .http import LEDGERS, LedgerPages
 from .ledger import Ledgers

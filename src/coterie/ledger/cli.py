@@ -6,20 +6,12 @@ import secrets
 from pathlib import Path
 from typing import Annotated, Any
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.registry import Cli, find_declared
+from coterie._ops.cli.generator import CliProgram, File, Terminal, command
+from coterie._ops.cli.options import as_json
+from coterie._ops.cli.output import echo, print_json, print_table
 from coterie.errors import AlreadyExists, InvalidArgument
-from coterie.lowlevel import (
-    Cli,
-    CliProgram,
-    File,
-    Runtime,
-    Terminal,
-    as_json,
-    command,
-    echo,
-    find_declared,
-    print_json,
-    print_table,
-)
 
 from . import Ledger, LedgerStatus, Receipt, verify_receipt
 from .files import write_private

@@ -8,12 +8,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from coterie import App, Lease, SchedulePolicy
+from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.maps.kinds import declare_map
+from coterie._core.ports.context import bound
+from coterie._core.ranges import DAY_S
 from coterie.access import Who, permissions_of
 from coterie.errors import InvalidConfiguration
 from coterie.events import CloudEvents, Topic
-from coterie.lowlevel import DAY_S, Synchronous, bound, declare_map
 
-from . import forms
+from . import sync_types
 from .block import LedgerBlock
 from .keys import key_reader
 from .ledger import BaseLedger, Ledgers
@@ -91,7 +94,7 @@ class Ledger(BaseLedger[E], Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> forms.BlockingLedger[E]: ...
+        def sync(self) -> sync_types.BlockingLedger[E]: ...
 
 
 def _check(topic: Topic[E], id_of: object) -> None:

@@ -6,8 +6,11 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import CURRENT, Call
+from coterie._ops.http.app import Gateway
+from coterie._ops.http.exchange import Exchange
 from coterie.errors import InvalidConfiguration, NotFound
-from coterie.lowlevel import CURRENT, Call, Exchange, Gateway, Runtime
 
 from .ledger import BaseLedger, Ledgers
 from .merkle import WIDTH

@@ -11,8 +11,8 @@ __all__ = ["KeyReader", "key_reader"]
 
 from functools import cache, partial
 
+from coterie._core.kernel.secrets import read_secret
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import read_secret
 
 KeyReader = Callable[[], tuple[str, ...]]
 """Returns the lines of a key. Only the first successful call reads them."""

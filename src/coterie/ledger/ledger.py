@@ -11,10 +11,14 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from coterie import Transaction
+from coterie._core.concurrency.background import backoff_s
+from coterie._core.maps.transactions import Transactional
+from coterie._core.ports.context import current
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.log import Record as LogRecord
+from coterie._core.ranges import DAY_S, Range
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
 from coterie.events import Topic
-from coterie.lowlevel import DAY_S, Entropy, Range, Transactional, backoff_s, current
-from coterie.lowlevel import Record as LogRecord
 
 from .keys import KeyReader
 from .merkle import WIDTH, Tile, inclusion, leaf_of

@@ -11,7 +11,9 @@ from hashlib import sha256
 import msgspec
 
 from coterie import Durability, StrongMap, Transaction
-from coterie.lowlevel import PayloadHook, binding_of, record_decoder
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.codec.records import record_decoder
+from coterie._core.maps.binding import binding_of
 
 from .merkle import HASH, WIDTH, leaf_of
 from .receipts import EVENT, SALT_BYTES, entry_of

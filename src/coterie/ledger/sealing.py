@@ -17,8 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie import Lease
+from coterie._core.concurrency.background import Background, wait_at_most
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.entropy import Entropy
 from coterie.errors import Conflict, CorruptData
-from coterie.lowlevel import Background, Clock, Entropy, wait_at_most
 
 from .notes import Checkpoint, Signer, Verifier
 from .policy import Policy

@@ -7,10 +7,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from coterie import Transaction
+from coterie._core.effects.outages import OUTAGES
+from coterie._core.ports.context import current
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.log import Stored
 from coterie.errors import CoterieError, InvalidConfiguration
 from coterie.events import Subscription, Topic
 from coterie.events.lowlevel import LEDGER_GROUP, EventRange, SplitBatch, given_id
-from coterie.lowlevel import OUTAGES, Entropy, Stored, current
 
 from .receipts import EVENT, SALT_BYTES
 from .records import LedgerRecord, LedgerStorage, TreeHead, id_key

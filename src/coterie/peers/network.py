@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 from coterie._core.errors import InvalidConfiguration
-from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.ports import Clock, Entropy, Wire
 from coterie._core.ports.tls import Credentials
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from coterie._core.cluster.members import Member, MemberState
+from coterie._core.cluster.membership.membership import Membership
+from coterie._core.cluster.node_requests import PING, NodeRequest
 from coterie._core.errors import CoterieError
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.members import Member, MemberState
-from coterie._core.kernel.membership.membership import Membership
-from coterie._core.kernel.node_requests import PING, NodeRequest
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.addresses import is_loopback
 
 __all__ = ["Reachability"]

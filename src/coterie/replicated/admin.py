@@ -10,7 +10,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from coterie.lowlevel import MapSummary, Runtime, counted, listed, maps, query, span
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.maps import MapSummary, maps
+from coterie._ops.admin.registry import query
+from coterie._ops.admin.text import counted, listed, span
 
 from .edge.settings import EdgeSettings
 from .merged.block import ReplicationBlock

@@ -7,9 +7,9 @@ from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
-from coterie.lowlevel import declare_map
+from coterie._core.maps.kinds import declare_map
 
-from . import forms
+from . import sync_types
 from .merged.maps import MergedMap
 from .merged.spec import LARGE
 from .merged.tokens import Dependencies, Seen, SeenChange, SeenItem
@@ -18,8 +18,9 @@ __all__ = ["CausalMap", "EventualMap", "LargeMap"]
 
 
 from coterie import App, Item, MapChange
+from coterie._core.effects.steps import recorded, recording
+from coterie._core.ranges import DAY_S, Range
 from coterie.errors import Unsupported
-from coterie.lowlevel import DAY_S, Range, recorded, recording
 
 from .crdt import EMPTY, CrdtEntries, Mergeable
 from .edge.extension import EdgesBlock
@@ -107,7 +108,7 @@ class EventualMap(_KeyOperations[M]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> forms.BlockingEventualMap[M]: ...
+        def sync(self) -> sync_types.BlockingEventualMap[M]: ...
 
     async def scan(
         self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
@@ -163,7 +164,7 @@ class CausalMap(MergedMap[M]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> forms.BlockingCausalMap[M]: ...
+        def sync(self) -> sync_types.BlockingCausalMap[M]: ...
 
     async def get(
         self, key: str, *, after: str | Iterable[str] = "", stale: bool = False, fresh: bool = False
@@ -292,7 +293,7 @@ class LargeMap(_KeyOperations[M]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> forms.BlockingLargeMap[M]: ...
+        def sync(self) -> sync_types.BlockingLargeMap[M]: ...
 
     def scan(self, *_: object, **__: object) -> NoReturn:
         """Raise `Unsupported`."""

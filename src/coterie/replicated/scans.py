@@ -6,7 +6,7 @@ import math
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, TypeVar
 
-from coterie.lowlevel import recorded, recording
+from coterie._core.effects.steps import recorded, recording
 
 __all__ = ["recorded_scan"]
 

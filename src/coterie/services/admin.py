@@ -10,18 +10,14 @@ from typing import Annotated, Any
 
 import msgspec
 
+from coterie._core.cluster.members import members_of
+from coterie._core.codec.values import type_name
+from coterie._core.errors import most_similar
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.metrics import activities_by_node
+from coterie._ops.admin.registry import Columns, action, query
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import (
-    Columns,
-    Declarations,
-    Runtime,
-    action,
-    activities_by_node,
-    members_of,
-    most_similar,
-    query,
-    type_name,
-)
 
 from .block import BREAKERS
 from .catalog import services_of

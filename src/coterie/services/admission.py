@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from coterie.lowlevel import check_choice
+from coterie._core.ranges import check_choice
 
 from .resilience import Priority, QueueConfig
 from .spec import admission_of

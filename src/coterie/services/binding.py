@@ -11,8 +11,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from coterie._core.concurrency.stepping import within
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.kernel.channels import Channels
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.wire import Failure
 from coterie.errors import Outcome, Unavailable
-from coterie.lowlevel import CURRENT, Call, Channels, Entropy, ErrorRegistry, Failure, Metadata, within
 
 from .dispatch import CallDispatcher
 from .outcomes import too_late

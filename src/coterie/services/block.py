@@ -13,29 +13,21 @@ from typing import Any, ClassVar
 import msgspec
 
 from coterie import NodeConfig
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Block, Ports, Runtime
+from coterie._core.ports.store import Entry
+from coterie._core.ports.usage import Usage
+from coterie._core.telemetry.failures import RECENT_S
+from coterie._core.telemetry.metrics import Family
+from coterie._core.telemetry.red import Key, Reading, WorkKind
+from coterie._ops.admin.checks import DoctorCheck, Finding
+from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.http.app import Gateway, Route
+from coterie._ops.http.extension import Extension
+from coterie._ops.http.server import HttpListener
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import (
-    RECENT_S,
-    Block,
-    Declarations,
-    DoctorCheck,
-    Entry,
-    Extension,
-    Facts,
-    Family,
-    Finding,
-    Gateway,
-    HttpListener,
-    Key,
-    MembershipBlock,
-    NodeRequest,
-    Ports,
-    Reading,
-    Route,
-    Runtime,
-    Usage,
-    WorkKind,
-)
 from coterie.peers import PeersBlock
 
 from .binding import Send, ServiceBinding

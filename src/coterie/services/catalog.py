@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from coterie.lowlevel import Declarations
+from coterie._core.kernel.declarations import Declarations
 
 from .clients import ClientSpec
 from .resilience import Listener, Policy

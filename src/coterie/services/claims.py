@@ -9,19 +9,12 @@ from typing import Self
 
 from msgspec.structs import replace
 
+from coterie._core.cluster.claims import Claim
+from coterie._core.cluster.node_lease import NodeLease, NodeLeases
+from coterie._core.effects.outages import OUTAGES
+from coterie._core.ports.store import ABSENT, Check, Commit, Put, version_of
+from coterie._core.storage.commits import joined
 from coterie.errors import Conflict, CoterieError, LeaseLost
-from coterie.lowlevel import (
-    ABSENT,
-    OUTAGES,
-    Check,
-    Claim,
-    Commit,
-    NodeLease,
-    NodeLeases,
-    Put,
-    joined,
-    version_of,
-)
 
 __all__ = ["LeasedClaim"]
 

@@ -9,24 +9,18 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from coterie._core.codec.annotations import signature_of
+from coterie._core.codec.values import Codec
+from coterie._core.concurrency.synchronous.blocking import Blocking, Synchronous, blocking
+from coterie._core.concurrency.synchronous.misuse import require_event_loop
+from coterie._core.concurrency.synchronous.plain import is_plain
+from coterie._core.concurrency.synchronous.portal import has_loop
+from coterie._core.concurrency.synchronous.presence import Presence
+from coterie._core.effects.outages import OUTAGES
+from coterie._core.kernel.remote_methods import describe_with, remote_method
+from coterie._core.ports.context import Call, current
+from coterie._core.telemetry.tracing import is_tracing
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome
-from coterie.lowlevel import (
-    OUTAGES,
-    Blocking,
-    Call,
-    Codec,
-    Presence,
-    Synchronous,
-    blocking,
-    current,
-    describe_with,
-    has_loop,
-    is_plain,
-    is_tracing,
-    remote_method,
-    require_event_loop,
-    signature_of,
-)
 
 from .binding import ServiceBinding
 from .contracts import Provider

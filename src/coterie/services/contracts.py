@@ -8,8 +8,8 @@ from typing import Protocol
 
 import msgspec
 
+from coterie._core.kernel.declarations import checked_name
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import checked_name
 
 from .directory import ServiceEndpoint
 

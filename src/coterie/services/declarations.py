@@ -7,11 +7,13 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from coterie import App
+from coterie._core.codec.annotations import signature_of
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.kernel.rate import Rate
 from coterie.access import Who, permissions_of, rule_of
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Rate, checked_name, signature_of
 
-from . import forms
+from . import sync_types
 from .block import ServiceBlock
 from .catalog import services_of
 from .clients import ClientSpec, make_client
@@ -211,7 +213,7 @@ class RateLimit(SharedRate):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> forms.BlockingRateLimit: ...
+        def sync(self) -> sync_types.BlockingRateLimit: ...
 
 
 def _check_app(given: object, function: str) -> None:

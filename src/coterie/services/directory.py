@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 import msgspec
 
-from coterie.lowlevel import Announcement, Member, Membership, MemberState
+from coterie._core.cluster.members import Announcement, Member, MemberState
+from coterie._core.cluster.membership.membership import Membership
 
 __all__ = ["OFFER", "Offer", "ServiceDirectory", "ServiceEndpoint"]
 

@@ -10,6 +10,25 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import astuple, replace
 
+from coterie._core.codec.annotations import signature_of
+from coterie._core.codec.values import UNREADABLE, Buffer
+from coterie._core.concurrency.stepping import within
+from coterie._core.concurrency.synchronous.plain import as_async
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.outages import OUTAGES, is_cancelled, is_panic
+from coterie._core.effects.outcomes import correct_outcome
+from coterie._core.effects.steps import called_without_effects
+from coterie._core.errors import most_similar
+from coterie._core.kernel.operations import Operations
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.wire import Failure, Handlers, Request
+from coterie._core.telemetry.failures import Failures
+from coterie._core.telemetry.logs import describe_error, logged_as
+from coterie._core.telemetry.metrics import Family
+from coterie._core.telemetry.tracing import is_tracing
 from coterie.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -18,35 +37,6 @@ from coterie.errors import (
     Outcome,
     Overloaded,
     RemoteError,
-)
-from coterie.lowlevel import (
-    CURRENT,
-    OUTAGES,
-    UNREADABLE,
-    Bindings,
-    Buffer,
-    Call,
-    Clock,
-    ErrorRegistry,
-    Execution,
-    Failure,
-    Failures,
-    Family,
-    Handlers,
-    Metadata,
-    Operations,
-    Request,
-    as_async,
-    called_without_effects,
-    correct_outcome,
-    describe_error,
-    is_cancelled,
-    is_panic,
-    is_tracing,
-    logged_as,
-    most_similar,
-    signature_of,
-    within,
 )
 
 from .outcomes import (

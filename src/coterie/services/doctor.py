@@ -4,16 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from coterie.lowlevel import (
-    ENGINE_DOWN,
-    DoctorCheck,
-    DoctorChecks,
-    Facts,
-    Finding,
-    NodeRequest,
-    Runtime,
-    listed,
-)
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
+from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.admin.text import listed
 
 from .outcomes import OUTAGE_LOGGER
 from .resilience.events import PolicyEvent, PolicyEventKind

@@ -16,6 +16,15 @@ from typing import Any, ClassVar, cast
 import msgspec
 
 from coterie import Principal
+from coterie._core.cluster.membership.membership import Membership
+from coterie._core.codec.values import UNREADABLE
+from coterie._core.effects.outcomes import withheld
+from coterie._core.kernel.channels import Channels
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import Metadata, context_of
+from coterie._core.ports.wire import Channel, Failure, Handlers, Request
+from coterie._core.telemetry.tracing import carrier_in
+from coterie._ops.http.extension import Extension
 from coterie.errors import (
     InvalidArgument,
     InvalidConfiguration,
@@ -23,21 +32,6 @@ from coterie.errors import (
     Outcome,
     PermissionDenied,
     RemoteError,
-)
-from coterie.lowlevel import (
-    UNREADABLE,
-    Channel,
-    Channels,
-    Extension,
-    Failure,
-    Handlers,
-    Membership,
-    Metadata,
-    Request,
-    Runtime,
-    carrier_in,
-    context_of,
-    withheld,
 )
 from coterie.peers import PeersBlock
 from coterie.peers.lowlevel import NodeCredentials

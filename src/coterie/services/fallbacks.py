@@ -15,29 +15,23 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.codec import result_codec
+from coterie._core.codec.annotations import signature_of
+from coterie._core.codec.values import UNENCODABLE
+from coterie._core.effects.outages import OUTAGES
+from coterie._core.effects.records import digest_of
+from coterie._core.effects.steps import recorded
+from coterie._core.kernel.declarations import checked_function
+from coterie._core.kernel.remote_methods import describe_with
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.context import CURRENT, Call, enter, leave
+from coterie._core.ranges import DAY_S, Range
+from coterie._core.system.clock import SystemClock
+from coterie._core.tasks.steps import encode_result
+from coterie._core.telemetry.failures import Failures
+from coterie._core.telemetry.logs import describe_error
+from coterie._core.telemetry.red import Meter
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, outcome_of
-from coterie.lowlevel import (
-    CURRENT,
-    DAY_S,
-    OUTAGES,
-    UNENCODABLE,
-    Call,
-    Clock,
-    Failures,
-    Meter,
-    Range,
-    SystemClock,
-    checked_function,
-    describe_error,
-    describe_with,
-    digest_of,
-    encode_result,
-    enter,
-    leave,
-    recorded,
-    result_codec,
-    signature_of,
-)
 
 from .binding import ServiceBinding
 from .clients import ClientMethod, client_method, send_call

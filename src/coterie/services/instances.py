@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 
 import msgspec
 
-from coterie.lowlevel import current
+from coterie._core.ports.context import current
 
 from .directory import ServiceDirectory
 

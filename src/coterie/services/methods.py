@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 from typing import Any, TypeVar, get_args, get_origin
 
+from coterie._core.codec.annotations import with_types
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import with_types
 
 __all__ = ["method_of", "substituted", "typevars_of"]
 

@@ -6,7 +6,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Any
 
-from coterie.lowlevel import CURRENT, Call, Operations
+from coterie._core.kernel.operations import Operations
+from coterie._core.ports.context import CURRENT, Call
 
 from .binding import ServiceBinding
 from .dispatch import CallDispatcher, Hosted

@@ -10,20 +10,13 @@ from collections.abc import AsyncGenerator, Awaitable
 from typing import Any
 
 from coterie import CoterieError
+from coterie._core.concurrency.stepping import within
+from coterie._core.effects.error_registry import ErrorRegistry, mark_confidential
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.wire import Failure
+from coterie._core.telemetry.logs import ErrorGroups, describe_error, mark_logged, request_id
+from coterie._core.telemetry.tracing import trace_ids
 from coterie.errors import DeadlineExceeded, Outcome, Unavailable
-from coterie.lowlevel import (
-    CURRENT,
-    Call,
-    ErrorGroups,
-    ErrorRegistry,
-    Failure,
-    describe_error,
-    mark_confidential,
-    mark_logged,
-    request_id,
-    trace_ids,
-    within,
-)
 
 from .spec import MethodSpec
 

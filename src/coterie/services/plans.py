@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from coterie import Retry
+from coterie._core.ranges import Range
 from coterie.errors import DeadlineExceeded, Outcome
-from coterie.lowlevel import Range
 
 from .outcomes import too_late
 from .resilience import (

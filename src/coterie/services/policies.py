@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
+from coterie._core.ranges import DAY_S, Range
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import DAY_S, Range
 
 from .resilience import Policy
 from .spec import MethodSpec, ServiceSpec

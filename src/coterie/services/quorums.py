@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
 
+from coterie._core.codec.versions import canonical
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.ports.wire import Failure
 from coterie.errors import (
     Conflict,
     CoterieError,
@@ -21,7 +24,6 @@ from coterie.errors import (
     Unavailable,
     outcome_of,
 )
-from coterie.lowlevel import Failure, cancel_and_wait, canonical
 
 from .remote import PendingCall, Remote, is_answer
 from .routing import Peer

@@ -13,26 +13,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.outages import is_outage
+from coterie._core.effects.records import Ask, digest_of
+from coterie._core.effects.replay import diverged
+from coterie._core.effects.steps import Intent, NoEffects, RecordedStep, current_scope, recorded, recording
+from coterie._core.ports.context import Call, Caller, Metadata, current
+from coterie._core.ports.wire import Failure
 from coterie.errors import CoterieError, Diverged, Outcome, Parked
-from coterie.lowlevel import (
-    Ask,
-    Call,
-    Caller,
-    ClusterClock,
-    Execution,
-    Failure,
-    Intent,
-    Metadata,
-    NoEffects,
-    RecordedStep,
-    current,
-    current_scope,
-    digest_of,
-    diverged,
-    is_outage,
-    recorded,
-    recording,
-)
 
 from .binding import ServiceBinding
 from .settings import ServiceSettings

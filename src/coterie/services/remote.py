@@ -12,6 +12,13 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.codec.values import UNENCODABLE
+from coterie._core.codec.versions import fields_with_defaults
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.kernel.channels import Channels
+from coterie._core.ports.context import Metadata
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.wire import Failure
 from coterie.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -21,15 +28,6 @@ from coterie.errors import (
     RemoteError,
     Unavailable,
     outcome_of,
-)
-from coterie.lowlevel import (
-    UNENCODABLE,
-    Channels,
-    Entropy,
-    ErrorRegistry,
-    Failure,
-    Metadata,
-    fields_with_defaults,
 )
 
 from .directory import ServiceEndpoint

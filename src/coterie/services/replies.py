@@ -30,6 +30,24 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.cluster.claims import Claim
+from coterie._core.cluster.membership.membership import Membership
+from coterie._core.cluster.node_lease import NodeLeases
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.codec.values import UNREADABLE
+from coterie._core.concurrency.background import Background, cancel_and_wait, ignore_error
+from coterie._core.concurrency.stepping import within
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.journal import Journal
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.context import CURRENT, Caller, current
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import Check, Commit, Put, Store
+from coterie._core.ports.wire import Failure
+from coterie._core.storage.commits import items_per_commit
+from coterie._core.storage.retention import Retention
+from coterie._core.telemetry.metrics import Counter
 from coterie.errors import (
     Conflict,
     CorruptData,
@@ -39,33 +57,6 @@ from coterie.errors import (
     Outcome,
     TooLarge,
     Unavailable,
-)
-from coterie.lowlevel import (
-    CURRENT,
-    UNREADABLE,
-    Background,
-    Caller,
-    Check,
-    Claim,
-    Clock,
-    Commit,
-    Counter,
-    Entropy,
-    ErrorRegistry,
-    Execution,
-    Failure,
-    Journal,
-    Membership,
-    NodeLeases,
-    PayloadHook,
-    Put,
-    Retention,
-    Store,
-    cancel_and_wait,
-    current,
-    ignore_error,
-    items_per_commit,
-    within,
 )
 
 from .claims import LeasedClaim

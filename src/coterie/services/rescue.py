@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
 from typing import Any, TypeVar
 
+from coterie._core.concurrency.background import cancel_and_wait
 from coterie.errors import CoterieError, Outcome
-from coterie.lowlevel import cancel_and_wait
 
 __all__ = ["with_rescue"]
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 
-from coterie.lowlevel import Reading
+from coterie._core.telemetry.red import Reading
 
 from .directory import ServiceEndpoint
 from .resilience import (

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar
 
+from coterie._core.kernel.settings.config import Settings, check_address, setting
+from coterie._core.ranges import DAY_S, Range
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import DAY_S, Range, Settings, check_address, setting
 
 __all__ = ["ServiceSettings"]
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import math
 
-from coterie.lowlevel import RecentCount
+from coterie._core.telemetry.recent import RecentCount
 
 __all__ = ["LoopTurn", "Shedder"]
 

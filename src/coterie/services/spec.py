@@ -13,30 +13,26 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
-from coterie.lowlevel import (
+from coterie._core.codec.annotations import signature_of, unaliased
+from coterie._core.codec.descriptions import decodable, fields_of, parts
+from coterie._core.codec.immutable import is_immutable
+from coterie._core.codec.losses import loss_check
+from coterie._core.codec.unknown import Find, field_finder
+from coterie._core.codec.values import (
     ENCODER,
     UNENCODABLE,
     UNREADABLE,
     Buffer,
     Codec,
-    Find,
-    canonical_digest,
     codec_for,
-    decodable,
     encoder_for,
-    field_finder,
-    fields_of,
-    is_immutable,
-    is_plain,
-    loss_check,
-    parts,
     received_hook,
     refuse_loss,
-    signature_of,
     type_name,
-    unaliased,
 )
+from coterie._core.codec.versions import canonical_digest
+from coterie._core.concurrency.synchronous.plain import is_plain
+from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
 
 from .methods import method_of, substituted, typevars_of
 from .resilience import Policy, Priority, QueueConfig

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from coterie import errors
-from coterie.lowlevel import Family, Meter, Reading, WorkKind, counters, gauges
+from coterie._core.telemetry.metrics import Family, counters, gauges
+from coterie._core.telemetry.red import Meter, Reading, WorkKind
 
 from .resilience import Limiter
 

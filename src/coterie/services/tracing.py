@@ -8,7 +8,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from coterie.lowlevel import CURRENT, Attributes, Call, Metadata, Span, child_span, resumed_span
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.telemetry.tracing import Attributes, Span, child_span, resumed_span
 
 from .outcomes import Redirect
 from .spec import MethodSpec

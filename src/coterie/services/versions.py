@@ -6,8 +6,12 @@ import zlib
 from collections.abc import Mapping
 
 from coterie import Principal
+from coterie._core.cluster.members import MemberState
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.codec.descriptions import fingerprint
+from coterie._core.kernel.runtime import Runtime
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie.lowlevel import MembershipBlock, MemberState, NodeRequest, Runtime, fingerprint
 
 from .directory import OFFER, Offer
 from .spec import ServiceSpec

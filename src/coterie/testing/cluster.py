@@ -14,11 +14,10 @@ from typing import Any, Self, cast
 
 from msgspec.structs import asdict
 
-from coterie._core.kernel import read_all
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
+from coterie._core.concurrency.synchronous import on_own_loop
 from coterie._core.kernel.runtime import Block
 from coterie._core.kernel.settings.config import DEFAULT_URL
-from coterie._core.kernel.synchronous import on_own_loop
 from coterie._core.node import App, Node, NodeConfig, Ports
 from coterie._core.node.blocks import blocks_of
 from coterie._core.node.engines import open_engine
@@ -27,13 +26,14 @@ from coterie._core.node.moved_log import serve_moved_log
 from coterie._core.ports import Clock, Durability, Engine, Log, Store
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
-from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie._core.work.tables.block import TablesBlock
-from coterie._core.work.workflows import Workflow
-from coterie._core.work.workflows.records import read_head
+from coterie._core.runs.state import read_head
+from coterie._core.sql.block import TablesBlock
+from coterie._core.storage.reading import read_all
+from coterie._core.system import SystemClock, SystemEntropy
+from coterie._core.tasks.workflow import Workflow
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
 
-from . import forms
+from . import sync_types
 from .extensions import settings_for
 from .memory.network import MemoryNetwork
 
@@ -141,7 +141,7 @@ class Cluster:
         await self._close()
 
     @property
-    def sync(self) -> AbstractContextManager[forms.BlockingCluster]:
+    def sync(self) -> AbstractContextManager[sync_types.BlockingCluster]:
         """The cluster for code that is not `async`: `with Cluster(app).sync as cluster:`.
 
         The nodes run in the background, and the methods of `cluster` block.

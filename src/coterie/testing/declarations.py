@@ -13,10 +13,10 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 import msgspec
 
-from coterie._core.gateway.request import ASGIApp
+from coterie._core.codec.annotations import signature_of
 from coterie._core.kernel.declarations import Declarations
-from coterie._core.ports.annotations import signature_of
-from coterie._core.ports.ranges import Range
+from coterie._core.ranges import Range
+from coterie._ops.http.request import ASGIApp
 from coterie.errors import InvalidConfiguration, NotRunning
 
 __all__ = ["OutsideSystem", "Promise", "Simulation", "SimulationDeclarations", "Workload"]

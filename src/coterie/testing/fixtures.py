@@ -10,8 +10,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.node import App
-from coterie._core.ports.threads import run_in_own_thread
 from coterie.errors import InvalidConfiguration
 
 from .cluster import Cluster

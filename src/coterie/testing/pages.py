@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from coterie._core.gateway.html import Markup, Template, element
+from coterie._ops.html import Markup, Template, element
 
 __all__ = ["PAGE", "fault_list", "headline"]
 

@@ -12,12 +12,13 @@ from typing import Any
 
 import msgspec
 
-from coterie._core.kernel import StepRecord
+from coterie._core.effects import StepRecord
 from coterie._core.node import App
-from coterie._core.work.workflows import RunHead, Runs, Status, Workflow
-from coterie._core.work.workflows.history import read_run
-from coterie._core.work.workflows.records import Cause, StepDetail, encode, read_detail
-from coterie._core.work.workflows.replay import replay
+from coterie._core.replay.compatibility import replay
+from coterie._core.runs.client import Runs
+from coterie._core.runs.search import read_run
+from coterie._core.runs.state import Cause, RunHead, Status, StepDetail, encode, read_detail
+from coterie._core.tasks.workflow import Workflow
 from coterie.errors import InvalidArgument, Outcome
 
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]

@@ -10,18 +10,22 @@ from typing import Any, NoReturn, TypeVar, TypeVarTuple, cast
 
 import msgspec
 
-from coterie._core.kernel import read_all
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.maps.deadlines import without_deadline
 from coterie._core.node import App
 from coterie._core.ports import Store
-from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.store import Commit
-from coterie._core.ports.system import SystemClock
-from coterie._core.state.strong.deadlines import without_deadline
-from coterie._core.work.workflows import Runner, Runs, Signal, Status, Workflow
-from coterie._core.work.workflows.history import Filter, find_runs
-from coterie._core.work.workflows.options import RunOptions
-from coterie._core.work.workflows.updates import Update
+from coterie._core.runs.client import Runs
+from coterie._core.runs.options import RunOptions
+from coterie._core.runs.search import Filter, find_runs
+from coterie._core.runs.state import Status
+from coterie._core.storage.reading import read_all
+from coterie._core.system import SystemClock
+from coterie._core.tasks.signals import Signal
+from coterie._core.tasks.updates import Update
+from coterie._core.tasks.workflow import Workflow
+from coterie._core.worker.worker import Runner
 from coterie.errors import Conflict, CoterieError, InvalidArgument
 
 from .cluster import Cluster

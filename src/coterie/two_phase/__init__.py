@@ -8,7 +8,7 @@ Start reading at `declarations`, which defines `Database`. `coordinator` describ
 protocol.
 """
 
-from coterie.lowlevel import SqlConnection
+from coterie._core.ports.participant import SqlConnection
 
 from .block import TwoPhaseBlock
 from .declarations import Database

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from coterie._core.effects.steps import Step
+from coterie._core.maps.draft import Draft
+from coterie._core.ports.context import current
+from coterie._core.ports.participant import Branch, SqlConnection
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import Branch, Draft, SqlConnection, Step, current
 
 from .coordinator import Coordinator
 

@@ -7,7 +7,8 @@ from typing import TypeVar
 
 import msgspec
 
-from coterie.lowlevel import CliProgram, OutputRow, command, echo, pick, print_json, print_rows
+from coterie._ops.cli.generator import CliProgram, command
+from coterie._ops.cli.output import OutputRow, echo, pick, print_json, print_rows
 
 from .coordinator import Coordinator, GlobalTransaction
 

@@ -27,6 +27,17 @@ from typing import NoReturn
 
 import msgspec
 
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.concurrency.background import Background, wait_at_most
+from coterie._core.effects.steps import Step
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.draft import Draft
+from coterie._core.maps.fencing import mark_not_applied
+from coterie._core.ports.participant import Branch, Participant, is_host
+from coterie._core.ports.store import ABSENT, Entry
+from coterie._core.storage.commits import joined
+from coterie._core.storage.reading import read_all
+from coterie._core.storage.table import Table
 from coterie.errors import (
     Conflict,
     CoterieError,
@@ -37,23 +48,6 @@ from coterie.errors import (
     Overloaded,
     Unavailable,
     outcome_of,
-)
-from coterie.lowlevel import (
-    ABSENT,
-    Background,
-    Branch,
-    Draft,
-    Entry,
-    MembershipBlock,
-    Participant,
-    Runtime,
-    Step,
-    Table,
-    is_host,
-    joined,
-    mark_not_applied,
-    read_all,
-    wait_at_most,
 )
 
 __all__ = ["Coordinator", "GlobalTransaction", "prefix_of", "variable_of"]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from coterie import App, Transaction
-from coterie.lowlevel import SqlConnection, checked_name
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.ports.participant import SqlConnection
 
 from .block import TwoPhaseBlock, Urls
 from .branches import Branches

@@ -7,7 +7,7 @@ from core.simulation.state.test_strong_maps import keys, virtual
 from payload_codecs import Encrypting
 
 from coterie import App, Principal, acting_as
-from coterie._core.kernel.reading import read_all
+from coterie._core.storage.reading import read_all
 from coterie.access import Role, grant, restrict
 from coterie.errors import PermissionDenied
 from coterie.testing import Cluster

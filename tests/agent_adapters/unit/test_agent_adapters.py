@@ -20,7 +20,7 @@ from pydantic_ai.models.fallback import FallbackModel
 from scripted import Ask, Turn, on_openai_agents, on_pydantic_ai, openai_model, pydantic_model
 
 from coterie import App, Retry, receive
-from coterie._core.kernel import read_all
+from coterie._core.storage.reading import read_all
 from coterie.agents import ToolOptions
 from coterie.agents.openai import durable
 from coterie.agents.pydantic_ai import CoterieDurability

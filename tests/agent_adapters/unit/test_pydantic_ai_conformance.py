@@ -11,8 +11,8 @@ from pydantic_ai import Agent
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 from coterie import App, Retry, receive
-from coterie._core.work.workflows.history import read_run
-from coterie._core.work.workflows.records import read_detail, step_numbers
+from coterie._core.runs.search import read_run
+from coterie._core.runs.state import read_detail, step_numbers
 from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import CoterieError
 from coterie.testing import Cluster

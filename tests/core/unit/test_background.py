@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 from virtual import virtual
 
-from coterie._core.ports.background import Background, backoff_s, cancel_and_wait, wait_at_most
+from coterie._core.concurrency.background import Background, backoff_s, cancel_and_wait, wait_at_most
 from coterie.errors import Unavailable
 
 

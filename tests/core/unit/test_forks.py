@@ -9,9 +9,9 @@ import socket
 
 import pytest
 
-from coterie._core.ports.forks import keep_from_children, return_to_children
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.concurrency.forks import keep_from_children, return_to_children
 from coterie._core.ports.wire import Handlers, Request
+from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import TcpWire
 
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from coterie._core.node import open_engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 
 

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, replace
 
 from coterie import App, CoterieError, Transaction
-from coterie._core.work.schedules import SchedulePolicy
+from coterie._core.schedules import SchedulePolicy
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Simulation
 

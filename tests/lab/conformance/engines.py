@@ -18,7 +18,7 @@ from coterie._core.engines import configurations, find_engine
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
 from coterie._core.ports.store import Commit
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.peers.tcp import TcpWire
 from coterie.testing.memory.network import MemoryNetwork
 

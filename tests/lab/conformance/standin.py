@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from coterie._core.engines.memory.log import MemoryLog
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.ports import Durability, Log, LogGuarantees, SharingScope, Store, StoreGuarantees
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 
 
 @dataclass

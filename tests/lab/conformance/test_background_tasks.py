@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.ports.background import Background
+from coterie._core.concurrency.background import Background
 from coterie._core.ports.store import Commit, Put, Store, Watch
 from coterie.errors import Unavailable
 

@@ -11,7 +11,7 @@ from servers import shared
 
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 from .engines import server_url
 

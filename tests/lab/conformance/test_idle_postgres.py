@@ -18,7 +18,7 @@ from coterie._core.engines.postgres.engine import PostgresEngine, open_engine
 from coterie._core.engines.postgres.hints import checksum
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put, Watch
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import NotFound
 
 from .engines import pooled_url

@@ -8,7 +8,7 @@ import pytest
 
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 from .engines import pooled_url
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from coterie._core.node.engines import open_engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.usage import queues_of
+from coterie._core.system import SystemClock, SystemEntropy
 
 from .engines import server_url
 

@@ -8,10 +8,10 @@ import socket
 import pytest
 
 from coterie import App
-from coterie._core.cli.up import node_config
-from coterie._core.kernel.node_requests import PING
+from coterie._core.cluster.node_requests import PING
 from coterie._core.kernel.settings.addresses import advertised
 from coterie._core.node import Node, NodeConfig, connect
+from coterie._ops.cli.up import node_config
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock
 

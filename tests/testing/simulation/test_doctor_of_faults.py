@@ -9,10 +9,10 @@ from contextlib import suppress
 import pytest
 
 from coterie import App, CoterieError, deadline
-from coterie._core.gateway.admin.diagnosis import Finding
-from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.kernel.node_requests import TIMEOUT_S
+from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.node import NodeConfig, connect
+from coterie._ops.admin.diagnosis import Finding
+from coterie._ops.admin.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.services import client, service
 from coterie.testing.simulation import World, run

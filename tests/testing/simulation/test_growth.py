@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction, step
+from coterie._core.cluster.members import Member, members_of
+from coterie._core.cluster.node_requests import PING
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel.members import Member, members_of
-from coterie._core.kernel.node_requests import PING
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import current
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.events import Topic, View
 from coterie.peers import PeersBlock
 from coterie.peers.tcp import TcpWire, WireConfig

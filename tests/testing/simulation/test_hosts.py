@@ -13,11 +13,11 @@ import httpx
 import pytest
 
 from coterie import App
+from coterie._core.cluster.membership import block
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel import Ports
-from coterie._core.kernel.membership import block
+from coterie._core.kernel.runtime import Ports
 from coterie._core.node import Node, NodeConfig, connect
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import AlreadyExists, Unavailable
 from coterie.peers.tcp import TcpWire
 from coterie.services import client, service

@@ -23,13 +23,13 @@ from coterie import App, Retry, step
 from coterie._core.engines.memory import store as memory
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.memory.watches import MemoryWatch
+from coterie._core.locks.inspection import force_release
 from coterie._core.ports.log import Record
 from coterie._core.ports.queue import QueueMessage
 from coterie._core.ports.store import ChangeBatch, Commit, Put, StoreGuarantees, validate_commit
-from coterie._core.ports.system import SystemClock
-from coterie._core.state.coordination.inspection import force_release
-from coterie._core.work.workflows.history import fork
-from coterie._core.work.workflows.runs import Runs
+from coterie._core.runs.client import Runs
+from coterie._core.runs.search import fork
+from coterie._core.system import SystemClock
 from coterie.actors import Actor, actor
 from coterie.errors import Overloaded, TooLarge
 from coterie.events import Join, Sliding, Topic, View

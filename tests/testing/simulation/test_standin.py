@@ -13,7 +13,7 @@ from lab.conformance import LogSuite, StoreSuite, WireSuite, run_check
 
 from coterie._core.ports import Log, Store, Wire
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
 from coterie.peers.tcp import TcpWire
 from coterie.testing.simulation import World, run

@@ -10,7 +10,7 @@ import pytest
 from virtual import deploy, virtual
 
 from coterie import App, sleep, step
-from coterie._core.ports.codec import canonical, codec_for
+from coterie._core.codec import canonical, codec_for
 from coterie.actors import Actor, actor
 from coterie.events import Topic
 from coterie.events.formats import Json

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 from coterie.errors import InvalidArgument
 from coterie.testing.simulation import ProcessFailed, Refused, World, run
 

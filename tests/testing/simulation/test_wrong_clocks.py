@@ -12,7 +12,7 @@ from events.simulation.topics.numbers_topic import DAY_S, WrongClock
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction, now, receive, sleep, step
-from coterie._core.kernel.clock import ClusterClock
+from coterie._core.cluster.clock import ClusterClock
 from coterie._core.node import Node
 from coterie.actors import Actor, actor
 from coterie.errors import DeadlineExceeded

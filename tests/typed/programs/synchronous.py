@@ -9,15 +9,15 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from coterie import App, Handle, Item, Lease, Retry, Tick, Transaction, step
-from coterie._core.kernel.synchronous import Synchronous
-from coterie._core.kernel.synchronous.forms import BlockingHandle, BlockingStoredSchedule
+from coterie._core.concurrency.synchronous import Synchronous
+from coterie._core.concurrency.synchronous.sync_types import BlockingHandle, BlockingStoredSchedule
 from coterie.actors import Actor, actor
 from coterie.events import Event, Topic
 from coterie.ledger import Ledger, Receipt
 from coterie.replicated import CausalMap, EventualMap, LargeMap, PNCounter
 from coterie.services import RateLimit, client, service
 from coterie.testing import Cluster
-from coterie.testing.forms import BlockingCluster
+from coterie.testing.sync_types import BlockingCluster
 
 
 @dataclass

@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeAlias
 
 from ..errors import PermissionDenied
 from ..ports.context import CURRENT, Call, Metadata, Principal, current, enter, leave
-from .telemetry.audit import AuditLogger
+from ..telemetry.audit import AuditLogger
 
 __all__ = [
     "OBSERVER",

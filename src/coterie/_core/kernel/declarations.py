@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, TypeVar, cast, overload
 
+from ..codec import PayloadHook
+from ..codec.annotations import signature_of
+from ..codec.payloads import PayloadCodec
+from ..concurrency.synchronous import Presence, is_async
+from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidConfiguration
-from ..ports.annotations import signature_of
-from ..ports.codec import PayloadHook
-from ..ports.codec.payloads import PayloadCodec
 from .authorization import Authorizer, default_authorizer
-from .error_registry import ErrorRegistry
-from .synchronous import Presence, is_async
 
 __all__ = ["Declarations", "Inventory", "checked_function", "checked_name"]
 

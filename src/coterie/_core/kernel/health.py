@@ -9,16 +9,16 @@ from collections.abc import Awaitable
 
 import msgspec
 
+from ..cluster.members import EventKind, MemberEvent, MemberState
+from ..cluster.membership import Member, MembershipBlock
+from ..cluster.membership.absence import Absence
+from ..cluster.node_requests import PING, NodeRequest
+from ..concurrency.background import Background, wait_at_most
 from ..errors import CoterieError
-from ..ports.background import Background, wait_at_most
 from ..ports.store import RemembersFailure
-from . import Block, Runtime
-from .members import EventKind, MemberEvent, MemberState
-from .membership import Member, MembershipBlock
-from .membership.absence import Absence
-from .node_requests import PING, NodeRequest
-from .telemetry.failures import RECENT_S, Failing
-from .telemetry.log_output import LogHandler
+from ..telemetry.failures import RECENT_S, Failing
+from ..telemetry.log_output import LogHandler
+from .runtime import Block, Runtime
 
 __all__ = ["DEATHS_S", "HEALTH", "Death", "Health", "HealthBlock", "Probe"]
 

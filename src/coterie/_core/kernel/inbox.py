@@ -22,12 +22,12 @@ from functools import partial
 
 import msgspec
 
+from ..concurrency.background import Background, backoff_s
 from ..errors import CoterieError, DeadlineExceeded, LeaseLost, Unavailable
-from ..ports.background import Background, backoff_s
 from ..ports.entropy import Entropy
 from ..ports.store import Change, ChangeBatch, Check, Commit, Put, Store
-from .reading import follow
-from .retention import Retention
+from ..storage.reading import follow
+from ..storage.retention import Retention
 
 __all__ = ["DELIVERY_S", "Inbox"]
 

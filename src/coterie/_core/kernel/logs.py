@@ -8,12 +8,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from .node_requests import NodeRequest
+from ..cluster.node_requests import NodeRequest
+from ..telemetry import Family, counter
+from ..telemetry.log_output import LogHandler
+from ..telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
 from .runtime import Block, Runtime
 from .settings.config import NodeConfig, Settings, options_of
-from .telemetry import Family, counter
-from .telemetry.log_output import LogHandler
-from .telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
 
 __all__ = ["ERRORS", "LEVELS", "SET_LEVELS", "LevelChange", "LogBlock", "NodeErrors", "NodeLevels"]
 

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from ..ports.ranges import DAY_S, Range, check_fields
+from ..ranges import DAY_S, Range, check_fields
 
 __all__ = ["Rate", "grant_units"]
 

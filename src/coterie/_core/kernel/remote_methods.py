@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from ..ports.codec.values import Codec
+from ..codec.values import Codec
 
 __all__ = ["RemoteMethod", "describe_with", "remote_method"]
 

@@ -12,28 +12,28 @@ from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
+from ..concurrency.background import Background
+from ..concurrency.synchronous import Presence, patch_thread_pool_submit
+from ..concurrency.threads import SPARE_THREADS, ProgramThreads, separate_threads
+from ..effects import Supervisor, install_task_factory
 from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
 from ..ports import Clock, Engine, Entropy, Log, Store, Wire
-from ..ports.background import Background
 from ..ports.bindings import Bindings
 from ..ports.context import Call
 from ..ports.rows import Rows
 from ..ports.store import Entry
-from ..ports.threads import SPARE_THREADS, ProgramThreads, separate_threads
 from ..ports.tls import Credentials
 from ..ports.usage import Usage
 from ..ports.wire import NoWire
+from ..telemetry import Family, Key, Reading, WorkKind
+from ..telemetry.audit import AuditLogger
+from ..telemetry.failures import Failures
 from .channels import Channels
 from .declarations import Declarations
-from .executions import Supervisor, install_task_factory
 from .inbox import Inbox
 from .operations import Observer, Operations
 from .requirement import Requirement
 from .settings.config import NodeConfig
-from .synchronous import Presence, patch_thread_pool_submit
-from .telemetry import Family, Key, Reading, WorkKind
-from .telemetry.audit import AuditLogger
-from .telemetry.failures import Failures
 
 __all__ = ["Block", "Ports", "Runtime"]
 

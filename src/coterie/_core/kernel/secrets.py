@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from ..errors import InvalidConfiguration
-from .telemetry.logs import conceal
+from ..telemetry.logs import conceal
 
 __all__ = ["read_secret"]
 

@@ -8,8 +8,10 @@ node inside the application's own web server. `data.py` copies an app's data to 
 Read `app.py` and `blocks.py` first, and then `opening.py` and `node.py` for the startup sequence.
 """
 
-from ..gateway.admin.facts import NodeStatus
-from ..kernel import NodeConfig, Ports
+from coterie._ops.admin.facts import NodeStatus
+
+from ..kernel.runtime import Ports
+from ..kernel.settings.config import NodeConfig
 from .app import App
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine

@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from typing import cast
 
-from ..kernel import NodeConfig
-from ..kernel.synchronous import BlockingApp, forms
-from ..state.coordination.declarations import CoordinationDeclarations
-from ..state.declarations import StateDeclarations
-from ..work.schedules.declarations import ScheduleDeclarations
-from ..work.tables.declarations import TablesDeclarations
-from ..work.workflows.declarations import WorkflowDeclarations
+from ..concurrency.synchronous import BlockingApp, sync_types
+from ..kernel.settings.config import NodeConfig
+from ..locks.declarations import CoordinationDeclarations
+from ..maps.declarations import StateDeclarations
+from ..schedules.declarations import ScheduleDeclarations
+from ..sql.declarations import TablesDeclarations
+from ..tasks.declarations import WorkflowDeclarations
 from .connection import Connection, connect
 from .extensions import Extensible
 from .lifespans import LifespanDeclarations
@@ -37,7 +37,7 @@ class App(
     """
 
     @property
-    def sync(self) -> forms.BlockingApp:
+    def sync(self) -> sync_types.BlockingApp:
         """The blocking API of the app, for code that is not `async`: `with app.sync.lock("stock"):`.
 
         `app.sync(function)` turns any `async def` into a blocking function with the same types. `with
@@ -45,7 +45,7 @@ class App(
 
         Within `with app.sync:`, a thread can use `acting_as` and `deadline`.
         """
-        return cast("forms.BlockingApp", BlockingApp(self, self.presence))
+        return cast("sync_types.BlockingApp", BlockingApp(self, self.presence))
 
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None

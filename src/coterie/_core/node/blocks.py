@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 
+from ..cluster.membership.block import MembershipBlock
 from ..kernel.health import HealthBlock
 from ..kernel.logs import LogBlock
-from ..kernel.membership.block import MembershipBlock
 from ..kernel.runtime import Block, Ports
 from ..kernel.settings.config import NodeConfig
-from ..state.coordination.block import CoordinationBlock
-from ..state.strong.block import StateBlock
-from ..work.schedules.block import ScheduleBlock
-from ..work.tables.block import TablesBlock
-from ..work.tables.tables import BaseTables
-from ..work.workflows.block import WorkflowBlock, definitions_of
+from ..locks.block import CoordinationBlock
+from ..maps.block import StateBlock
+from ..schedules.block import ScheduleBlock
+from ..sql.block import TablesBlock
+from ..sql.tables import BaseTables
+from ..worker.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
 

@@ -10,10 +10,13 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
+from coterie._ops.admin.facts import NodeStatus
+from coterie._ops.admin.nodes import node_statuses
+
 from ..errors import NotRunning
-from ..gateway.admin.facts import NodeStatus
-from ..gateway.admin.nodes import node_statuses
-from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
+from ..kernel.operations import Observer
+from ..kernel.runtime import Block, Ports, Runtime
+from ..kernel.settings.config import NodeConfig
 from ..ports.context import CURRENT
 from .default_engine import with_default_engine
 from .extensions import Extensible

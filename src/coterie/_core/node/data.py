@@ -17,19 +17,21 @@ from typing import NamedTuple
 
 import msgspec
 
+from coterie._ops.http.extension import OpenedEngines
+
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
-from ..gateway.extension import OpenedEngines
-from ..kernel import NodeConfig, Retention
-from ..kernel.commits import erase, items_per_commit, piece_bytes
 from ..kernel.runtime import Block
-from ..kernel.versions import check_format
+from ..kernel.settings.config import NodeConfig
 from ..ports import Log, Store, mask_url
 from ..ports.log import Record, Stored
 from ..ports.store import Commit, Put
-from ..ports.system import SystemClock, SystemEntropy
-from ..work.tables import BaseTables
-from ..work.tables.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
-from ..work.workflows.block import WorkflowBlock
+from ..sql import BaseTables
+from ..sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
+from ..storage.commits import erase, items_per_commit, piece_bytes
+from ..storage.retention import Retention
+from ..storage.versions import check_format
+from ..system import SystemClock, SystemEntropy
+from ..worker.block import WorkflowBlock
 from .blocks import blocks_of
 from .default_engine import require_engine
 from .engines import open_checked_engines, open_engines

@@ -9,8 +9,9 @@ from __future__ import annotations
 import dataclasses
 
 from ..errors import InvalidConfiguration
-from ..kernel import Declarations, NodeConfig
-from ..work.tables import BaseTables, Dialect
+from ..kernel.declarations import Declarations
+from ..kernel.settings.config import NodeConfig
+from ..sql import BaseTables, Dialect
 
 __all__ = ["default_engine_source", "require_engine", "with_default_engine"]
 

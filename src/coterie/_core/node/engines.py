@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
+from coterie._ops.http.extension import OpenedEngines
+
 from ..engines import engines_that_outlive, find_storage, load_reference
 from ..errors import Unsupported
-from ..gateway.extension import OpenedEngines
-from ..kernel import Block, NodeConfig
-from ..kernel.versions import check_format
+from ..kernel.runtime import Block
+from ..kernel.settings.config import NodeConfig
 from ..ports import (
     Clock,
     Engine,
@@ -21,6 +22,7 @@ from ..ports import (
     Store,
     mask_url,
 )
+from ..storage.versions import check_format
 from .blocks import blocks_of
 from .extensions import Extensible
 from .moved import serve_moved

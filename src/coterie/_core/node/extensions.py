@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from coterie._ops.http.extension import Extension
+
 from ..errors import InvalidConfiguration
-from ..gateway.extension import Extension
 from ..kernel.declarations import Declarations
 
 __all__ = ["Extensible"]

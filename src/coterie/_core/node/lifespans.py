@@ -8,10 +8,11 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from ..concurrency.synchronous import in_thread
+from ..concurrency.threads import run_in_own_thread
 from ..errors import InvalidConfiguration
-from ..kernel import Block, Declarations, Runtime
-from ..kernel.synchronous import in_thread
-from ..ports.threads import run_in_own_thread
+from ..kernel.declarations import Declarations
+from ..kernel.runtime import Block, Runtime
 
 __all__ = ["LifespanBlock", "LifespanDeclarations"]
 

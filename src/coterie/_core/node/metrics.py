@@ -7,18 +7,19 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING, NoReturn
 
-from ..gateway import Gateway, HttpServer
-from ..gateway.admin.facts import DETAIL, SUMMARIES
-from ..kernel import Runtime
-from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
-from ..kernel.telemetry.history import FRAME_S, MetricHistory, Snapshot
-from ..ports.background import Background
-from ..ports.threads import run_in_own_thread
+from coterie._ops.admin.facts import DETAIL, SUMMARIES
+from coterie._ops.http import Gateway, HttpServer
+
+from ..concurrency.background import Background
+from ..concurrency.threads import run_in_own_thread
+from ..kernel.runtime import Runtime
 from ..ports.usage import Usage, queues_of
+from ..telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
+from ..telemetry.history import FRAME_S, MetricHistory, Snapshot
 from ..version import __version__
 
 if TYPE_CHECKING:
-    from ..kernel.telemetry.otlp_metrics import MetricExport
+    from ..telemetry.otlp_metrics import MetricExport
 
 __all__ = ["NodeMetrics"]
 
@@ -47,7 +48,7 @@ class NodeMetrics:
         self._started = False
         self._export: MetricExport | None = None
         if not self._simulated and otlp.wanted():
-            from ..kernel.telemetry import otlp_metrics
+            from ..telemetry import otlp_metrics
 
             self._export = otlp_metrics.MetricExport(
                 runtime.app.name, runtime.name, runtime.ports.clock.time()

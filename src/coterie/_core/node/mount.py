@@ -11,15 +11,16 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from coterie._ops.http import Gateway, GatewayConfig
+from coterie._ops.http.problems import PROBLEM_HEADERS, problem_of
+from coterie._ops.http.request import ASGIApp, Receive, Scope, Send
+
+from ..concurrency.threads import ProgramThreads
+from ..effects.outcomes import correct_outcome
 from ..errors import NotRunning
-from ..gateway import Gateway, GatewayConfig
-from ..gateway.problems import PROBLEM_HEADERS, problem_of
-from ..gateway.request import ASGIApp, Receive, Scope, Send
-from ..kernel import NodeConfig
-from ..kernel.outcomes import correct_outcome
-from ..kernel.telemetry.log_output import configure
+from ..kernel.settings.config import NodeConfig
 from ..ports.context import CURRENT, Call
-from ..ports.threads import ProgramThreads
+from ..telemetry.log_output import configure
 from .extensions import Extensible
 from .node import Node
 from .settings import resolve

@@ -8,12 +8,12 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from ..codec import record_decoder
 from ..errors import Conflict, Fenced, Outcome, Unavailable
-from ..kernel.versions import format_key, move_key
-from ..ports.codec import record_decoder
 from ..ports.participant import Branch, is_host
 from ..ports.store import ABSENT, ChangeBatch, Check, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
-from ..work.tables.engine_record import engine_id_key
+from ..sql.engine_record import engine_id_key
+from ..storage.versions import format_key, move_key
 
 __all__ = ["Ends", "Move", "MovedStore", "is_engine_metadata", "read_move", "serve_moved", "write_move"]
 

@@ -7,15 +7,18 @@ from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
 from typing import NoReturn
 
+from coterie._ops.admin.facts import FACTS, NodeFacts
+from coterie._ops.http import GatewayConfig, HttpServer
+from coterie._ops.http.app import Gateway
+from coterie._ops.http.extension import extensions_of
+from coterie._ops.http.operators import ConsoleParts
+from coterie._ops.http.server import HttpListener
+
 from ..errors import CoterieError, InvalidConfiguration
-from ..gateway import GatewayConfig, HttpServer
-from ..gateway.admin.facts import FACTS, NodeFacts
-from ..gateway.app import Gateway
-from ..gateway.extension import extensions_of
-from ..gateway.operators import ConsoleParts
-from ..gateway.server import HttpListener
-from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
+from ..kernel.operations import Observer
+from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.addresses import advertised_http
+from ..kernel.settings.config import NodeConfig
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..version import __version__

@@ -8,13 +8,16 @@ from functools import partial
 
 import msgspec
 
+from coterie._ops.http.extension import Network, OpenedEngines, OpenEngines
+
+from ..concurrency.synchronous import Presence
 from ..errors import CoterieError
-from ..gateway.extension import Network, OpenedEngines, OpenEngines
-from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
-from ..kernel.synchronous import Presence
+from ..kernel.operations import Observer
+from ..kernel.runtime import Block, Ports, Runtime
+from ..kernel.settings.config import NodeConfig
 from ..ports import Clock, Entropy
-from ..ports.system import SystemClock, SystemEntropy
 from ..ports.wire import NoWire
+from ..system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
 from .default_engine import require_engine
 from .engines import check_guarantees, open_checked_engines

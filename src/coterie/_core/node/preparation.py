@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from ..ports import mask_url
-from ..ports.system import SystemClock, SystemEntropy
+from ..system import SystemClock, SystemEntropy
 from .engines import open_engine
 from .extensions import Extensible
 from .settings import configured, resolve

@@ -15,8 +15,9 @@ from typing import Any, get_type_hints
 
 import msgspec
 
+from coterie._ops.http.extension import Extension
+
 from ..errors import InvalidConfiguration
-from ..gateway.extension import Extension
 from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
     CONFIG_FILE,
@@ -27,7 +28,7 @@ from ..kernel.settings.config import (
     check_lines,
     options_of,
 )
-from ..ports.ranges import check_known
+from ..ranges import check_known
 from .default_engine import with_default_engine
 from .extensions import Extensible
 

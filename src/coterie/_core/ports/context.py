@@ -178,7 +178,7 @@ class RunInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Scope(Protocol):
-    """Decides how the current code's operations are recorded. See `coterie._core.kernel.executions`."""
+    """Decides how the current code's operations are recorded. See `coterie._core.effects`."""
 
     def scope(self) -> object:
         """Return the execution that records the next step, or the step itself. None if it is not recorded."""

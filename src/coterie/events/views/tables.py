@@ -7,7 +7,10 @@ import math
 import msgspec
 
 from coterie import StrongMap
-from coterie.lowlevel import MapCatalog, PayloadHook, Runtime, record_decoder
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.codec.records import record_decoder
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.catalog import MapCatalog
 
 from .operators import Buffered, Cell, UserCall
 from .windows import ViewPosition

@@ -20,21 +20,16 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie import Retry, StrongMap, Transaction
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.effects.outages import is_outage
+from coterie._core.effects.steps import within_scope
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.maps.batches import read_many
+from coterie._core.maps.binding import binding_of
+from coterie._core.ports.log import Record, Stored
+from coterie._core.ports.store import Put, Store
+from coterie._core.storage.commits import EXECUTION_KEYS, items_per_commit
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import (
-    EXECUTION_KEYS,
-    PayloadHook,
-    Put,
-    Record,
-    Store,
-    Stored,
-    binding_of,
-    checked_name,
-    is_outage,
-    items_per_commit,
-    read_many,
-    within_scope,
-)
 
 from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of

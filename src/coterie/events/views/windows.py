@@ -14,8 +14,8 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 import msgspec
 
+from coterie._core.ranges import Range, check_fields
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import Range, check_fields
 
 __all__ = [
     "Hopping",

@@ -11,9 +11,10 @@ from typing import Any
 import msgspec
 
 from coterie import App, StrongMap, Workflow, step
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.ranges import DAY_S, Range
 from coterie.errors import AlreadyExists, InvalidConfiguration
 from coterie.events import Topic
-from coterie.lowlevel import DAY_S, Range, checked_name
 
 from .. import Checkpoint, Ledger
 from ..keys import key_reader

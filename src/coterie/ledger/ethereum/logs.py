@@ -11,9 +11,11 @@ from typing import NoReturn
 import msgspec
 
 from coterie import App, Lease, StrongMap, Transaction
+from coterie._core.maps.binding import binding_of
+from coterie._core.maps.kinds import declare_map
+from coterie._core.storage.commits import EXECUTION_KEYS, items_per_commit, piece_bytes
 from coterie.errors import CorruptData, InvalidArgument, Overloaded, TooLarge, Unavailable
 from coterie.events import Topic
-from coterie.lowlevel import EXECUTION_KEYS, binding_of, declare_map, items_per_commit, piece_bytes
 
 from .rpc import ChainBlock, EthereumRpc, Quantity
 

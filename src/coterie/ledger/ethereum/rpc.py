@@ -12,8 +12,9 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from coterie._core.ports.context import current
+from coterie._core.telemetry.logs import conceal, redact
 from coterie.errors import InvalidConfiguration, Unavailable
-from coterie.lowlevel import conceal, current, redact
 
 __all__ = ["ADDRESS", "ChainBlock", "EthereumRpc", "Quantity", "RpcRefused"]
 

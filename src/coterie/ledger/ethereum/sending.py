@@ -20,8 +20,12 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie import App, Durability, StrongMap, Transaction, Workflow, step
+from coterie._core.concurrency.threads import run_in_own_thread
+from coterie._core.effects.execution import Execution
+from coterie._core.maps.kinds import declare_map
+from coterie._core.ports.context import current
+from coterie._core.tasks.steps import step_here
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
-from coterie.lowlevel import Execution, current, declare_map, run_in_own_thread, step_here
 
 from ..keys import KeyReader
 from .rpc import ADDRESS, EthereumRpc, Quantity, RpcRefused

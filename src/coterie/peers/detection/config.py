@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from coterie._core.ports.ranges import Range, Seconds, check_fields
+from coterie._core.ranges import Range, Seconds, check_fields
 
 from .phi import PhiConfig
 

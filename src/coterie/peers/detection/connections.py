@@ -7,9 +7,9 @@ from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from coterie._core.concurrency.background import Background
 from coterie._core.errors import CoterieError
-from coterie._core.kernel import Channels
-from coterie._core.ports.background import Background
+from coterie._core.kernel.channels import Channels
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.wire import Channel, Failure, Wire
 

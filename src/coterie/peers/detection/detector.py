@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from coterie._core.kernel.telemetry import Counter, Family, counter, gauge
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.wire import Wire
+from coterie._core.telemetry import Counter, Family, counter, gauge
 
 from .config import DetectionConfig
 from .connections import Connect, ConnectionCache

@@ -12,11 +12,11 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from coterie._core.cluster.membership import Member, MembershipBlock, MemberState
+from coterie._core.cluster.node_requests import PING
+from coterie._core.concurrency.background import Background
 from coterie._core.errors import CoterieError, PermissionDenied, Unavailable
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.membership import Member, MembershipBlock, MemberState
-from coterie._core.kernel.node_requests import PING
-from coterie._core.ports.background import Background
+from coterie._core.kernel.runtime import Runtime
 
 __all__ = ["Failover"]
 

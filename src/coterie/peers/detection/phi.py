@@ -14,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-from coterie._core.ports.ranges import Range, check_fields
+from coterie._core.ranges import Range, check_fields
 
 __all__ = ["PhiAccrual", "PhiConfig", "deviations_of"]
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
+from coterie._core.concurrency.background import cancel_and_wait, ignore_error
 from coterie._core.engines.common.calls import (
     CallReply,
     CallRequest,
@@ -26,7 +27,6 @@ from coterie._core.engines.common.calls import (
     too_large,
 )
 from coterie._core.errors import DeadlineExceeded, Outcome, PermissionDenied, ProtocolError, Unavailable
-from coterie._core.ports.background import cancel_and_wait, ignore_error
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.tls import Contexts

@@ -9,8 +9,8 @@ from typing import Annotated
 import msgspec
 
 from coterie._core.errors import InvalidConfiguration
-from coterie._core.ports.ranges import Count, Range, Timeout, check_fields
 from coterie._core.ports.tls import Credentials
+from coterie._core.ranges import Count, Range, Timeout, check_fields
 
 __all__ = ["Address", "WireConfig"]
 

@@ -11,10 +11,10 @@ from typing import Any, cast
 
 import msgspec
 
+from coterie._core.codec.frames import PREFIX, FrameSplitter
+from coterie._core.concurrency.forks import own_descriptor, return_to_children
 from coterie._core.engines.common.calls import printable, too_large
 from coterie._core.errors import CoterieError, PermissionDenied, ProtocolError, Unavailable
-from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
-from coterie._core.ports.forks import own_descriptor, return_to_children
 
 from .config import WireConfig
 from .messages import MAX_MESSAGES, Message, Ping, Pong, Reject, decode, encode

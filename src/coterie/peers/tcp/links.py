@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
+from coterie._core.codec.frames import PREFIX
 from coterie._core.errors import Outcome, Unavailable
-from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.wire import Handlers, Link
 

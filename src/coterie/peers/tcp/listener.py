@@ -12,6 +12,8 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.concurrency.forks import keep_from_children, return_to_children
 from coterie._core.engines.common.calls import (
     CANCELLED,
     CallReply,
@@ -37,11 +39,9 @@ from coterie._core.errors import (
     ProtocolError,
     Unavailable,
 )
-from coterie._core.ports.background import wait_at_most
-from coterie._core.ports.forks import keep_from_children, return_to_children
-from coterie._core.ports.repeats import LogRateLimiter
 from coterie._core.ports.usage import Usage
 from coterie._core.ports.wire import Handlers
+from coterie._core.telemetry.repeats import LogRateLimiter
 
 from ._handshake import ListenerHandshake
 from .config import Address, WireConfig

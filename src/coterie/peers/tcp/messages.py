@@ -7,6 +7,7 @@ from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
+from coterie._core.codec import Buffer
 from coterie._core.engines.common.calls import (
     CallReply,
     CallRequest,
@@ -20,7 +21,6 @@ from coterie._core.engines.common.calls import (
     StreamItem,
     as_received,
 )
-from coterie._core.ports.codec import Buffer
 
 __all__ = [
     "MAGIC",

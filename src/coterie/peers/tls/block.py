@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, cast
 
-from coterie._core.kernel import Block, Runtime
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
+from coterie._core.kernel.runtime import Block, Runtime
 
 from .credentials import NodeCredentials
 

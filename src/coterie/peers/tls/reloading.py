@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from coterie._core.cluster.membership import MembershipBlock
+from coterie._core.concurrency.background import Background
 from coterie._core.errors import CoterieError, InvalidConfiguration, PermissionDenied
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.telemetry import Family, gauge
-from coterie._core.ports.background import Background
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.telemetry import Family, gauge
 
 from .block import TlsBlock
 from .certificates import roots_of

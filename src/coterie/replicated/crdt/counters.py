@@ -18,8 +18,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
+from coterie._core.codec.values import ENCODER
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import ENCODER
 
 from . import paths, tree
 from .dots import Dot, VersionVector

@@ -9,7 +9,8 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
-from coterie.lowlevel import ENCODER, record_decoder
+from coterie._core.codec.records import record_decoder
+from coterie._core.codec.values import ENCODER
 
 __all__ = ["Dot", "Natural", "Positive", "VersionVector"]
 

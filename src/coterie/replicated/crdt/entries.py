@@ -14,8 +14,9 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
+from coterie._core.codec.values import ENCODER
 from coterie.errors import CorruptData
-from coterie.lowlevel import ENCODER, record_decoder
 
 from . import paths, tree
 from .dots import Dot, Positive, VersionVector

@@ -20,18 +20,10 @@ from typing import (
     get_type_hints,
 )
 
+from coterie._core.codec.annotations import unaliased
+from coterie._core.codec.descriptions import Portable, parts, portable_type
+from coterie._core.codec.values import UNENCODABLE, UNREADABLE, Codec, codec_for, type_name
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import (
-    UNENCODABLE,
-    UNREADABLE,
-    Codec,
-    Portable,
-    codec_for,
-    parts,
-    portable_type,
-    type_name,
-    unaliased,
-)
 
 from . import paths
 from .dots import Dot

@@ -13,8 +13,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
+from coterie._core.codec.values import UNREADABLE
 from coterie.errors import CorruptData
-from coterie.lowlevel import UNREADABLE, record_decoder
 
 from .dots import Dot, Positive
 

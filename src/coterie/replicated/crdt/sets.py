@@ -12,8 +12,9 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 
 import msgspec
 
+from coterie._core.codec.values import ENCODER, UNENCODABLE
+from coterie._core.codec.versions import canonical
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import ENCODER, UNENCODABLE, canonical
 
 from . import paths, tree
 from .kinds import Mergeable

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from coterie.lowlevel import LISTS, fields_of
+from coterie._core.codec.descriptions import LISTS, fields_of
 
 from .kinds import Kind
 

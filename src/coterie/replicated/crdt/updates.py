@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from coterie.lowlevel import ENCODER
+from coterie._core.codec.values import ENCODER
 
 from . import paths, tree
 from .counters import PNCounter, is_total, run_of, tombstone

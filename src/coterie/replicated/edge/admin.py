@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.registry import query
 from coterie.errors import Unsupported
-from coterie.lowlevel import Runtime, query
 
 from .registry import EdgeRecord, known_edges
 from .settings import EdgeSettings

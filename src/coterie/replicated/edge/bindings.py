@@ -7,6 +7,9 @@ from collections.abc import AsyncGenerator
 from contextlib import closing
 from typing import Any, NoReturn, Self, TypeVar
 
+from coterie._core.kernel.operations import Operations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
 from coterie.errors import (
     CoterieError,
     InvalidArgument,
@@ -14,16 +17,6 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
     Unsupported,
-)
-from coterie.lowlevel import (
-    Commit,
-    Entry,
-    Operations,
-    Page,
-    Runtime,
-    StoreGuarantees,
-    validate_commit,
-    validate_key,
 )
 
 from ..crdt import CrdtEntries, Delta, Dot

@@ -10,22 +10,17 @@ from typing import Any, NoReturn
 import msgspec
 
 from coterie import StrongMap
+from coterie._core.concurrency.background import Background
+from coterie._core.kernel.declarations import Inventory
+from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.locks.coordination import Coordination
+from coterie._core.maps.binding import MapBinding
+from coterie._core.maps.transactions import Transactional, TransactionBinding
+from coterie._core.runs.client import Runs
+from coterie._core.schedules.schedule import Schedule
+from coterie._core.telemetry.metrics import Family, gauge
 from coterie.actors import ActorSpec
 from coterie.errors import InvalidConfiguration, Unsupported
-from coterie.lowlevel import (
-    Background,
-    Block,
-    Coordination,
-    Family,
-    Inventory,
-    MapBinding,
-    Runs,
-    Runtime,
-    Schedule,
-    Transactional,
-    TransactionBinding,
-    gauge,
-)
 from coterie.services import ServiceBlock
 from coterie.services.lowlevel import ClientRoute, Receiver, services_of
 

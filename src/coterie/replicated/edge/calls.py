@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
-from coterie.lowlevel import Runtime
+from coterie._core.kernel.runtime import Runtime
 
 from .bindings import CentreOnly
 from .settings import EdgeSettings
@@ -19,6 +19,9 @@ __all__ = ["CentreRoute"]
 import hashlib
 from http import HTTPStatus
 
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.ports.context import Metadata, trace_in
+from coterie._core.ports.wire import Failure
 from coterie.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -28,7 +31,6 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
-from coterie.lowlevel import ErrorRegistry, Failure, Metadata, trace_in
 from coterie.services.lowlevel import MethodSpec, ServiceEndpoint, ServiceSpec
 
 from .client import Edge

@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from coterie import Principal, StrongMap
+from coterie._core.kernel.runtime import Runtime
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import Runtime
 
 from ..merged.block import ReplicationBlock
 from ..merged.maps import MergedMap

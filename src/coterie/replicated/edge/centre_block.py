@@ -7,8 +7,10 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from coterie._core.concurrency.background import Background
+from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.telemetry.metrics import Family
 from coterie.errors import Overloaded
-from coterie.lowlevel import Background, Block, Family, Runtime
 
 from .centre import Centre
 from .registry import EDGES

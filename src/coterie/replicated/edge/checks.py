@@ -8,8 +8,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import current
 from coterie.errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
-from coterie.lowlevel import Runtime, current
 
 from ..crdt import CrdtEntries, Kind, paths
 from ..merged.maps import MAX_KEY_BYTES

@@ -9,7 +9,9 @@ __all__ = ["list_edges", "print_edges"]
 
 import time
 
-from coterie.lowlevel import Generated, echo, print_rows, span, view
+from coterie._ops.admin.text import span
+from coterie._ops.cli.generator import Generated, view
+from coterie._ops.cli.output import echo, print_rows
 
 from .admin import edges
 

@@ -14,8 +14,11 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie import Node
+from coterie._core.concurrency.background import Background, backoff_s, wait_at_most
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import current
+from coterie._core.telemetry.repeats import LogRateLimiter
 from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from coterie.lowlevel import Background, LogRateLimiter, Runtime, backoff_s, current, wait_at_most
 from coterie.peers.lowlevel import TcpLinks
 
 from ..crdt import VersionVector

@@ -9,8 +9,10 @@ from typing import TypeVar
 
 import msgspec
 
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.ports.wire import Channel, Failure
 from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
-from coterie.lowlevel import Channel, ErrorRegistry, Failure, cancel_and_wait
 from coterie.peers.lowlevel import TcpLinks
 
 from ..crdt import EMPTY, CrdtEntries, paths

@@ -18,7 +18,7 @@ from itertools import groupby
 
 import msgspec
 
-from coterie.lowlevel import record_decoder
+from coterie._core.codec.records import record_decoder
 
 from ..crdt import CrdtEntries, VersionVector, unpack
 from ..crdt.counters import missed_resets

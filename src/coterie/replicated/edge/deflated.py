@@ -5,8 +5,8 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable
 
+from coterie._core.ports.wire import Link
 from coterie.errors import ProtocolError, TooLarge
-from coterie.lowlevel import Link
 
 __all__ = ["Deflated"]
 

@@ -7,8 +7,10 @@ from typing import Any
 import msgspec
 
 from coterie import StrongMap
+from coterie._core.codec.records import record_decoder
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Runtime
 from coterie.errors import InvalidConfiguration, Unsupported
-from coterie.lowlevel import Declarations, Runtime, record_decoder
 
 from ..merged.durable import Durable
 from ..merged.maps import MergedMap

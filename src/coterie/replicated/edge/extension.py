@@ -8,8 +8,12 @@ from functools import partial
 from typing import ClassVar, cast
 
 from coterie import NodeConfig
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Block, Ports
+from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.http.extension import Extension
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Block, Declarations, Extension, Facts, MembershipBlock, Ports
 from coterie.peers import PeersBlock
 
 from .centre_block import CentreBlock
@@ -23,8 +27,10 @@ __all__ = ["EdgesBlock"]
 from urllib.parse import quote
 
 from coterie import App, Authorizer
+from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.admin.text import span
+from coterie._ops.http.app import Gateway, Route
 from coterie.access import Permissions, Role, permissions_of
-from coterie.lowlevel import DoctorCheck, DoctorChecks, Finding, Gateway, Route, span
 from coterie.services import ServiceBlock
 from coterie.services.lowlevel import ExportBlock
 

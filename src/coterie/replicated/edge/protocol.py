@@ -12,8 +12,8 @@ from typing import Annotated, Any, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from coterie._core.telemetry.metrics import Family, counters, gauge
 from coterie.errors import ProtocolError
-from coterie.lowlevel import Family, counters, gauge
 
 from ..merged.patches import Patch
 

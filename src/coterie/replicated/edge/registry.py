@@ -12,8 +12,14 @@ from typing import TypeVar
 import msgspec
 
 from coterie import Principal
+from coterie._core.cluster.node_requests import TIMEOUT_S, NodeRequest
+from coterie._core.effects.outages import OUTAGES
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import ABSENT
+from coterie._core.storage.commits import joined
+from coterie._core.storage.contention import Attempts
+from coterie._core.storage.table import Table
 from coterie.errors import Conflict, PermissionDenied, Unavailable
-from coterie.lowlevel import ABSENT, OUTAGES, TIMEOUT_S, Attempts, NodeRequest, Runtime, Table, joined
 
 from ..merged.messenger import digest_of
 

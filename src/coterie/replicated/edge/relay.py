@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from coterie import StrongMap
+from coterie._core.codec.values import UNREADABLE, Codec
+from coterie._core.maps.binding import binding_of
+from coterie._core.maps.deadlines import deadline_of, without_deadline
+from coterie._core.ports.store import Entry, Page
 from coterie.errors import InvalidArgument, Unsupported
-from coterie.lowlevel import UNREADABLE, Codec, Entry, Page, binding_of, deadline_of, without_deadline
 
 from .protocol import BATCH_BYTES, Read, Scan, StrongWrite
 

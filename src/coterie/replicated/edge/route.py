@@ -6,8 +6,13 @@ import asyncio
 from contextlib import suppress
 
 from coterie import Principal
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ranges import DAY_S
+from coterie._ops.http.access import unauthorized
+from coterie._ops.http.api_keys import ApiKeys
+from coterie._ops.http.app import Gateway
+from coterie._ops.http.exchange import NDJSON, Exchange
 from coterie.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
-from coterie.lowlevel import DAY_S, NDJSON, ApiKeys, Exchange, Gateway, Runtime, unauthorized
 
 from .centre_block import CentreBlock
 from .session import EdgeSession

@@ -9,19 +9,14 @@ from functools import partial
 from msgspec.structs import replace
 
 from coterie import Tick
-from coterie.lowlevel import (
-    CURRENT,
-    Background,
-    Call,
-    Draft,
-    Runtime,
-    Schedule,
-    ScheduleRecord,
-    ScheduleRunner,
-    TickRecord,
-    TickStatus,
-    is_cancelled,
-)
+from coterie._core.concurrency.background import Background
+from coterie._core.effects.outages import is_cancelled
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.draft import Draft
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.schedules.policy import ScheduleRecord, TickRecord, TickStatus
+from coterie._core.schedules.runner import ScheduleRunner
+from coterie._core.schedules.schedule import Schedule
 
 __all__ = ["run_locally"]
 

@@ -12,6 +12,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from coterie import Principal, StrongMap
+from coterie._core.effects.outcomes import withheld
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.wire import Failure, Handlers, Link, Request
 from coterie.errors import (
     Conflict,
     CorruptData,
@@ -25,7 +28,6 @@ from coterie.errors import (
     TooLarge,
     Unsupported,
 )
-from coterie.lowlevel import CURRENT, Call, Failure, Handlers, Link, Metadata, Request, withheld
 from coterie.peers.lowlevel import TcpLinks
 
 from ..crdt import tree

@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Annotated, ClassVar
 
 from coterie import NodeConfig
+from coterie._core.kernel.settings.config import Settings, setting
+from coterie._core.ports.engine import mask_url
+from coterie._core.ranges import DAY_S, Range
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import DAY_S, Range, Settings, mask_url, setting
 
 __all__ = ["EdgeSettings", "centre_setting", "check_centre", "edge_directory", "parse_sync"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ssl
 
+from coterie._core.ports.tls import strict_tls
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import strict_tls
 
 from .settings import EdgeSettings
 

@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import aiohttp
 import msgspec
 
+from coterie._core.ports.wire import Link
 from coterie.errors import CoterieError, PermissionDenied, Unavailable
-from coterie.lowlevel import Link
 
 from .protocol import MAX_REPLY_BYTES
 from .settings import EdgeSettings

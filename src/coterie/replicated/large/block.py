@@ -9,24 +9,19 @@ from functools import partial
 from typing import Any, ClassVar
 from weakref import WeakValueDictionary
 
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.concurrency.background import Background
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.steps import PLAIN, Step
+from coterie._core.engines import find_engine, load_reference
+from coterie._core.kernel.operations import Operations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.kernel.settings.config import Settings, setting
+from coterie._core.maps.kinds import maps_of
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.rows import Rows
+from coterie._ops.http.extension import Extension
 from coterie.errors import InvalidConfiguration, Unavailable, Unsupported
-from coterie.lowlevel import (
-    PLAIN,
-    Background,
-    ClusterClock,
-    Execution,
-    Extension,
-    Operations,
-    Rows,
-    Runtime,
-    Settings,
-    Step,
-    find_engine,
-    load_reference,
-    maps_of,
-    mask_url,
-    setting,
-)
 
 from ..crdt import CrdtEntries, Delta, Dot
 from ..merged.access import MergedBinding

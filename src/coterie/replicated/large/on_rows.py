@@ -11,7 +11,12 @@ from functools import partial
 
 import msgspec
 
-from coterie.lowlevel import ENCODER, Commit, Entropy, Row, Rows, Step, Store, record_decoder, recorded
+from coterie._core.codec.records import record_decoder
+from coterie._core.codec.values import ENCODER
+from coterie._core.effects.steps import Step, recorded
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.rows import Row, Rows
+from coterie._core.ports.store import Commit, Store
 
 from ..crdt import CrdtEntries, Dot, VersionVector, collect, may_have_garbage
 from ..crdt.counters import is_total, missed_resets

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from coterie._core.effects.steps import Step
+from coterie._core.ports.store import Check, Commit, Put, Store, version_of
 from coterie.errors import Conflict
-from coterie.lowlevel import Check, Commit, Put, Step, Store, version_of
 
 from ..crdt import EMPTY, CrdtEntries, VersionVector, collect
 from ..merged.changes import Mutator

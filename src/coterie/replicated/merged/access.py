@@ -7,8 +7,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from typing import Any, TypeAlias, TypeVar
 
+from coterie._core.cluster.members import MemberState, members_of
+from coterie._core.effects.execution import Execution
+from coterie._core.kernel.operations import Operations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import current
 from coterie.errors import DeadlineExceeded, NotHereYet, Outcome, Unavailable
-from coterie.lowlevel import Execution, MemberState, Operations, Runtime, current, members_of
 
 from ..crdt import CrdtEntries
 from ..crdt.shapes import Shape, mismatch, shape_of

@@ -11,26 +11,20 @@ from pathlib import Path
 from typing import Any, ClassVar, NoReturn
 
 from coterie import NodeConfig
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.cluster.members import MemberState
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.concurrency.background import Background
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.entropy import Entropy
+from coterie._core.telemetry.metrics import Family
+from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.admin.text import counted, span
+from coterie._ops.http.extension import Extension, OpenEngines
 from coterie.errors import CoterieError, InvalidConfiguration, Unavailable, Unsupported
-from coterie.lowlevel import (
-    TIMEOUT_S,
-    Background,
-    ClusterClock,
-    Declarations,
-    DoctorCheck,
-    DoctorChecks,
-    Entropy,
-    Extension,
-    Facts,
-    Family,
-    Finding,
-    MembershipBlock,
-    MemberState,
-    OpenEngines,
-    Runtime,
-    counted,
-    span,
-)
 from coterie.peers import PeersBlock
 
 from ..crdt.shapes import Shape, shape_of

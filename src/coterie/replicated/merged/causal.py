@@ -15,8 +15,10 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from coterie._core.concurrency.background import backoff_s
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import current
 from coterie.errors import NotHereYet
-from coterie.lowlevel import Runtime, backoff_s, current
 
 from ..crdt import Dot
 from .access import MergedBinding, Source

@@ -9,8 +9,8 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
 from coterie.errors import CorruptData, TooLarge
-from coterie.lowlevel import record_decoder
 
 from ..crdt import CrdtEntries, Delta, Dot, VersionVector
 from ..crdt.dots import Positive

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie import NodeConfig
+from coterie._core.kernel.runtime import Runtime
 from coterie.errors import AlreadyExists, CorruptData
-from coterie.lowlevel import Runtime
 
 from .changes import batch_of
 from .gossip import PEERS, read_contacts

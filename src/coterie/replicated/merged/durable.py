@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
 from coterie.errors import CoterieError
-from coterie.lowlevel import record_decoder
 
 from ..crdt import CrdtEntries, Dot, VersionVector
 from .changes import Layer, Mutator, Numbers, ReplicaChange, ReplicaState

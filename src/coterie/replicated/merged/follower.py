@@ -13,8 +13,10 @@ from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
+from coterie._core.concurrency.background import cancel_and_wait, wait_at_most
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Log, Record, Stored
 from coterie.errors import CorruptData, CoterieError, NotFound, Outcome, Unavailable
-from coterie.lowlevel import Log, Record, Runtime, Stored, cancel_and_wait, wait_at_most
 
 from .changes import batch_of
 from .logged import Began, Delivered, Logged, LogPosition, LogRecord, RecordCodec, Redone

@@ -12,8 +12,8 @@ import math
 from collections.abc import Collection
 from contextlib import suppress
 
+from coterie._core.telemetry.repeats import LogRateLimiter
 from coterie.errors import CoterieError, NotHereYet
-from coterie.lowlevel import LogRateLimiter
 
 from ..crdt import Delta, Dot
 from .follower import ReplicaFollower

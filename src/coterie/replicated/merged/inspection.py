@@ -9,7 +9,9 @@ from typing import Any
 
 import msgspec
 
-from coterie.lowlevel import Background, Family, Runtime, counter, counters, gauge, gauges
+from coterie._core.concurrency.background import Background
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.telemetry.metrics import Family, counter, counters, gauge, gauges
 
 from ..crdt import conflicts, is_absent, unpack
 from .follower import ReplicaFollower

@@ -18,8 +18,9 @@ from zlib import crc32
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
+from coterie._core.concurrency.threads import run_in_own_thread
 from coterie.errors import CorruptData, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import record_decoder, run_in_own_thread
 
 __all__ = ["FileJournal", "JournalRecord", "sync_directory"]
 

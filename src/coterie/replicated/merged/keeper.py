@@ -13,22 +13,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.codec.records import record_decoder
+from coterie._core.concurrency.background import Work
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import ChangeBatch, Check, Commit, Entry, Put, version_of
+from coterie._core.ranges import DAY_S
+from coterie._core.storage.commits import items_per_commit
+from coterie._core.storage.reading import follow
 from coterie.errors import Conflict, CorruptData, InvalidArgument
-from coterie.lowlevel import (
-    DAY_S,
-    ChangeBatch,
-    Check,
-    ClusterClock,
-    Commit,
-    Entry,
-    Put,
-    Runtime,
-    Work,
-    follow,
-    items_per_commit,
-    record_decoder,
-    version_of,
-)
 
 from ..crdt import CrdtEntries, Delta, Dot, collect, delete, leaves_garbage, may_have_garbage, unpack
 from ..crdt.deadlines import has_expired

@@ -8,8 +8,9 @@ from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager
 from typing import TypeAlias
 
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.ports.context import current
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import current, wait_at_most
 
 from ..crdt import CrdtEntries, Dot, unpack
 from .changes import Mutator

@@ -10,8 +10,11 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.codec.records import record_decoder
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.log import Stored
 from coterie.errors import CorruptData
-from coterie.lowlevel import Entropy, PayloadHook, Stored, record_decoder
 
 from ..crdt import EMPTY, CrdtEntries, Dot, VersionVector
 from .changes import Effect, Numbers, ReplicaChange, ReplicaState, patching

@@ -8,19 +8,13 @@ from contextlib import aclosing
 from functools import partial
 from typing import Literal, TypeVar
 
+from coterie._core.concurrency.background import backoff_s
+from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.records import digest_of
+from coterie._core.effects.steps import NoEffects, current_scope, keep_reads, recording
+from coterie._core.ports.context import bound, current
 from coterie.errors import InvalidArgument, NotHereYet, Outcome, TooLarge, Unavailable, outcome_of
-from coterie.lowlevel import (
-    Execution,
-    NoEffects,
-    Synchronous,
-    backoff_s,
-    bound,
-    current,
-    current_scope,
-    digest_of,
-    keep_reads,
-    recording,
-)
 
 from ..crdt import EMPTY, CrdtEntries, Delta, Dot, Mergeable, is_absent
 from ..crdt.deadlines import drop_deadline, has_expired, set_deadline

@@ -8,6 +8,11 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from coterie._core.cluster.members import Announcement
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.kernel.channels import Channels
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.wire import Failure
 from coterie.errors import (
     CorruptData,
     DeadlineExceeded,
@@ -18,7 +23,6 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.lowlevel import Announcement, Channels, Failure, NodeRequest, Runtime
 
 from .skew import CheckedClock
 

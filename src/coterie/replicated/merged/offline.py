@@ -16,25 +16,15 @@ from typing import Any, cast
 import msgspec
 
 from coterie import NodeConfig
+from coterie._core.concurrency.background import Background, wait_at_most
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.ports.engine import Engine, mask_url
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.log import Log, LogGuarantees
+from coterie._core.ports.participant import Branch, is_host
+from coterie._core.ports.store import ChangeBatch, Store, StoreGuarantees, Watch
+from coterie._ops.http.extension import OpenedEngines, OpenEngines
 from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
-from coterie.lowlevel import (
-    Background,
-    Branch,
-    ChangeBatch,
-    Declarations,
-    Engine,
-    Entropy,
-    Log,
-    LogGuarantees,
-    OpenedEngines,
-    OpenEngines,
-    Store,
-    StoreGuarantees,
-    Watch,
-    is_host,
-    mask_url,
-    wait_at_most,
-)
 
 from .directories import replicas_directory
 from .journal import sync_directory

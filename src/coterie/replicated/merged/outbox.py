@@ -13,19 +13,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from coterie._core.codec.values import ENCODER
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.records import Ask, RecordKind
+from coterie._core.effects.replay import diverged
+from coterie._core.effects.steps import RecordedStep
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import Commit, Put, Store
 from coterie.errors import CoterieError
-from coterie.lowlevel import (
-    ENCODER,
-    Ask,
-    Commit,
-    Entropy,
-    Execution,
-    Put,
-    RecordedStep,
-    RecordKind,
-    Store,
-    diverged,
-)
 
 from ..crdt import CrdtEntries, Delta, Dot
 from .changes import NO_DOT, Mutator, ReplicaChange

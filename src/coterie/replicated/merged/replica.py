@@ -15,8 +15,9 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
+from coterie._core.ports.log import Stored
 from coterie.errors import CoterieError, Overloaded, Unavailable
-from coterie.lowlevel import Stored, record_decoder
 
 from ..crdt import CrdtEntries, Dot
 from .changes import Layer, Mutator, ReplicaChange, batch_of

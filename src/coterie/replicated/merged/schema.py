@@ -8,17 +8,13 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.codec.records import record_decoder
+from coterie._core.codec.values import ENCODER
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.prefixes import declarations_prefix, entries_prefix, wrong_map_kind_error
+from coterie._core.ports.store import ABSENT
+from coterie._core.storage.table import Table
 from coterie.errors import Conflict, InvalidConfiguration
-from coterie.lowlevel import (
-    ABSENT,
-    ENCODER,
-    Runtime,
-    Table,
-    declarations_prefix,
-    entries_prefix,
-    record_decoder,
-    wrong_map_kind_error,
-)
 
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
 from .spec import MapSpec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from coterie.lowlevel import Clock
+from coterie._core.ports.clock import Clock
 
 __all__ = ["MAX_SKEW_S", "CheckedClock"]
 

@@ -12,19 +12,13 @@ from contextlib import suppress
 
 import msgspec
 
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.codec.records import record_decoder
+from coterie._core.codec.values import ENCODER
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import Check, Commit, Put, Store, version_of
+from coterie._core.storage.commits import piece_bytes
 from coterie.errors import Conflict, CorruptData
-from coterie.lowlevel import (
-    ENCODER,
-    Check,
-    Commit,
-    Entropy,
-    PayloadHook,
-    Put,
-    Store,
-    piece_bytes,
-    record_decoder,
-    version_of,
-)
 
 from .logged import Logged, LogPosition
 from .table import load_rows

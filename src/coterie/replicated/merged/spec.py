@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Generic, TypeVar
 
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.ranges import DAY_S, Range
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import DAY_S, Range, checked_name
 
 from ..crdt import EMPTY, CrdtEntries, Kind, Mergeable, kind_of
 from ..crdt.deadlines import has_expired

@@ -12,15 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.codec.values import ENCODER
+from coterie._core.concurrency.forks import keep_from_children, return_to_children
+from coterie._core.concurrency.threads import run_in_own_thread
+from coterie._core.ports.entropy import Entropy
 from coterie.errors import AlreadyExists, CorruptData, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import (
-    ENCODER,
-    Entropy,
-    PayloadHook,
-    keep_from_children,
-    return_to_children,
-    run_in_own_thread,
-)
 
 from .durable import Durable, SharedDirectory
 from .journal import FileJournal, JournalRecord, sync_directory

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from coterie.lowlevel import record_decoder
+from coterie._core.codec.records import record_decoder
 
 from ..crdt import EMPTY, CrdtEntries, pack, unpack
 from ..crdt.entries import pack_encoded

@@ -7,21 +7,11 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from coterie import App
+from coterie._ops.admin.registry import Cli
+from coterie._ops.cli.generator import CliProgram, command
+from coterie._ops.cli.options import connected, no_node, read_json, run_async
+from coterie._ops.cli.output import DeclaredFailure, echo, print_json, print_line, print_table
 from coterie.errors import CoterieError, Outcome, Unavailable
-from coterie.lowlevel import (
-    Cli,
-    CliProgram,
-    DeclaredFailure,
-    command,
-    connected,
-    echo,
-    no_node,
-    print_json,
-    print_line,
-    print_table,
-    read_json,
-    run_async,
-)
 
 from ..admin import find_method, methods_of, replies, signature_of
 from ..spec import MethodSpec

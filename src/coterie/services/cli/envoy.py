@@ -13,20 +13,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from coterie._core.cluster.members import Member, MemberState, members_of
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.concurrency.background import Background
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.cli.generator import CliProgram, File, command
+from coterie._ops.cli.output import note, visible
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie.lowlevel import (
-    Background,
-    CliProgram,
-    File,
-    Member,
-    MembershipBlock,
-    MemberState,
-    Runtime,
-    command,
-    members_of,
-    note,
-    visible,
-)
 
 from ..directory import OFFER
 

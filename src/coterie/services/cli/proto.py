@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from coterie.lowlevel import CliProgram, as_json, command
+from coterie._ops.cli.generator import CliProgram, command
+from coterie._ops.cli.options import as_json
 
 from ..grpc import needs_extra
 from ..http.workflows import served_services

@@ -10,17 +10,10 @@ from urllib.parse import quote
 import msgspec
 from grpc import StatusCode
 
+from coterie._ops.http.exchange import PEER
+from coterie._ops.http.problems import HttpError, Problem, ResponseHeaders, coterie_problem, internal_problem
+from coterie._ops.http.request import AsgiMessage, Disconnected
 from coterie.errors import DeadlineExceeded, InvalidArgument
-from coterie.lowlevel import (
-    PEER,
-    AsgiMessage,
-    Disconnected,
-    HttpError,
-    Problem,
-    ResponseHeaders,
-    coterie_problem,
-    internal_problem,
-)
 
 from .connection import GrpcStream
 from .schema import Rpc

@@ -17,8 +17,9 @@ from h2.connection import H2Connection
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
+from coterie._ops.http.accepted import AcceptedClient, AcceptedConnections
+from coterie._ops.http.problems import HttpError, ResponseHeaders
 from coterie.errors import DeadlineExceeded, TooLarge
-from coterie.lowlevel import AcceptedClient, AcceptedConnections, HttpError, ResponseHeaders
 
 from .frames import Frames, is_farewell
 

@@ -15,18 +15,11 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 from h2.exceptions import ProtocolError
 
+from coterie._ops.http.accepted import AcceptedClient, too_many_connections
+from coterie._ops.http.app import Gateway
+from coterie._ops.http.problems import STATUSES, HttpError, coterie_problem, http_problem, internal_problem
+from coterie._ops.http.server import HttpListener
 from coterie.errors import CoterieError, DeadlineExceeded
-from coterie.lowlevel import (
-    STATUSES,
-    AcceptedClient,
-    Gateway,
-    HttpError,
-    HttpListener,
-    coterie_problem,
-    http_problem,
-    internal_problem,
-    too_many_connections,
-)
 
 from ..spec import ServiceSpec
 from .call import GrpcCall

@@ -8,8 +8,11 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.codec.values import type_name
+from coterie._ops.http.config import GatewayConfig
+from coterie._ops.http.problems import ArgumentFault, BadArguments, HttpError
+from coterie._ops.http.request import Headers
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import ArgumentFault, BadArguments, GatewayConfig, Headers, HttpError, type_name
 
 from ..resilience.keys import MAX_KEY
 from ..spec import MethodSpec

@@ -13,7 +13,9 @@ from urllib.parse import parse_qsl, quote
 
 import msgspec
 
-from coterie.lowlevel import JSON, Exchange, GatewayConfig, HttpError, ResponseHeaders
+from coterie._ops.http.config import GatewayConfig
+from coterie._ops.http.exchange import JSON, Exchange
+from coterie._ops.http.problems import HttpError, ResponseHeaders
 
 from ..spec import MethodSpec
 

@@ -11,7 +11,11 @@ from typing import Any
 
 import msgspec
 
-from coterie.lowlevel import GatewayConfig, Markup, Runtime, Template, element, type_name
+from coterie._core.codec.values import type_name
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.html.markup import Markup, element
+from coterie._ops.html.page import Template
+from coterie._ops.http.config import GatewayConfig
 
 from ..spec import MethodSpec, ServiceSpec
 from .openapi import openapi

@@ -8,16 +8,13 @@ from typing import Any, cast
 
 import msgspec
 
+from coterie._core.codec.values import encode_hook
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.effects.outcomes import AUTO_RETRIED_STATUSES
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.http.config import GatewayConfig
+from coterie._ops.http.problems import ArgumentFault, Problem
 from coterie.errors import CoterieError
-from coterie.lowlevel import (
-    AUTO_RETRIED_STATUSES,
-    ArgumentFault,
-    ErrorRegistry,
-    GatewayConfig,
-    Problem,
-    Runtime,
-    encode_hook,
-)
 
 from ..resilience.keys import MAX_KEY
 from ..spec import MethodSpec, ParameterSpec, ServiceSpec

@@ -8,21 +8,16 @@ from functools import partial
 
 import msgspec
 
+from coterie._core.effects.error_registry import mark_confidential
+from coterie._core.errors import most_similar
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import Caller, Metadata
+from coterie._ops.http.app import Gateway
+from coterie._ops.http.exchange import JSON, Exchange
+from coterie._ops.http.problems import BadArguments, HttpError
+from coterie._ops.http.request import read_body
+from coterie._ops.http.tracing import start_span
 from coterie.errors import NotFound, Outcome, Unavailable
-from coterie.lowlevel import (
-    JSON,
-    BadArguments,
-    Caller,
-    Exchange,
-    Gateway,
-    HttpError,
-    Metadata,
-    Runtime,
-    mark_confidential,
-    most_similar,
-    read_body,
-    start_span,
-)
 
 from ..catalog import services_of
 from ..dispatch import CallDispatcher

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from coterie.lowlevel import TYPE_KEY, Choice, decodable, portable_type
+from coterie._core.codec.descriptions import TYPE_KEY, Choice, decodable, portable_type
 
 __all__ = ["REF", "Schema", "Schemas"]
 

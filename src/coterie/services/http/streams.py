@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from coterie.lowlevel import NDJSON, Exchange, Headers, StreamFormat
+from coterie._ops.http.exchange import NDJSON, Exchange, StreamFormat
+from coterie._ops.http.request import Headers
 
 from ..spec import MethodSpec
 

@@ -15,18 +15,16 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from coterie import NodeConfig, Query, RunStatus, Signal, Workflow
+from coterie._core.codec.versions import canonical_digest
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import current
+from coterie._core.runs.state import Status
+from coterie._core.tasks.updates import Update
+from coterie._ops.http.access import Access
+from coterie._ops.http.exchange import Exchange
 from coterie.access import MEMBERS, Permissions
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import (
-    Access,
-    Declarations,
-    Exchange,
-    Runtime,
-    Status,
-    Update,
-    canonical_digest,
-    current,
-)
 
 from ..catalog import services_of
 from ..dispatch import CallDispatcher

@@ -8,7 +8,7 @@ Start reading at `policy`, which lists the mechanisms in the order in which they
 which combines them.
 """
 
-from coterie.lowlevel import Rate
+from coterie._core.kernel.rate import Rate
 
 from .balance import (
     Balancer,

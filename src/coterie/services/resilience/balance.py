@@ -15,7 +15,7 @@ from typing import Protocol
 
 import msgspec
 
-from coterie.lowlevel import Range
+from coterie._core.ranges import Range
 
 from .latency import PeakEwma
 

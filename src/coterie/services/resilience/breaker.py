@@ -18,7 +18,7 @@ from typing import Annotated
 
 import msgspec
 
-from coterie.lowlevel import Count, Range, Timeout, check_fields
+from coterie._core.ranges import Count, Range, Timeout, check_fields
 
 __all__ = ["Breaker", "BreakerConfig", "BreakerState", "OutcomeWindow"]
 

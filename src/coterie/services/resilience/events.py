@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from coterie.lowlevel import Counter
+from coterie._core.telemetry.metrics import Counter
 
 __all__ = ["Listener", "PolicyEvent", "PolicyEventKind", "PolicyEvents"]
 

@@ -19,6 +19,10 @@ from types import CoroutineType
 from typing import Any, ParamSpec, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from coterie._core.concurrency.stepping import within
+from coterie._core.ports.context import CURRENT, enter, leave
+from coterie._core.ports.entropy import Entropy
+from coterie._core.system.entropy import SystemEntropy
 from coterie.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -29,7 +33,6 @@ from coterie.errors import (
     Unavailable,
     outcome_of,
 )
-from coterie.lowlevel import CURRENT, Entropy, SystemEntropy, enter, leave, within
 
 from .breaker import Breaker, BreakerState
 from .events import Listener, PolicyEvent, PolicyEventKind

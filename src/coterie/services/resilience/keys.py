@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from coterie._core.ports.context import current, enter, leave
 from coterie.errors import InvalidArgument
-from coterie.lowlevel import current, enter, leave
 
 __all__ = ["MAX_KEY", "check_key", "idempotency_key"]
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
+from coterie._core.ports.usage import Usage
+from coterie._core.ranges import Range
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded
-from coterie.lowlevel import Range, Usage
 
 from .queue import AdmissionQueue, Priority, QueueConfig, QueuedCall
 

@@ -17,7 +17,8 @@ from typing import Annotated
 import msgspec
 
 from coterie import Retry
-from coterie.lowlevel import DAY_S, Range, Rate, check_fields
+from coterie._core.kernel.rate import Rate
+from coterie._core.ranges import DAY_S, Range, check_fields
 
 from .breaker import BreakerConfig
 from .limiter import check_limit

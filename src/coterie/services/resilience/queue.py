@@ -15,7 +15,7 @@ from typing import Annotated, Generic, TypeVar
 
 import msgspec
 
-from coterie.lowlevel import Range, Timeout, check_fields
+from coterie._core.ranges import Range, Timeout, check_fields
 
 __all__ = ["AdmissionQueue", "Priority", "QueueConfig", "QueuedCall"]
 

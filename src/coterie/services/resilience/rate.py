@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.lowlevel import Rate
+from coterie._core.kernel.rate import Rate
 
 __all__ = ["Gcra"]
 

@@ -14,8 +14,9 @@ from typing import Annotated
 import msgspec
 
 from coterie import CoterieError, Retry
+from coterie._core.effects.supervisor import RetryPolicy
+from coterie._core.ranges import Range, check_fields
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import Range, RetryPolicy, check_fields
 
 from .events import PolicyEventKind
 

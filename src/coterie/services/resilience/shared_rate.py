@@ -16,29 +16,20 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from coterie._core.cluster.leases import StoreLease
+from coterie._core.codec.records import record_decoder
+from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.effects.records import Ask, digest_of
+from coterie._core.effects.steps import RecordedStep, recording
+from coterie._core.kernel.operations import Operations
+from coterie._core.kernel.rate import Rate, grant_units
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.context import bound
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import Check, Commit, Put, Store, version_of
+from coterie._core.ranges import check_choice
+from coterie._core.storage.contention import Attempts
 from coterie.errors import Conflict, InvalidArgument, LeaseLost, Outcome, RateLimited, Unavailable
-from coterie.lowlevel import (
-    Ask,
-    Attempts,
-    Check,
-    Clock,
-    Commit,
-    Entropy,
-    Operations,
-    Put,
-    Rate,
-    RecordedStep,
-    Store,
-    StoreLease,
-    Synchronous,
-    bound,
-    check_choice,
-    digest_of,
-    grant_units,
-    record_decoder,
-    recording,
-    version_of,
-)
 
 from .events import Listener, PolicyEvent, PolicyEventKind
 

@@ -15,12 +15,12 @@ from typing import NoReturn
 
 import msgspec
 
-from coterie._core.cli import generator
-from coterie._core.cli.generator import Terminal
-from coterie._core.cli.options import as_json, engine_options, load, run_async
-from coterie._core.cli.output import echo, print_json, print_table
-from coterie._core.cli.sources import folder_of
 from coterie._core.node import App
+from coterie._ops.cli import generator
+from coterie._ops.cli.generator import Terminal
+from coterie._ops.cli.options import as_json, engine_options, load, run_async
+from coterie._ops.cli.output import echo, print_json, print_table
+from coterie._ops.cli.sources import folder_of
 from coterie.errors import InvalidArgument
 
 from ..review import review

@@ -9,8 +9,8 @@ from typing import Any
 import click
 from rich.text import Text
 
-from coterie._core.cli.options import CommandWithExamples, as_json, epilog
-from coterie._core.cli.output import console, print_json, print_table
+from coterie._ops.cli.options import CommandWithExamples, as_json, epilog
+from coterie._ops.cli.output import console, print_json, print_table
 from coterie.errors import InvalidArgument
 
 from ..history import MODELS, History, Interval, Verdict, check, decode_history, read_history

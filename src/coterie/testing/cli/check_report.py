@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from coterie._core.cli.output import echo, print_json, visible
+from coterie._ops.cli.output import echo, print_json, visible
 
 from ..review import DesignFinding, Review
 

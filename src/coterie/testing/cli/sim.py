@@ -13,10 +13,10 @@ from typing import Annotated
 import click
 from msgspec import Meta
 
-from coterie._core.cli import generator
-from coterie._core.cli.generator import Terminal, comma_separated
-from coterie._core.cli.options import as_json, load
-from coterie._core.gateway.admin.registry import Cli
+from coterie._ops.admin.registry import Cli
+from coterie._ops.cli import generator
+from coterie._ops.cli.generator import Terminal, comma_separated
+from coterie._ops.cli.options import as_json, load
 from coterie.errors import InvalidArgument
 
 from ..simulation import Edits

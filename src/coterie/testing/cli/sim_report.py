@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
 
-from coterie._core.cli.output import console, print_json, print_styled
+from coterie._ops.cli.output import console, print_json, print_styled
 
 from ..simulation import Result
 from ..simulation.diagram import render

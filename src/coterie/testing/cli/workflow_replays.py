@@ -8,15 +8,15 @@ from typing import Annotated
 
 import click
 
-from coterie._core.cli.generator import CliProgram, command
-from coterie._core.cli.options import as_json, engine_options
-from coterie._core.cli.output import echo, print_json, print_line, visible
-from coterie._core.gateway.admin.registry import Cli
-from coterie._core.gateway.admin.values import CliLimit
-from coterie._core.gateway.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
-from coterie._core.kernel import Runtime
-from coterie._core.work.workflows import Status
-from coterie._core.work.workflows.history import Filter, find_runs
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs.search import Filter, find_runs
+from coterie._core.runs.state import Status
+from coterie._ops.admin.registry import Cli
+from coterie._ops.admin.values import CliLimit
+from coterie._ops.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
+from coterie._ops.cli.generator import CliProgram, command
+from coterie._ops.cli.options import as_json, engine_options
+from coterie._ops.cli.output import echo, print_json, print_line, visible
 from coterie.errors import InvalidArgument
 
 from ..replays import RecordedRuns, read_runs, record_run, replay_run

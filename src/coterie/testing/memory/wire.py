@@ -7,10 +7,10 @@ import contextvars
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 
+from coterie._core.concurrency.background import wait_at_most
 from coterie._core.engines.common.calls import ReceivedRequest
 from coterie._core.engines.memory.guarantees import WIRE
 from coterie._core.errors import DeadlineExceeded, InvalidConfiguration, Outcome, TooLarge, Unavailable
-from coterie._core.ports.background import wait_at_most
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Failure, Handlers, WireGuarantees
 

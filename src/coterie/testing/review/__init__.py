@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node import App
 
 from .engine import look_at_engine

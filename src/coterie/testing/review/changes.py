@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from coterie._core.ports.codec import parts
+from coterie._core.codec import parts
 
 from .type_changes import unreadable
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from coterie._core.locks.declarations import NamedLocks
+from coterie._core.locks.leaders import LeaderFunction
+from coterie._core.maps import StrongMap
 from coterie._core.node.app import App
-from coterie._core.state.coordination.declarations import NamedLocks
-from coterie._core.state.coordination.leaders import LeaderFunction
-from coterie._core.state.strong import StrongMap
-from coterie._core.work.schedules import Schedule
-from coterie._core.work.workflows import Output, Query, Queue, Signal, Workflow
+from coterie._core.runs.queues import Queue
+from coterie._core.schedules import Schedule
+from coterie._core.tasks.outputs import Output
+from coterie._core.tasks.queries import Query
+from coterie._core.tasks.signals import Signal
+from coterie._core.tasks.workflow import Workflow
 
 from .changes import Compatibility, DeclarationChange, changes_of_type, outline
 from .program import supports_for

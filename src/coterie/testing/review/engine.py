@@ -11,8 +11,8 @@ from coterie._core.node import open_engine
 from coterie._core.ports import StoreGuarantees, mask_url
 from coterie._core.ports.engine import DescribeEngine
 from coterie._core.ports.guarantees import SharingScope
-from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.usage import ConnectionUsage
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError
 
 __all__ = ["EngineFacts", "look_at_engine"]

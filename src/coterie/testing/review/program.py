@@ -11,13 +11,15 @@ from dataclasses import dataclass, field
 from types import MethodType
 from typing import NamedTuple, Protocol, TypeAlias
 
-from coterie._core.kernel import NodeConfig
-from coterie._core.kernel.executions import OUTAGES, remember
+from coterie._core.effects import OUTAGES, remember
+from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.locks.leaders import LeaderFunction
 from coterie._core.node import App
 from coterie._core.ports import StoreGuarantees
-from coterie._core.state.coordination.leaders import LeaderFunction
-from coterie._core.work.schedules import Schedule
-from coterie._core.work.workflows import Task, Workflow, step
+from coterie._core.schedules import Schedule
+from coterie._core.tasks.steps import step
+from coterie._core.tasks.task import Task
+from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError
 
 from ..extensions import modules_for

@@ -13,13 +13,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from coterie._core.kernel.deadlines import deadline
-from coterie._core.kernel.executions import remember
-from coterie._core.kernel.telemetry import otlp
-from coterie._core.kernel.telemetry.tracing import is_tracing
+from coterie._core.concurrency.deadlines import deadline
+from coterie._core.effects import remember
+from coterie._core.maps import StrongMap
 from coterie._core.ports.guarantees import Durability, SharingScope
-from coterie._core.state.strong import StrongMap
-from coterie._core.work.tables import BaseTables
+from coterie._core.sql import BaseTables
+from coterie._core.telemetry import otlp
+from coterie._core.telemetry.tracing import is_tracing
 
 from ..declarations import SimulationDeclarations
 from .engine import EngineFacts

@@ -17,7 +17,7 @@ from functools import cache, partial
 from pathlib import Path
 from types import ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
 
-from coterie._core.state.strong import Transaction, Transactional
+from coterie._core.maps import Transaction, Transactional
 from coterie.errors import CoterieError
 
 __all__ = [

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import inspect
 
-from coterie._core.ports.codec import fields_of, type_name
+from coterie._core.codec import fields_of, type_name
 
 __all__ = ["unreadable"]
 

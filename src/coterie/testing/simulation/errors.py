@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from types import FrameType
 
-from coterie._core.kernel.synchronous import portal
+from coterie._core.concurrency.synchronous import portal
 from coterie.errors import CoterieError, Outcome
 
 from .loop.scope import running_loop

@@ -24,12 +24,13 @@ from importlib.util import find_spec
 from typing import Protocol, cast, runtime_checkable
 
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie._core.kernel import Block, Observer
 from coterie._core.kernel.declarations import Inventory
+from coterie._core.kernel.operations import Observer
+from coterie._core.kernel.runtime import Block
 from coterie._core.node import App, Node, NodeConfig, Ports, connect
 from coterie._core.ports import Entropy, Wire
-from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import NoWire
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, InvalidArgument, Unsupported
 
 from ..extensions import settings_for

@@ -11,8 +11,8 @@ import pytest
 from safeguards import fails_without
 
 from coterie import App, Authorizer, Node, NodeConfig, Principal, Transaction, acting_as, principal, step
-from coterie._core.cli.main import main
 from coterie._core.node import connect
+from coterie._ops.cli.main import main
 from coterie.access import ANYONE, MEMBERS, Role, allow, grant, restrict
 from coterie.errors import (
     CoterieError,

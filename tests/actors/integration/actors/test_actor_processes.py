@@ -19,7 +19,7 @@ from process_harness import Coterie, command
 from real_engines import ENGINES, engine_url
 
 from coterie import CoterieError, StrongMap
-from coterie._core.kernel import Runtime
+from coterie._core.kernel.runtime import Runtime
 from coterie.actors.admin import actors, reminders
 from coterie.errors import Outcome
 from coterie.services import client

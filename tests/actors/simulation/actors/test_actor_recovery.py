@@ -9,7 +9,7 @@ from actor_kit import ActorCluster, Refused, outcomes, virtual
 from virtual import Fault
 
 from coterie import App, CoterieError, Principal, StrongMap, acting_as, actors, deadline, step
-from coterie._core.kernel.executions import execution
+from coterie._core.effects import execution
 from coterie._core.ports.context import current
 from coterie.actors import Actor, admin
 from coterie.errors import Outcome, Unavailable

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie._core.engines.sqlite.engine import open_engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 WORKER = Path(__file__).with_name("crash_worker.py")
 START = f"""

@@ -17,7 +17,7 @@ from typing import Any
 from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict
 
 COUNTER = "counter"

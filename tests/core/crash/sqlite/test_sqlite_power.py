@@ -13,7 +13,7 @@ from seeds import SEED
 
 from coterie._core.engines.sqlite.engine import open_engine
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 pytestmark = [
     pytest.mark.slow,

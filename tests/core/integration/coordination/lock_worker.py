@@ -11,7 +11,7 @@ import asyncio
 import sys
 
 from coterie import App, CoterieError
-from coterie._core.state.coordination import Election, Lease, Lock
+from coterie._core.locks import Election, Lease, Lock
 from coterie.errors import Fenced
 
 app = App("stopped")

@@ -16,7 +16,7 @@ from real_engines import ENGINES, engine_url
 
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Store
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 pytestmark = pytest.mark.servers
 

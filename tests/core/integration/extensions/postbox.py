@@ -9,20 +9,21 @@ from typing import Annotated, ClassVar
 from msgspec import Struct
 
 from coterie import App
-from coterie._core.gateway.admin.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._core.gateway.admin.diagnosis import Facts
-from coterie._core.gateway.admin.registry import Columns, query
-from coterie._core.gateway.app import Gateway, Route
-from coterie._core.gateway.exchange import JSON, Exchange
-from coterie._core.gateway.extension import Extension
-from coterie._core.kernel import Runtime, read_all
 from coterie._core.kernel.authorization import Authorize
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import Settings, setting
+from coterie._core.maps.draft import Draft
+from coterie._core.maps.staged import Destination, Serialized
 from coterie._core.ports.context import bound
-from coterie._core.ports.ranges import Range
 from coterie._core.ports.store import Commit, Entry, Put
-from coterie._core.state.strong.draft import Draft
-from coterie._core.state.strong.staged import Destination, Serialized
+from coterie._core.ranges import Range
+from coterie._core.storage.reading import read_all
+from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.admin.registry import Columns, query
+from coterie._ops.http.app import Gateway, Route
+from coterie._ops.http.exchange import JSON, Exchange
+from coterie._ops.http.extension import Extension
 
 GROUPS = {"letters": "Show the letters that wait for their delivery."}
 CHECKS = DoctorChecks(

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from commands import coterie
 
-from coterie._core.cli.extensions import installed_extensions
+from coterie._ops.cli.extensions import installed_extensions
 
 ONLY_TASKS = """
 from coterie import App

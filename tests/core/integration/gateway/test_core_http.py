@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from coterie import App, Authorizer, Node, NodeConfig, Principal, Transaction, acting_as
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import NotFound, PermissionDenied
 from coterie.testing import Cluster
 

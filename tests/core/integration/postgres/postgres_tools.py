@@ -12,7 +12,7 @@ from lab.servers import Cluster
 
 from coterie._core.engines.postgres.engine import PostgresEngine, open_engine
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 QUICK = {"recovery_init_sync_method": "syncfs"}
 """Settings with which a server that was killed is back in a quarter of the time."""

@@ -20,7 +20,7 @@ from coterie._core.engines.sqlite.config import SqliteConfig
 from coterie._core.engines.sqlite.engine import SqliteEngine
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Check, Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError
 
 __all__ = ["Failure", "Process", "processes"]

@@ -20,7 +20,7 @@ from coterie._core.engines.sqlite.notifier import Notifier
 from coterie._core.engines.sqlite.operations import DoCommit, Expire
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Check, Commit, Fence, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidArgument, LeaseLost, NotFound, TooLarge, Unavailable
 
 Open = Callable[[Path], Awaitable[SqliteEngine]]

@@ -12,10 +12,10 @@ from payload_codecs import Encrypting
 from sqlalchemy.orm import Session
 
 from coterie import receive
-from coterie._core.gateway.admin.diagnosis import Finding
-from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.kernel.node_requests import TIMEOUT_S
-from coterie._core.work.tables import TablesBlock, relay
+from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.sql import TablesBlock, relay
+from coterie._ops.admin.diagnosis import Finding
+from coterie._ops.admin.doctor import doctor
 from coterie.errors import InvalidArgument, NotFound, TooLarge
 
 Urls = tuple[sa.URL, sa.URL]

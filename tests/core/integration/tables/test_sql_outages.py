@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_
 
 from coterie import CoterieError, Retry
-from coterie._core.work.tables import relay
+from coterie._core.sql import relay
 
 Urls = tuple[sa.URL, sa.URL]
 ONCE = Retry(attempts=1)

@@ -9,7 +9,8 @@ import pytest
 from crunching import app, filler, misbehave, noted, square
 
 from coterie import Workflow
-from coterie._core.work.workflows import Progress, chunks
+from coterie._core.tasks import chunks
+from coterie._core.tasks.batch import Progress
 from coterie.errors import InvalidArgument, TooLarge
 from coterie.testing import Cluster
 

@@ -9,7 +9,7 @@ import pytest
 from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, Retry, now
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 from coterie.errors import Cancelled
 from coterie.testing import Cluster
 

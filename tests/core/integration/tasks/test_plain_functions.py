@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from coterie import App, CoterieError, Retry, step, step_key
-from coterie._core.kernel.executions import execution
+from coterie._core.effects import execution
 from coterie._core.ports.context import current
 from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Parked, RemoteError, TimedOut
 from coterie.testing import Cluster

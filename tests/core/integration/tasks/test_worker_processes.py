@@ -14,7 +14,7 @@ from crunching import TooBigError, app, forever, key, leak_freely, leak_within_l
 from test_plain_functions import until
 
 from coterie import CoterieError
-from coterie._core.work.processes import pool
+from coterie._core.processes import pool
 from coterie.errors import Cancelled, TimedOut
 from coterie.testing import Cluster
 

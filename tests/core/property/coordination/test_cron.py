@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie._core.work.schedules.cron import Cron, Every, due
+from coterie._core.schedules.cron import Cron, Every, due
 from coterie.errors import InvalidConfiguration
 
 BERLIN, NEW_YORK, LORD_HOWE, BEIRUT = (

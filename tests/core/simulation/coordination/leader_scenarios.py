@@ -25,8 +25,8 @@ from itertools import pairwise
 from typing import Any
 
 from coterie import App, Lease
+from coterie._core.locks import Election
 from coterie._core.ports.context import current
-from coterie._core.state.coordination import Election
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

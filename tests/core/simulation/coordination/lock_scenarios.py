@@ -22,7 +22,7 @@ from typing import Any
 from safeguards import switch_off
 
 from coterie import App, CoterieError
-from coterie._core.state.coordination import Lock
+from coterie._core.locks import Lock
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn

@@ -9,11 +9,11 @@ import pytest
 from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, SchedulePolicy, Tick
-from coterie._core.gateway.admin.diagnosis import Facts, diagnose
-from coterie._core.gateway.admin.schedules import schedules, unpark_tick
-from coterie._core.work.schedules import TickRecord
-from coterie._core.work.schedules import policy as deciding
-from coterie._core.work.schedules.inspection import schedule_states
+from coterie._core.schedules import TickRecord
+from coterie._core.schedules import policy as deciding
+from coterie._core.schedules.inspection import schedule_states
+from coterie._ops.admin.diagnosis import Facts, diagnose
+from coterie._ops.admin.schedules import schedules, unpark_tick
 from coterie.errors import NotFound
 
 

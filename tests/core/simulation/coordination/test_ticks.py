@@ -11,7 +11,7 @@ from safeguards import fails_without
 from virtual import Fault, FaultyCluster, simulate, until, virtual
 
 from coterie import App, SchedulePolicy, Tick
-from coterie._core.gateway.admin.schedules import ScheduleSummary, schedules
+from coterie._ops.admin.schedules import ScheduleSummary, schedules
 from coterie.errors import Fenced, InvalidConfiguration
 
 PERIOD_S = 10

@@ -17,8 +17,8 @@ import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
 from coterie import App, Transaction, first, gather, remember, sleep, step, step_key
-from coterie._core.work.workflows.history import restart
-from coterie._core.work.workflows.runs import Runs
+from coterie._core.runs.client import Runs
+from coterie._core.runs.search import restart
 from coterie.errors import Cancelled, Parked
 
 pytestmark = pytest.mark.exhaustive

@@ -20,9 +20,9 @@ from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, increment, virtual
 
 from coterie import App, Retry, Transaction, remember, step
-from coterie._core.kernel.executions import execution
-from coterie._core.state.strong import Transactional
-from coterie._core.work.workflows.history import restart
+from coterie._core.effects import execution
+from coterie._core.maps import Transactional
+from coterie._core.runs.search import restart
 from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError
 from coterie.testing import Cluster
 

@@ -12,9 +12,9 @@ from typing import Any
 
 from coterie import App, CoterieError, Transaction
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel.reading import read_all
+from coterie._core.maps.catalog import MapCatalog
 from coterie._core.ports.context import current
-from coterie._core.state.strong.catalog import MapCatalog
+from coterie._core.storage.reading import read_all
 from coterie.errors import Unavailable
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node

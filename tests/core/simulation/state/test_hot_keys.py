@@ -16,7 +16,7 @@ import pytest
 from virtual import FaultyCluster, simulate, virtual
 
 from coterie import App, CoterieError, Transaction, step
-from coterie._core.ports.background import cancel_and_wait
+from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.ports.context import enter, leave
 from coterie._core.ports.store import Fence
 from coterie.errors import DeadlineExceeded, Fenced, Outcome, Overloaded, TooLarge

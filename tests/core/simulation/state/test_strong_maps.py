@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from coterie import App, Item, Transaction
-from coterie._core.kernel.reading import read_all
-from coterie._core.state.strong import MapBinding, StateBlock
+from coterie._core.maps import MapBinding, StateBlock
+from coterie._core.storage.reading import read_all
 from coterie.errors import (
     Conflict,
     Fenced,

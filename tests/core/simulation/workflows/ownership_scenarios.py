@@ -21,9 +21,9 @@ from safeguards.wrapping import await_nothing
 from stores import WrappedStore
 
 from coterie import App, Handle, Retry, gather, receive, sleep, step
-from coterie._core.gateway.admin.workflows import RunDetail, show_run
-from coterie._core.kernel import Ports
+from coterie._core.kernel.runtime import Ports
 from coterie._core.ports.store import Commit
+from coterie._ops.admin.workflows import RunDetail, show_run
 from coterie.errors import Cancelled, Conflict, Parked
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import HostWatcher, run_node
@@ -198,7 +198,7 @@ async def a_replaced_owner_does_not_retry(world: World, program: Program, show: 
 @on_nodes(2)
 async def a_replaced_owner_starts_no_other_step(world: World, program: Program, show: Show) -> None:
     # The interruption of a lost run may come too late, so the fence must do it alone.
-    pytest.MonkeyPatch().setattr("coterie._core.work.workflows.Runner.refresh", await_nothing)
+    pytest.MonkeyPatch().setattr("coterie._core.worker.worker.Runner.refresh", await_nothing)
     assert await replace_the_owner(world, program, show, "naps") == []
 
 
@@ -263,8 +263,8 @@ async def a_waiting_branch_does_not_hide_a_bug_in_another(world: World, program:
 async def parents_that_fill_a_node_make_room_for_their_children(
     world: World, program: Program, show: Show
 ) -> None:
-    for module in ("workload", "runner"):
-        pytest.MonkeyPatch().setattr(f"coterie._core.work.workflows.{module}.MAX_RUNS", 5)
+    for module in ("capacity", "worker"):
+        pytest.MonkeyPatch().setattr(f"coterie._core.worker.{module}.MAX_RUNS", 5)
     await asyncio.gather(*(program.run("parent") for _ in range(12)))
     assert program.effects == ["mail"] * 12, program.effects
 

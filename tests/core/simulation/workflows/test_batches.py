@@ -13,7 +13,7 @@ from virtual import FaultyCluster, entries, increment, on_cluster, simulate, unt
 
 from coterie import App, Retry, step
 from coterie._core.ports.context import current
-from coterie._core.work.workflows import Progress
+from coterie._core.tasks.batch import Progress
 from coterie.errors import (
     Cancelled,
     Conflict,

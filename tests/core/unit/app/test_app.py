@@ -10,7 +10,7 @@ import pytest
 
 from coterie import App, Transaction
 from coterie._core.node import load_app
-from coterie._core.work.schedules import Schedule
+from coterie._core.schedules import Schedule
 from coterie.errors import InvalidConfiguration
 
 

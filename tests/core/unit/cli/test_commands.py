@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from commands import Ran, coterie
 
-from coterie._core.cli.operators import commands
 from coterie._core.engines.sqlite.lock import WriterLock
+from coterie._ops.cli.operators import commands
 
 PROGRAM = """
 from coterie import App
@@ -58,7 +58,7 @@ def test_a_node_loads_nothing_of_testing_and_no_help_needs_an_extra() -> None:
     code = """
 import sys
 sys.modules.update(dict.fromkeys(["asyncpg", "cryptography", "jwt", "redis"]))
-from coterie._core.cli import main
+from coterie._ops.cli import main
 main(["run", "--help"])
 assert "coterie.testing" not in sys.modules
 main(["--help"])
@@ -357,7 +357,7 @@ def test_a_command_exits_although_the_engine_is_suspended(
 ) -> None:
     """The kernel accepts connections for a stopped process."""
     assert run("maps", "put", "APP", "numbers", "a", "1").returncode == 0
-    monkeypatch.setattr("coterie._core.cli.options._CONNECT_S", 0.2)
+    monkeypatch.setattr("coterie._ops.cli.options._CONNECT_S", 0.2)
     lock = WriterLock(tmp_path / ".coterie" / "sample.db")
     assert lock.acquire()
     with lock.listening_socket() as silent:

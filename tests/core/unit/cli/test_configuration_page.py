@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 import pytest
 
-from coterie._core.cli.main import _cli
-from coterie._core.gateway.config import GatewayConfig
 from coterie._core.kernel.settings.config import OPTIONS
 from coterie._core.node import NodeConfig
 from coterie._core.node.settings import resolve
+from coterie._ops.cli.main import _cli
+from coterie._ops.http.config import GatewayConfig
 
 PAGE = (Path(__file__).parents[4] / "docs/configuration.md").read_text()
 CLUSTER = {"engine", "store", "events", "data", "cluster_key", "certificates", "tls", "tls_members"}

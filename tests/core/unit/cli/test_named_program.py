@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie._core.cli import main
+from coterie._ops.cli import main
 from coterie.errors import InvalidConfiguration
 
 Run = Callable[..., str]
@@ -35,7 +35,7 @@ def nothing_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(target: str) -> None:
         raise InvalidConfiguration(f"chose <{target}>")
 
-    monkeypatch.setattr("coterie._core.cli.extensions.load_app", refuse)
+    monkeypatch.setattr("coterie._ops.cli.extensions.load_app", refuse)
 
 
 def test_commands_work_without_their_target(run: Run) -> None:
@@ -130,7 +130,7 @@ def test_a_program_that_was_named_wrongly_is_explained(run: Run, text: str, erro
 def test_a_node_warns_of_a_misspelt_variable(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COTERIE_EVENT", "memory://")
     monkeypatch.setenv("COTERIE_MY_OWN", "1")
-    monkeypatch.setattr("coterie._core.cli.run.configure", lambda *_, **__: sys.exit())
+    monkeypatch.setattr("coterie._ops.cli.run.configure", lambda *_, **__: sys.exit())
     said = run("run")
     assert "COTERIE_EVENT is no setting; did you mean COTERIE_EVENTS?" in said
     assert "COTERIE_MY_OWN" not in said

@@ -12,21 +12,21 @@ from pathlib import Path
 
 import pytest
 
-from coterie._core.cli.up import node_config
 from coterie._core.node import NodeConfig
 from coterie._core.ports import mask_url
+from coterie._ops.cli.up import node_config
 from coterie.errors import InvalidConfiguration
 
 COTERIE = (sys.executable, "-m", "coterie")
 PROGRAM = "from coterie import App\napp = App('sample')\nnotes = app.map('notes', str)\n"
 SCRIPT = """
-from coterie._core.cli.output import fail, print_table
+from coterie._ops.cli.output import fail, print_table
 from coterie.errors import NotFound
 print_table(("key", "value"), [("[red]a[/]", ("yes", "green")), ("b" * 300, "c")])
 fail(NotFound("gone", hint="look elsewhere"), as_json=False)
 """
 WIDE = """
-from coterie._core.cli.output import print_table
+from coterie._ops.cli.output import print_table
 columns = ("name", "place", "third", "fourth", "last")
 print_table(columns, [("alpha", "x" * 60, "", "", "[z]"), ("beta", "", ("w", "green"), "", "")])
 """
@@ -162,7 +162,7 @@ def test_secrets_are_never_shown(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_untrusted_strings_cannot_control_the_terminal() -> None:
     script = (
-        "from coterie._core.cli.output import fail, print_table\n"
+        "from coterie._ops.cli.output import fail, print_table\n"
         "from coterie.errors import NotFound\n"
         "print_table(('key',), [('\\x1b]0;title\\x07\\nnext',)])\n"
         "fail(NotFound('gone\\x1b[2J', hint='\\x9b'), as_json=False)\n"

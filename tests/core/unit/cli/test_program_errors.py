@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie._core.cli.options import load
-from coterie._core.cli.program import ProgramError, program_error
+from coterie._ops.cli.options import load
+from coterie._ops.cli.program import ProgramError, program_error
 from coterie.errors import InvalidConfiguration
 
 

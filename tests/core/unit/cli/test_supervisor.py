@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.cli.supervisor import NodeProcess, ProcessSupervisor, Restarts, _event, _lines, _reason
+from coterie._ops.cli.supervisor import NodeProcess, ProcessSupervisor, Restarts, _event, _lines, _reason
 
 
 def test_the_restart_backoff_doubles_up_to_a_limit() -> None:

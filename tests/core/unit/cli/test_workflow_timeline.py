@@ -5,12 +5,11 @@ from __future__ import annotations
 import click
 import pytest
 
-from coterie._core.cli.workflow_timeline import lines
-from coterie._core.gateway.admin.timeline import steps_of
-from coterie._core.kernel import StepRecord
-from coterie._core.work.workflows import RunHead, Status
-from coterie._core.work.workflows.records import Cause, StepDetail, encode
-from coterie._core.work.workflows.replay import Replayed
+from coterie._core.effects import StepRecord
+from coterie._core.replay.compatibility import Replayed
+from coterie._core.runs.state import Cause, RunHead, Status, StepDetail, encode
+from coterie._ops.admin.timeline import steps_of
+from coterie._ops.cli.workflow_timeline import lines
 from coterie.errors import Outcome
 
 BEGAN = 1_000_000_000.0

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from coterie import App
-from coterie._core.cli.main import main
+from coterie._ops.cli.main import main
 
 
 @pytest.fixture(autouse=True)
 def _shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coterie._core.cli.extensions.load_app", lambda _: App("shop"))
+    monkeypatch.setattr("coterie._ops.cli.extensions.load_app", lambda _: App("shop"))
 
 
 @pytest.mark.parametrize(

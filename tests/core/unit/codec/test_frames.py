@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
+from coterie._core.codec.frames import PREFIX, FrameSplitter
 from coterie.errors import ProtocolError
 
 

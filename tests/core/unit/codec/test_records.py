@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie._core.ports.codec import record_decoder
+from coterie._core.codec import record_decoder
 from coterie.errors import CorruptData
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie._core.ports.codec import Codec, field_finder
+from coterie._core.codec import Codec, field_finder
 from coterie.errors import InvalidArgument
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.ports.codec import codec_for, is_immutable
+from coterie._core.codec import codec_for, is_immutable
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 

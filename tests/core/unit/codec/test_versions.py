@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.ports.codec import Codec, UnknownFields, canonical, field_finder, fields_with_defaults
+from coterie._core.codec import Codec, UnknownFields, canonical, field_finder, fields_with_defaults
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,10 @@ from typing import Any
 from virtual import virtual
 
 from coterie import App
-from coterie._core.gateway.admin.locks import Locks, locks
 from coterie._core.node import Node, NodeConfig, Ports, open_engine
 from coterie._core.ports.store import Entry, Store
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
+from coterie._ops.admin.locks import Locks, locks
 from coterie.errors import Outcome, Unavailable
 from coterie.testing import Cluster
 from coterie.testing.memory.network import MemoryNetwork

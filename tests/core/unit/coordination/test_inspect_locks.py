@@ -7,9 +7,9 @@ import asyncio
 import pytest
 from coordination_place import Place, app, in_memory, on, start, until
 
-from coterie._core.gateway.admin.locks import release_lock
-from coterie._core.state.coordination.inspection import LockQueueState, deadlocks
-from coterie._core.state.coordination.lock_machine import LockRequest, Mode, Queued
+from coterie._core.locks.inspection import LockQueueState, deadlocks
+from coterie._core.locks.lock_machine import LockRequest, Mode, Queued
+from coterie._ops.admin.locks import release_lock
 from coterie.errors import InvalidArgument, NotFound
 
 

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from coterie._core.work.schedules import Cron, Every
-from coterie._core.work.schedules.description import in_words
+from coterie._core.schedules import Cron, Every
+from coterie._core.schedules.description import in_words
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.state.coordination.lock_machine import (
+from coterie._core.locks.lock_machine import (
     Granted,
     LockRequest,
     Mode,

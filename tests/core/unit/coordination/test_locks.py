@@ -12,9 +12,9 @@ from coordination_place import LEASE_S, Place, app, in_memory, numbers, on, star
 from virtual import virtual
 
 from coterie import CoterieError, Lease, deadline
-from coterie._core.gateway.admin.locks import release_lock
 from coterie._core.ports.guarantees import Consistency
 from coterie._core.ports.store import Commit, Fence
+from coterie._ops.admin.locks import release_lock
 from coterie.errors import (
     DeadlineExceeded,
     Fenced,
@@ -230,7 +230,7 @@ async def test_waits_are_bounded_and_leave_nothing_behind(place: Place) -> None:
 
 @pytest.fixture
 def room_for_two(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie._core.state.coordination.queueing.MAX_WAITING", 2)
+    monkeypatch.setattr("coterie._core.locks.queueing.MAX_WAITING", 2)
 
 
 @pytest.mark.usefixtures("room_for_two")

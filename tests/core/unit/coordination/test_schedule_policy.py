@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie._core.work.schedules import Every, SchedulePolicy, TickRecord, TickStatus
-from coterie._core.work.schedules.policy import Decided, ScheduleRecord, Wait, decide
+from coterie._core.schedules import Every, SchedulePolicy, TickRecord, TickStatus
+from coterie._core.schedules.policy import Decided, ScheduleRecord, Wait, decide
 
 TENS = Every(10)
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.gateway.html import Template, element
+from coterie._ops.html import Template, element
 from coterie.testing.simulation.diagram.drawing import Timeline
 
 

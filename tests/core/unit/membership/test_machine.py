@@ -6,8 +6,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.kernel.members import MemberView
-from coterie._core.kernel.membership import EventKind, Member, MemberState
+from coterie._core.cluster.members import MemberView
+from coterie._core.cluster.membership import EventKind, Member, MemberState
 from coterie._core.ports.store import Change, ChangeBatch
 
 encode = msgspec.msgpack.encode

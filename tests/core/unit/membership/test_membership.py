@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from coterie._core.cluster.membership import Member, MemberEvent, MemberState
+from coterie._core.cluster.membership.membership import Membership
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel.membership import Member, MemberEvent, MemberState
-from coterie._core.kernel.membership.membership import Membership
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import LeaseLost, Outcome, Unavailable
 
 LEASE_S = 0.4

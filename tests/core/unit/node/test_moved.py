@@ -14,7 +14,7 @@ from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.node.moved import Move, MovedStore, serve_moved, write_move
 from coterie._core.ports import Clock, Engine, Entropy
 from coterie._core.ports.store import Check, Commit, Fence, Put
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 from coterie.errors import Conflict, Fenced, Unavailable
 
 BASE = 1000

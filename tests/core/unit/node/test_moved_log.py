@@ -14,7 +14,7 @@ from coterie._core.engines.memory.log import MemoryLog
 from coterie._core.node.moved_log import MovedLog, copied
 from coterie._core.ports import Clock, Engine, Entropy
 from coterie._core.ports.log import Bounds, Record, Stored
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 
 
 class _Ends(dict[str, Any]):

@@ -8,16 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pytest
 
-from coterie._core.ports.ranges import (
-    DAY_S,
-    Count,
-    Range,
-    Share,
-    StringPattern,
-    Timeout,
-    check_fields,
-    field_rules,
-)
+from coterie._core.ranges import DAY_S, Count, Range, Share, StringPattern, Timeout, check_fields, field_rules
 from coterie.errors import InvalidConfiguration
 
 

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie import App
-from coterie._core.cli.status import block_lines
+from coterie._core.concurrency.background import Background
 from coterie._core.engines.memory.engine import open_engine as open_memory
-from coterie._core.kernel import Block, Runtime
-from coterie._core.kernel.telemetry import Family, gauge
+from coterie._core.kernel.runtime import Block, Runtime
 from coterie._core.node import Node, NodeConfig, NodeStatus, Ports, connect
-from coterie._core.ports.background import Background
 from coterie._core.ports.context import bound
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
+from coterie._core.telemetry import Family, gauge
+from coterie._ops.cli.status import block_lines
 from coterie.testing.memory.network import MemoryNetwork
 
 

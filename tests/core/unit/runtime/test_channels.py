@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from coterie._core.kernel import Channels
+from coterie._core.kernel.channels import Channels
 from coterie._core.ports import Wire
 
 

@@ -10,7 +10,7 @@ import pytest
 from virtual import virtual
 
 from coterie import App
-from coterie._core.kernel.node_requests import NodeRequest
+from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.ports.wire import Failure
 from coterie.errors import Unavailable
 from coterie.testing import Cluster

@@ -8,12 +8,15 @@ from typing import Any
 
 import pytest
 
+from coterie._core.cluster.leases import StoreLease
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel import Attempts, Retention, StoreLease, follow, read_all
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.store import ChangeBatch, Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.storage.contention import Attempts
+from coterie._core.storage.reading import follow, read_all
+from coterie._core.storage.retention import Retention
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import DeadlineExceeded, LeaseLost, Outcome
 
 

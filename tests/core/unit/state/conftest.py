@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.maps import MapBinding, StrongMap, TransactionBinding
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
-from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie._core.state.strong import MapBinding, StrongMap, TransactionBinding
+from coterie._core.system import SystemClock, SystemEntropy
 
 
 @pytest.fixture

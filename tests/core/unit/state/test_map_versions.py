@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.state.strong import StrongMap, Transaction, Transactional
+from coterie._core.maps import StrongMap, Transaction, Transactional
 from coterie.errors import CorruptData
 
 

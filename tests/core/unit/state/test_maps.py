@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.maps import MapChange, StrongMap, Transaction, Transactional
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.store import Commit, Put
-from coterie._core.state.strong import MapChange, StrongMap, Transaction, Transactional
 from coterie.errors import Conflict, CorruptData, DeadlineExceeded, InvalidArgument, NotRunning, Outcome
 
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from safeguards import without
 
+from coterie._core.effects import within_scope
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel import Attempts
-from coterie._core.kernel.executions import within_scope
+from coterie._core.maps import StrongMap, Transaction, Transactional
 from coterie._core.ports.store import Check, Commit, Entry, Fence
-from coterie._core.state.strong import StrongMap, Transaction, Transactional
+from coterie._core.storage.contention import Attempts
 from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, Unavailable
 
 

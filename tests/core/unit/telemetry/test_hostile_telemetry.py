@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie._core.kernel.telemetry import logs
+from coterie._core.telemetry import logs
 
 
 @pytest.mark.parametrize("start", ["x://ada:hunter2@host/", "x://host/?token=hunter2&"])

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie._core.kernel.secrets import read_secret
-from coterie._core.kernel.telemetry.log_output import LogFormatter, LogHandler
-from coterie._core.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
 from coterie._core.node.settings import resolve
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call, Metadata, Principal, context_of
-from coterie._core.ports.repeats import LogRateLimiter
+from coterie._core.telemetry.log_output import LogFormatter, LogHandler
+from coterie._core.telemetry.logs import MAX_GROUPS, ErrorGroups
+from coterie._core.telemetry.repeats import LogRateLimiter
 from coterie.errors import InvalidConfiguration
 
 

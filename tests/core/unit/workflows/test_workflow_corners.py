@@ -193,8 +193,8 @@ async def downloads() -> int:
 
 @virtual
 async def test_a_run_ends_although_its_history_is_too_large_to_keep(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("ownership", "payloads"):
-        monkeypatch.setattr(f"coterie._core.work.workflows.{module}.MAX_BYTES", 35_000)
+    for module in ("writer", "payloads"):
+        monkeypatch.setattr(f"coterie._core.runs.{module}.MAX_BYTES", 35_000)
     assert await run_workflow(app, downloads, crash_at="") == 40_000
 
 

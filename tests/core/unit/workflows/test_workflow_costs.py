@@ -11,7 +11,8 @@ import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
 
 from coterie import App, Transaction, receive, sleep, step
-from coterie._core.work.workflows import Queue, Workflow
+from coterie._core.runs.queues import Queue
+from coterie._core.tasks.workflow import Workflow
 from coterie.errors import Parked
 from coterie.testing import Cluster, run_workflow
 

@@ -166,7 +166,7 @@ MISTAKES = {
 async def test_a_programming_error_parks_the_run_immediately(
     workflow: Workflow[[], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie._core.work.workflows.loop._MAX_CALLBACKS", 1000)
+    monkeypatch.setattr("coterie._core.replay.event_loop._MAX_CALLBACKS", 1000)
     with pytest.raises(Parked, match=MISTAKES[workflow]) as caught:
         await workflow()
     assert len(caught.value.message) < 10_000

@@ -13,8 +13,8 @@ import pytest
 from virtual import virtual
 
 from coterie import App, Output, OutputItem, Retry, Transaction, current_run, gather, receive, step
-from coterie._core.kernel import read_all
-from coterie._core.work.workflows import output_log
+from coterie._core.runs import output_log
+from coterie._core.storage.reading import read_all
 from coterie.errors import Cancelled, InvalidArgument, NotFound, Overloaded, RemoteError, TooLarge
 from coterie.testing import Cluster, run_workflow
 

@@ -122,8 +122,8 @@ async def test_a_query_value_survives_continue_as_new_and_expires_with_the_run(c
 
 @on_cluster(app)
 async def test_a_value_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("ownership", "payloads"):
-        monkeypatch.setattr(f"coterie._core.work.workflows.{module}.MAX_BYTES", 35_000)
+    for module in ("writer", "payloads"):
+        monkeypatch.setattr(f"coterie._core.runs.{module}.MAX_BYTES", 35_000)
     with pytest.raises(TooLarge, match="the limit is"):
         await large.start("x" * 200_000, 1)
     with pytest.raises(Parked, match="the result of the step 'grow' cannot be stored"):

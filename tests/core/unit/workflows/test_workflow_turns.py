@@ -9,8 +9,8 @@ import pytest
 from virtual import entries, on_cluster, virtual
 
 from coterie import App, Retry, Transaction, gather, now, receive, sleep, step, step_key
-from coterie._core.gateway.admin.workflows import list_runs
-from coterie._core.work.workflows import Status
+from coterie._core.runs.state import Status
+from coterie._ops.admin.workflows import list_runs
 from coterie.errors import Cancelled, Conflict, InvalidArgument, Parked
 from coterie.testing import Cluster, run_workflow
 

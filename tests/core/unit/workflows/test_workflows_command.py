@@ -15,11 +15,12 @@ import pytest
 from commands import coterie
 
 from coterie import App, Workflow
-from coterie._core.gateway.admin.workflows import notes_of
 from coterie._core.node import NodeConfig, connect, load_app
 from coterie._core.ports.context import current
 from coterie._core.ports.store import ABSENT
-from coterie._core.work.workflows import RunHead, Runs, Status
+from coterie._core.runs.client import Runs
+from coterie._core.runs.state import RunHead, Status
+from coterie._ops.admin.workflows import notes_of
 from coterie.testing import Cluster
 
 Run = Callable[..., Any]

@@ -192,9 +192,7 @@ def test_the_commands_find_the_app_of_a_django_project(project: Project) -> None
     for words in (["workflows"], ["workflows", "list"], ["workflows", "show", "note/first"]):
         assert "first" in json.dumps(json.loads(project.run(MANAGE, "coterie", *words, "--json")))
     assert "--universes" in project.run(MANAGE, "coterie", "sim", "--help")
-    pasted = (
-        "import os, coterie._core.cli; del os.environ['DJANGO_SETTINGS_MODULE']; coterie._core.cli.main()"
-    )
+    pasted = "import os, coterie._ops.cli; del os.environ['DJANGO_SETTINGS_MODULE']; coterie._ops.cli.main()"
     assert "manage.py coterie" in project.run("-c", pasted, "status", "coterie.django.setup", status=2)
 
 

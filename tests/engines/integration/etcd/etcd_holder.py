@@ -14,7 +14,7 @@ import signal
 import sys
 
 from coterie._core.ports.store import ABSENT, Check, Commit, Fence, Put, Store
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.engines.etcd.engine import open_engine
 from coterie.errors import Fenced
 

@@ -16,7 +16,7 @@ from lab.conformance.log.fixture import append, everything, values
 
 from coterie._core.ports import Durability
 from coterie._core.ports.log import Record
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.engines.kafka import prefetch
 from coterie.engines.kafka.clients import KafkaAppender
 from coterie.engines.kafka.config import KafkaConfig

@@ -15,7 +15,7 @@ import pytest_asyncio
 from lab import servers as lab
 
 from coterie import App, Retry, Transaction
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.engines.rabbitmq.queue import open_topic
 from coterie.errors import InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import CloudEvents, Event, Topic, queues

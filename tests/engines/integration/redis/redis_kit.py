@@ -13,7 +13,7 @@ from lab.conformance.store.fixture import view
 from redis.asyncio import Redis
 
 from coterie._core.ports.store import ChangeBatch, Commit, Put, Store, Watch
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.engines.redis.config import RedisConfig
 from coterie.engines.redis.engine import RedisEngine
 from coterie.errors import CoterieError, Outcome

@@ -16,7 +16,7 @@ from coterie import App
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.guarantees import Durability
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.engines.redis.config import RedisConfig
 from coterie.engines.redis.engine import open_engine
 from coterie.errors import (

@@ -11,7 +11,7 @@ from lab import servers as lab
 
 from coterie._core.node import open_engine
 from coterie._core.ports import Store
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.engines.zookeeper.client import ZooKeeperClient, ZooKeeperConfig
 from coterie.engines.zookeeper.messages import FailedStep, Op, Step, multi, results
 

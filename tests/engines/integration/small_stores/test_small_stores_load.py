@@ -11,7 +11,7 @@ from lab import servers as lab
 from small_kit import SERVERS, client
 
 from coterie import App
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.store import Commit, Put
 

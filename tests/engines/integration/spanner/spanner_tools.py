@@ -13,7 +13,7 @@ import grpc.aio
 from lab import servers as lab
 
 from coterie._core.node import open_engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 
 @asynccontextmanager

@@ -20,7 +20,7 @@ from spanner_tools import relay_to, store_at
 
 from coterie._core.ports import Durability
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.engines.spanner.config import SpannerConfig
 from coterie.engines.spanner.engine import describe
 from coterie.engines.spanner.schema import ADMIN

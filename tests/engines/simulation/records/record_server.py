@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from coterie._core.ports import Consistency, Durability, SharingScope, StoreGuarantees
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.engines.records import (
     END,
     KEY,

@@ -11,7 +11,7 @@ import pytest
 
 from coterie._core.engines import all_engines, find_engine, load_reference
 from coterie._core.node import open_engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 
 DESCRIPTOR = """

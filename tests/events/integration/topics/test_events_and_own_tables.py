@@ -15,8 +15,8 @@ from core.integration.tables.test_sql_steps import lose_answers
 from safeguards import fails_without
 
 from coterie import Principal, acting_as
-from coterie._core.ports.background import cancel_and_wait
-from coterie._core.work.tables import TablesBlock, relay
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.sql import TablesBlock, relay
 from coterie.access import Role, grant
 from coterie.errors import InvalidArgument, Outcome, PermissionDenied, Unavailable
 from coterie.events import Topic

@@ -10,7 +10,7 @@ from typing import Any
 from virtual import Fault
 
 from coterie import App
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 from coterie.events import Event, Topic
 
 DAY_S = 86400

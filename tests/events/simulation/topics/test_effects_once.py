@@ -21,7 +21,7 @@ from virtual import (
 )
 
 from coterie import App, Retry, Transaction
-from coterie._core.kernel.executions import supervisor
+from coterie._core.effects import supervisor
 from coterie._core.ports.log import Record
 from coterie.events import Topic
 

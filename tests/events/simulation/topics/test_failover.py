@@ -9,7 +9,7 @@ import pytest
 from virtual import FaultyCluster, simulate, until
 
 from coterie import App, Transaction
-from coterie._core.kernel.node_requests import PING
+from coterie._core.cluster.node_requests import PING
 from coterie._core.ports.context import current
 from coterie.events import Event, Topic
 from coterie.events.admin import topics

@@ -21,7 +21,7 @@ from virtual import FaultyCluster, entries, simulate, until, virtual
 from coterie import CoterieError, Retry, Transaction
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.ports.store import Commit
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 from coterie.events import Event, Topic, Tumbling, View
 from coterie.events.admin import dead_letters, replay_dead_letters
 from coterie.events.rewinding import plan_rewind, rewind

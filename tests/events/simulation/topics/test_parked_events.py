@@ -14,11 +14,11 @@ from seeds import exhaustive
 from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
 
 from coterie import Retry, Transaction
+from coterie._core.codec import UndecodablePayload
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.ports.codec import UndecodablePayload
 from coterie._core.ports.context import current
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
+from coterie._ops.admin.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.errors import Unavailable
 from coterie.events.admin import dead_letters, drop_dead_letters, replay_dead_letters

@@ -12,7 +12,7 @@ from core.simulation.kernel.test_second_attempts import as_step, failing_once
 from virtual import FaultyCluster, deploy, entries, virtual
 
 from coterie import App, Transaction
-from coterie._core.kernel.commits import erase
+from coterie._core.storage.commits import erase
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic, Tumbling, View
 from coterie.events.dead_letters import DeadLetters

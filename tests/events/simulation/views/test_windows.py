@@ -118,7 +118,7 @@ async def test_bad_events_harm_no_others(world: World) -> None:
 @simulated
 async def test_contention_loses_no_event(world: World) -> None:
     # Each conflict of a transaction is its last. The universe has its own process.
-    pytest.MonkeyPatch().setattr("coterie._core.kernel.Attempts.MAX", 1)
+    pytest.MonkeyPatch().setattr("coterie._core.storage.contention.Attempts.MAX", 1)
     await asyncio.sleep(3)
     await click("ada", *[0] * 50, then_wait_s=0)
     for _ in range(500):

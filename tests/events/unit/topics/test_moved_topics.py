@@ -22,7 +22,7 @@ from coterie._core.node.engines import open_engine
 from coterie._core.node.moved import serve_moved
 from coterie._core.node.moved_log import serve_moved_log
 from coterie._core.ports import Engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic
 from coterie.testing import Cluster

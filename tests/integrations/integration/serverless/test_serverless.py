@@ -17,7 +17,7 @@ from lambda_emulator import Emulator, until
 from requirements import not_tested
 from serverless import app, opened, paid
 
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.node import Node, NodeConfig
 from coterie.errors import InvalidConfiguration
 

@@ -9,7 +9,7 @@ from lab.verify import System
 from coterie._core.engines.memory.engine import open_engine
 from coterie._core.ports import Engine, Log, Store
 from coterie._core.ports.store import Commit
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 __all__ = ["BROKEN", "BrokenSystem"]
 

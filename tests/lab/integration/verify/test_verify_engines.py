@@ -65,7 +65,7 @@ async def test_an_engine_keeps_its_promises(
 async def test_a_running_engine_is_left_as_it_was(tmp_path: Path) -> None:
     import lab
 
-    from coterie._core.ports.system import SystemClock, SystemEntropy
+    from coterie._core.system import SystemClock, SystemEntropy
     from coterie.engines.redis.engine import open_engine
 
     async with lab.start("redis") as cluster:

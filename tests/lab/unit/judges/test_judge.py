@@ -10,14 +10,14 @@ import pytest
 from lab.judges.notebook import judge
 
 from coterie import App, Transaction
+from coterie._core.effects import within_scope
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.kernel import Operations
-from coterie._core.kernel.executions import within_scope
+from coterie._core.kernel.operations import Operations
+from coterie._core.maps import MapBinding, Transactional, TransactionBinding
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.store import ChangeBatch, Check, Commit, Entry, Fence, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
-from coterie._core.state.strong import MapBinding, Transactional, TransactionBinding
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
 from coterie.testing.simulation.program.broken import Broken
 from coterie.testing.simulation.program.notebook import Notebook

@@ -20,9 +20,9 @@ from seeds import exhaustive
 from virtual import deploy, entries, simulate, until, virtual
 
 from coterie import App, Principal, Transaction, acting_as, step
-from coterie._core.gateway.admin.doctor import doctor
 from coterie._core.ports.log import Record as LogRecord
 from coterie._core.ports.store import Commit, Put
+from coterie._ops.admin.doctor import doctor
 from coterie.access import Role
 from coterie.errors import (
     CorruptData,

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from wire_tools import Raw, Wires, call, eventually, framed, packed
 
+from coterie._core.codec.frames import PREFIX
 from coterie._core.engines.common.calls import (
     CallReply,
     CallRequest,
@@ -21,7 +22,6 @@ from coterie._core.engines.common.calls import (
     Refusal,
     StreamItem,
 )
-from coterie._core.ports.codec.frames import PREFIX
 from coterie.errors import TooLarge, Unavailable
 from coterie.peers.tcp.config import WireConfig
 from coterie.peers.tcp.messages import (

@@ -74,7 +74,7 @@ def test_the_openssl_configuration_decides_whether_a_resuming_context_is_used(
     file = tmp_path / "openssl.cnf"
     file.write_text(f"openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nGroups={groups}\n")
     program = """
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.peers.tls.credentials import KeyCredentials
 made = KeyCredentials("cluster1_" + "1" * 64, "shop", "a", clock=SystemClock(), entropy=SystemEntropy())
 print(made.contexts().resuming is not None)

@@ -15,8 +15,8 @@ import pytest
 from wire_tools import Pki, Wires, call, eventually, foreign_pki, from_key, packed
 
 from coterie._core.engines.common.calls import CallReply, ReceivedRequest
-from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Channel
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 from coterie.peers.tcp import tls
 from coterie.peers.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject

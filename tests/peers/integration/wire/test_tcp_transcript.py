@@ -15,8 +15,8 @@ import msgspec
 import pytest
 from wire_tools import Wires, packed
 
-from coterie._core.ports.codec.frames import PREFIX
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.codec.frames import PREFIX
+from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import messages
 from coterie.peers.tcp.config import WireConfig
 

@@ -15,9 +15,9 @@ import msgspec
 from authority import Authority
 from requirements import program
 
-from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.codec.frames import PREFIX, FrameSplitter
 from coterie._core.ports.wire import Channel, Handlers, Request
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.peers.tcp import TcpWire, WireConfig
 from coterie.peers.tcp._handshake import CallerHandshake
 from coterie.peers.tcp.messages import Message, Welcome, decode, encode

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
+from coterie._core.codec.frames import PREFIX, FrameSplitter
 from coterie.errors import ProtocolError
 
 LIMIT = 40_000

@@ -17,9 +17,9 @@ import msgspec
 import pytest
 from seeds import SEED
 
-from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.codec.frames import PREFIX, FrameSplitter
 from coterie._core.ports.wire import Handlers
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError
 from coterie.peers.tcp import WireConfig
 from coterie.peers.tcp._handshake import CallerHandshake, ListenerHandshake

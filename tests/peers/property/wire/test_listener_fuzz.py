@@ -11,11 +11,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from coterie._core.codec.frames import PREFIX
 from coterie._core.engines.common import calls
-from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.context import Metadata
-from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Handlers, Request
+from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import TcpWire
 from coterie.peers.tcp import messages as m
 

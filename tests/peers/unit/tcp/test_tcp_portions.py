@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from coterie._core.codec.frames import PREFIX, FrameSplitter
 from coterie._core.engines.common.calls import CallReply, CallRequest
-from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
-from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Handlers
 from coterie._core.ports.wire import Request as PortRequest
+from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import TcpWire, WireConfig
 from coterie.peers.tcp.eager import EagerStarter
 from coterie.peers.tcp.listener import AcceptedConnection, TcpListener

@@ -16,7 +16,7 @@ import pytest
 from causal_sample import app, at, caller, notes, protects, replies, write
 
 from coterie import App, Node, deadline, step
-from coterie._core.ports.background import cancel_and_wait
+from coterie._core.concurrency.background import cancel_and_wait
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotHereYet, Outcome, Unavailable
 from coterie.replicated import CausalMap, PNCounter, Register, ReplicationBlock
 from coterie.replicated.crdt import Delta

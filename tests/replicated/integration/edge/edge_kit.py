@@ -12,7 +12,7 @@ from replicated_kit import changed
 from coterie import App, Principal
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import current, trace_in
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import Role, allow, grant, restrict
 from coterie.actors import Actor, actor
 from coterie.errors import Conflict

@@ -17,14 +17,14 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError
+from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.engines.common.calls import CallRequest, Datagram
-from coterie._core.gateway.admin.doctor import doctor
-from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.context import Metadata, Principal
 from coterie._core.ports.store import Page
-from coterie._core.ports.system import SystemEntropy
 from coterie._core.ports.wire import Failure
-from coterie._core.security.api_keys import ApiKeys
+from coterie._core.system import SystemEntropy
+from coterie._ops.admin.doctor import doctor
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
 from coterie.peers.tcp.links import TcpLinks
 from coterie.replicated import EdgeSettings, edge_of

@@ -9,7 +9,7 @@ from edge_kit import GATES, Closed, Halls, SoldOut, Tally, Vault, app, counts, i
 from coterie import App, Principal, acting_as, deadline
 from coterie._core.node import connect
 from coterie._core.ports.context import Metadata, enter, leave
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,

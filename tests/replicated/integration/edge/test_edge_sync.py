@@ -16,7 +16,7 @@ from replicated_kit import changed
 
 from coterie import App, Transaction, deadline
 from coterie._core.node import Node, NodeConfig
-from coterie._core.work.schedules import Tick
+from coterie._core.schedules import Tick
 from coterie.errors import (
     Conflict,
     InvalidArgument,

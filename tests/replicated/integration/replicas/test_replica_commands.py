@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.cli.main import main
+from coterie._ops.cli.main import main
 
 pytestmark = pytest.mark.slow
 

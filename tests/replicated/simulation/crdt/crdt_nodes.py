@@ -9,10 +9,10 @@ import msgspec
 from replicated_kit import copied_map
 
 from coterie import App
-from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node import Node, connect
 from coterie._core.ports.context import CURRENT
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 from coterie.replicated import PNCounter, Record, Register, RemoveWinsSet
 from coterie.replicated.merged.block import ReplicationBlock
 from coterie.testing import Cluster

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import partial
 
 from coterie import App, CoterieError
-from coterie._core.kernel import Block
-from coterie._core.ports.background import cancel_and_wait
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.kernel.runtime import Block
 from coterie._core.ports.context import CURRENT, Call
 from coterie.replicated import AddWinsSet, Edge, EventualMap, PNCounter, Record
 from coterie.replicated.edge import client, copy, feeds

@@ -14,9 +14,9 @@ from payload_codecs import Encrypting
 from replica_site import Site, add, carts, simulated, until
 
 from coterie import App, CoterieError
-from coterie._core.ports.codec import PLAIN_PAYLOADS
+from coterie._core.codec import PLAIN_PAYLOADS
 from coterie._core.ports.log import Record, Stored
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.errors import AlreadyExists, CorruptData, Outcome, ProtocolError, Unavailable
 from coterie.replicated import EventualMap, Register
 from coterie.replicated.crdt import EMPTY, delete

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 from state_join import merge
 
-from coterie._core.ports.codec import codec_for
+from coterie._core.codec import codec_for
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.replicated import AddWinsSet, Flag, MultiValue, PNCounter, Record, Register, RemoveWinsSet, crdt
 from coterie.replicated.crdt import EMPTY, CrdtEntries, Delta, VersionVector, kind_of

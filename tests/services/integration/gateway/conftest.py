@@ -10,7 +10,7 @@ import httpx
 import pytest
 from gateway_sample import Raw, Sample, Serve, running
 
-from coterie._core.gateway import GatewayConfig, HttpServer
+from coterie._ops.http import GatewayConfig, HttpServer
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:

@@ -16,8 +16,8 @@ import msgspec
 import pydantic
 
 from coterie import App, Node, NodeConfig
-from coterie._core.gateway import Gateway, GatewayConfig, HttpServer
 from coterie._core.ports.context import current
+from coterie._ops.http import Gateway, GatewayConfig, HttpServer
 from coterie.errors import (
     AlreadyExists,
     Conflict,

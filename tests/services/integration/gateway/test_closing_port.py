@@ -8,7 +8,7 @@ import sys
 import pytest
 from requirements import not_tested
 
-from coterie._core.gateway.server import _ignore_new_connections
+from coterie._ops.http.server import _ignore_new_connections
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import httpx
 import pytest
 from gateway_sample import Sample, Serve
 
-from coterie._core.gateway import GatewayConfig, HttpServer
+from coterie._ops.http import GatewayConfig, HttpServer
 from coterie.errors import InvalidConfiguration
 
 TOKEN = "correct-horse-battery"

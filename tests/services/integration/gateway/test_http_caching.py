@@ -20,10 +20,10 @@ from lab.servers.tls import make_certificates
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from coterie import App, Principal, principal, remember
-from coterie._core.gateway import GatewayConfig
-from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node import Node
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http import GatewayConfig
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import ANYONE, Role, allow, grant
 from coterie.actors import Actor, actor
 from coterie.errors import InvalidConfiguration

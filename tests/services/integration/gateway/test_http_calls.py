@@ -9,7 +9,7 @@ import httpx
 import pytest
 from gateway_sample import Sample
 
-from coterie._core.kernel.telemetry.logs import request_id
+from coterie._core.telemetry.logs import request_id
 
 ORDER = {"id": "o1", "sku": "tea", "quantity": 2}
 

@@ -9,7 +9,7 @@ import socket
 import pytest
 from gateway_sample import Raw, Sample, Serve, eventually
 
-from coterie._core.gateway import HttpServer
+from coterie._ops.http import HttpServer
 
 
 async def test_a_drain_finishes_accepted_requests(server: HttpServer, sample: Sample) -> None:

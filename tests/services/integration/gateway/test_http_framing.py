@@ -14,7 +14,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
-from coterie._core.gateway import GatewayConfig
+from coterie._ops.http import GatewayConfig
 
 pytestmark = pytest.mark.usefixtures("each_parser")
 

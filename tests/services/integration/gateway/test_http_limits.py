@@ -10,7 +10,7 @@ import httpx
 import pytest
 from gateway_sample import Raw, Sample, Serve, eventually
 
-from coterie._core.gateway import HttpServer
+from coterie._ops.http import HttpServer
 
 pytestmark = pytest.mark.usefixtures("each_parser")
 

@@ -13,7 +13,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from coterie._core.gateway import GatewayConfig
+from coterie._ops.http import GatewayConfig
 
 
 def _fastapi(sample: Sample) -> Any:

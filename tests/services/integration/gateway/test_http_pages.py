@@ -10,7 +10,7 @@ from gateway_sample import Sample
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie._core.gateway import GatewayConfig
+from coterie._ops.http import GatewayConfig
 
 
 async def test_health_and_readiness_are_served(client: httpx.AsyncClient, sample: Sample) -> None:

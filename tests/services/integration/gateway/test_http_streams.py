@@ -8,7 +8,7 @@ import httpx
 import pytest
 from gateway_sample import Raw, Sample, eventually
 
-from coterie._core.gateway import HttpServer
+from coterie._ops.http import HttpServer
 
 
 async def test_a_stream_is_one_item_a_line(client: httpx.AsyncClient) -> None:

@@ -15,9 +15,9 @@ from openapi_spec_validator import validate
 from virtual import on_cluster
 
 from coterie import App, Principal, principal, receive, step
-from coterie._core.gateway import GatewayConfig
 from coterie._core.node import Node, NodeConfig
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http import GatewayConfig
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import ANYONE, MEMBERS, Role, allow, grant, restrict
 from coterie.errors import InvalidConfiguration
 from coterie.services import ServiceBlock, ServiceSettings

@@ -12,8 +12,8 @@ import pytest
 from core.integration.tasks.test_every_way import PLACES, Shop, behaves_as_always, load
 
 from coterie import Node, NodeConfig, Principal
-from coterie._core.gateway import GatewayConfig
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http import GatewayConfig
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import Role, grant, restrict
 from coterie.errors import PermissionDenied, TooLarge
 from coterie.services import ServiceBlock, ServiceSettings

@@ -11,9 +11,9 @@ import pytest
 from outside_site import Site
 
 from coterie import App, Principal, principal
-from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node import Node
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import ANYONE
 from coterie.services import cacheable, service
 

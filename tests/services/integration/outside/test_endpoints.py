@@ -16,7 +16,7 @@ from outside_site import TILL, Site, wait_listed
 from process_harness import command, eventually
 from till import app
 
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.node import Node, NodeConfig
 
 pytestmark = pytest.mark.slow

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App
+from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.engines.memory.engine import open_engine
-from coterie._core.gateway.problems import problem_of
-from coterie._core.kernel.error_registry import ErrorRegistry
 from coterie._core.kernel.rate import grant_units
 from coterie._core.ports.context import CURRENT
 from coterie._core.ports.store import Store
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
+from coterie._ops.http.problems import problem_of
 from coterie.errors import (
     InvalidArgument,
     InvalidConfiguration,

@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from safeguards.wrapping import Altered
 
 from coterie import App, services
+from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.node import Node, NodeConfig, Ports, connect
-from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call, Metadata
-from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Handlers, Listener, Wire
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.peers.tcp import TcpWire
 from coterie.services import Policy, service
 from coterie.testing.memory.network import MemoryNetwork

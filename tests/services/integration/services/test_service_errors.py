@@ -14,7 +14,7 @@ from service_place import PLACES, Place, open_place
 from virtual import virtual
 
 from coterie import App, services
-from coterie._core.kernel import Channels
+from coterie._core.kernel.channels import Channels
 from coterie._core.ports.wire import Channel, Failure
 from coterie.errors import (
     Conflict,

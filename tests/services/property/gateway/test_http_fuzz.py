@@ -22,8 +22,8 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from coterie._core.gateway import GatewayConfig
-from coterie._core.gateway.problems import HttpError
+from coterie._ops.http import GatewayConfig
+from coterie._ops.http.problems import HttpError
 from coterie.errors import InvalidArgument
 from coterie.services.http.arguments import arguments
 from coterie.services.spec import describe

@@ -25,8 +25,8 @@ from seeds import SEED, few_or_all
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from coterie._core.gateway import GatewayConfig
-from coterie._core.gateway.connection import AcceptedConnections, HttpConnection
+from coterie._ops.http import GatewayConfig
+from coterie._ops.http.connection import AcceptedConnections, HttpConnection
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
 CONFIG = GatewayConfig(max_head_bytes=1024)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import httpx
 
-from coterie._core.gateway import GatewayConfig
 from coterie._core.node import Node
+from coterie._ops.http import GatewayConfig
 
 
 def http(node: Node) -> httpx.AsyncClient:

@@ -9,7 +9,7 @@ import pytest
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, SchedulePolicy
-from coterie._core.work.schedules import TickRecord
+from coterie._core.schedules import TickRecord
 from coterie.errors import RateLimited, RemoteError
 from coterie.services import RateLimit, client, quorum, service
 

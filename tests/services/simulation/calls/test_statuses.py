@@ -16,7 +16,7 @@ from virtual import FaultyCluster, virtual
 
 from coterie import App, CoterieError, services
 from coterie._core import errors
-from coterie._core.gateway.problems import problem_of
+from coterie._ops.http.problems import problem_of
 from coterie.access import ANYONE, MEMBERS, allow
 from coterie.errors import Outcome, Overloaded, RateLimited
 from coterie.services import service

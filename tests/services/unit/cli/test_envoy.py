@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from coterie._core.kernel.members import Member
+from coterie._core.cluster.members import Member
 from coterie.errors import InvalidArgument
 from coterie.services.cli.envoy import assignment, parse_shares
 

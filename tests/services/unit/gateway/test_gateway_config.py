@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.gateway import GatewayConfig
+from coterie._ops.http import GatewayConfig
 from coterie.errors import InvalidConfiguration
 
 

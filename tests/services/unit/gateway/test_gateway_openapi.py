@@ -11,7 +11,7 @@ import pydantic
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from coterie import App
-from coterie._core.gateway import GatewayConfig
+from coterie._ops.http import GatewayConfig
 from coterie.services.http.openapi import openapi
 from coterie.services.spec import describe
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from coterie._core import errors
-from coterie._core.gateway.problems import problem_of
-from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._ops.http.problems import problem_of
 from coterie.errors import CoterieError, InvalidArgument, Outcome, Unavailable
 from coterie.services.http.arguments import argument_fault
 from coterie.services.spec import describe

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.gateway.request import Disconnected, read_body
+from coterie._ops.http.request import Disconnected, read_body
 from coterie.errors import TooLarge
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from coterie._core.gateway.exchange import Exchange
-from coterie._core.gateway.guard import RequestGuard
+from coterie._ops.http.exchange import Exchange
+from coterie._ops.http.guard import RequestGuard
 from coterie.services.http.streams import send_stream
 from coterie.services.spec import describe
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 from core.unit.membership.test_machine import change, member
 
-from coterie._core.kernel.members import MemberView
-from coterie._core.kernel.membership import Member, MemberState
+from coterie._core.cluster.members import MemberView
+from coterie._core.cluster.membership import Member, MemberState
 from coterie._core.ports.store import ChangeBatch
 from coterie.services.directory import ServiceDirectory
 

@@ -10,7 +10,7 @@ import pytest
 from core.unit.runtime.test_operations import Seen, observe
 
 from coterie import App
-from coterie._core.kernel import Observer, Operation
+from coterie._core.kernel.operations import Observer, Operation
 from coterie.errors import NotFound, Outcome, PermissionDenied
 from coterie.services import client, service
 from coterie.testing import Cluster

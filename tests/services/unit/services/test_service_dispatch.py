@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.bindings import Bindings
 from coterie.errors import DeadlineExceeded, Outcome
 from coterie.services.dispatch import CallDispatcher

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.wire import Failure
 from coterie.errors import (
     Conflict,

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from coterie._core.kernel.error_registry import ErrorRegistry
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
 from coterie.services.directory import ServiceEndpoint
 from coterie.services.plans import MethodPlan

@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie._core.ports.codec import UNREADABLE
+from coterie._core.codec import UNREADABLE
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
 from coterie.services.spec import describe
 

@@ -12,8 +12,8 @@ import httpx
 from cryptography.fernet import Fernet
 
 from coterie import App, Retry, receive, step
-from coterie._core.gateway.admin.registry import endpoints
 from coterie._core.node import Node, NodeConfig
+from coterie._ops.admin.registry import endpoints
 from coterie.events import Topic
 from coterie.services import service
 

@@ -12,7 +12,7 @@ from admin_sample import ENDPOINTS, Api, app, serving, stock
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import Principal
 from coterie._core.ports.store import Commit, Store
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import Overloaded
 
 TOKEN = "t" * 24

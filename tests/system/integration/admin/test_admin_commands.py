@@ -12,10 +12,10 @@ import msgspec
 import pytest
 from msgspec import inspect as types
 
-from coterie._core.cli.extensions import installed_extensions
-from coterie._core.cli.main import main
-from coterie._core.cli.operators import commands
-from coterie._core.gateway.admin.registry import endpoints
+from coterie._ops.admin.registry import endpoints
+from coterie._ops.cli.extensions import installed_extensions
+from coterie._ops.cli.main import main
+from coterie._ops.cli.operators import commands
 
 ENDPOINTS = endpoints(tuple(dict.fromkeys(name for each in installed_extensions() for name in each.commands)))
 COMMANDS = commands(installed_extensions())

@@ -24,8 +24,8 @@ from lab.servers.tls import make_certificates
 from safeguards import fails_without
 
 from coterie import Principal
-from coterie._core.gateway import GatewayConfig, https
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http import GatewayConfig, https
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import InvalidConfiguration
 
 

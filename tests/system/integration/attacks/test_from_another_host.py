@@ -25,10 +25,10 @@ from lab.servers.tls import make_certificates
 from payload_codecs import Encrypting
 
 from coterie import App, Principal, acting_as, services
-from coterie._core.kernel import Runtime
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.node import NodeConfig
 from coterie._core.ports.wire import Failure
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import CorruptData, PermissionDenied
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from guarded_shop import bearer, bought, served
 
 from coterie import Principal
-from coterie._core.security.api_keys import ApiKeys
+from coterie._ops.http.api_keys import ApiKeys
 
 FRIEND = "https://friend.example"
 ADA = Principal("user", "ada", roles=("coterie-viewer",))

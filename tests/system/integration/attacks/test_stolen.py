@@ -9,9 +9,9 @@ import pytest
 from attack_hosts import Hosts
 from authority import DAY_S, Authority
 
-from coterie._core.ports.background import cancel_and_wait
-from coterie._core.ports.codec.frames import PREFIX
-from coterie._core.ports.system import SystemClock
+from coterie._core.codec.frames import PREFIX
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.system import SystemClock
 from coterie.peers.tcp.messages import MAGIC, VERSION, Hello, Pong, Welcome, decode, encode
 from coterie.peers.tls.credentials import FileCredentials
 

@@ -20,8 +20,8 @@ from guarded_shop import bearer
 from virtual import on_cluster, virtual
 
 from coterie import App, Retry, step
-from coterie._core.gateway import GatewayConfig
 from coterie._core.node import Node, NodeConfig
+from coterie._ops.http import GatewayConfig
 from coterie.access import ANYONE
 from coterie.actors import Actor, actor
 from coterie.errors import InvalidArgument, Unavailable

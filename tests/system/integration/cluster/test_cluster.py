@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from coterie import App, CoterieError, services
-from coterie._core.kernel.members import members_of
-from coterie._core.kernel.membership import MembershipBlock, MemberState
+from coterie._core.cluster.members import members_of
+from coterie._core.cluster.membership import MembershipBlock, MemberState
 from coterie._core.node import Node, NodeConfig, connect
 from coterie._core.ports import Durability
 from coterie.errors import AlreadyExists, InvalidConfiguration, NotFound, NotRunning, Unavailable, Unsupported

@@ -22,8 +22,8 @@ from redis.asyncio import Redis
 from requirements import not_tested
 
 from coterie import App, Transaction
+from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.node import Node, NodeConfig
-from coterie._core.ports.background import cancel_and_wait
 from coterie.events import Topic
 
 PAGE = (Path(__file__).parents[4] / "docs/deploy.md").read_text()

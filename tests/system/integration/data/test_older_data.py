@@ -17,11 +17,11 @@ from redis.asyncio import Redis
 from virtual import until
 
 from coterie import App, services
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.node import Node, NodeConfig, open_engine
 from coterie._core.ports import Engine, Store
 from coterie._core.ports.store import Check, Commit, Fence, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.actors import Actor, actor
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
 

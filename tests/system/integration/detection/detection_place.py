@@ -12,7 +12,7 @@ from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.memory.engine import open_engine as open_memory
 from coterie._core.node import Connection, Node, NodeConfig, Ports, connect
 from coterie._core.ports.context import current
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.peers.detection import DetectionBlock
 from coterie.peers.tcp import TcpWire, WireConfig
 from coterie.services import client, service

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from detection_place import Place, eventually, open_place
 
-from coterie._core.kernel import Runtime
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
+from coterie._core.kernel.runtime import Runtime
 from coterie.peers.detection import DetectionBlock
 from coterie.services import ServiceBlock
 from coterie.services.directory import ServiceEndpoint

@@ -14,9 +14,9 @@ from measured_shop import Shop, SoldOut, app, orders, running, shop, until, valu
 from virtual import simulate
 
 from coterie import App, CoterieError, services
-from coterie._core.gateway.admin.metrics import history, top
-from coterie._core.gateway.extension import Extension
-from coterie._core.kernel.telemetry import Reading, WorkKind
+from coterie._core.telemetry import Reading, WorkKind
+from coterie._ops.admin.metrics import history, top
+from coterie._ops.http.extension import Extension
 from coterie.services.admin import topology
 from coterie.testing import Cluster
 

@@ -12,10 +12,10 @@ import httpx
 import pytest
 
 from coterie import App, Retry, services, step
-from coterie._core.gateway.admin.logs import errors, log_levels, set_log_level
-from coterie._core.kernel.telemetry.tracing import trace_ids
 from coterie._core.node import NodeConfig, connect
 from coterie._core.ports.context import CURRENT, current
+from coterie._core.telemetry.tracing import trace_ids
+from coterie._ops.admin.logs import errors, log_levels, set_log_level
 from coterie.errors import InvalidArgument, NotFound, RemoteError
 from coterie.events import Topic
 from coterie.peers import PeersBlock

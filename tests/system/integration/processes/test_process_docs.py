@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from process_harness import COTERIE, PATIENCE_S, clean_environment
 
-from coterie._core.cli.main import EXIT_CODES
+from coterie._ops.cli.main import EXIT_CODES
 
 ROOT = Path(__file__).parents[4]
 PAGE = (ROOT / "docs/cli.md").read_text()

@@ -18,7 +18,7 @@ from coterie.events import Topic
 from coterie.replicated import CausalMap, PNCounter
 from coterie.services import RateLimit, client, service
 from coterie.testing import Cluster, cluster_fixture
-from coterie.testing.forms import BlockingCluster
+from coterie.testing.sync_types import BlockingCluster
 
 app = App("shop")
 stock, sold = app.map("stock", int), Topic(app, "sold", str)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from msgspec import Struct
 
 from coterie import CoterieError, StrongMap, step
-from coterie._core.kernel import Runtime
+from coterie._core.kernel.runtime import Runtime
 from coterie.actors import Actor, actor
 from coterie.actors.admin import reminders
 from coterie.errors import DeadlineExceeded, Overloaded, Unavailable

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from virtual import simulate
 
 from coterie import StrongMap, Transaction
-from coterie._core.kernel import Runtime
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.node import connect
 
 from .faults import FAULTS, Fault, Trial, TrialCluster

@@ -7,7 +7,7 @@ from safeguards import without
 from virtual import FaultyCluster, virtual
 
 from coterie import App
-from coterie._core.kernel.clock import ClusterClock
+from coterie._core.cluster.clock import ClusterClock
 from coterie.services import client, idempotent, service
 
 from .interpreter import Declined

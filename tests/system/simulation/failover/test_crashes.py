@@ -12,7 +12,7 @@ import pytest
 from virtual import FaultyCluster, simulate, until, virtual
 
 from coterie import App, CoterieError, step
-from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.ports.context import current
 from coterie.actors import Actor, actor, reentrant
 from coterie.events import Topic

@@ -22,7 +22,7 @@ from payload_codecs import Encrypting
 from virtual import FaultyCluster, virtual
 
 from coterie import App, CoterieError, remember, sleep, step
-from coterie._core.kernel import read_all
+from coterie._core.storage.reading import read_all
 from coterie.actors import Actor, actor
 from coterie.errors import Parked
 from coterie.events import Topic

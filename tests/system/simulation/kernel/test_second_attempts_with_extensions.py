@@ -13,7 +13,7 @@ from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, increment, until, virtual
 
 from coterie import App, remember, services
-from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node import Node
 from coterie.actors import Actor, actor
 from coterie.events import Event, Topic

@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie import App, CoterieError, Transaction, principal
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel import Runtime
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.node import NodeConfig, connect
 from coterie._core.ports.store import ChangeBatch
 from coterie.access import Role, grant

@@ -13,7 +13,7 @@ import pytest
 from virtual import virtual
 
 from coterie import App
-from coterie._core.ports.codec import codec_for
+from coterie._core.codec import codec_for
 from coterie.errors import InvalidArgument
 from coterie.events import Json, Topic
 from coterie.testing import Cluster

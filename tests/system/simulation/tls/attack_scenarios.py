@@ -23,11 +23,11 @@ from authority import Authority
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError, Principal
-from coterie._core.kernel.reading import read_all
 from coterie._core.node import connect
-from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie._core.ports.wire import Failure
-from coterie._core.security.api_keys import ApiKeys
+from coterie._core.storage.reading import read_all
+from coterie._core.system import SystemClock, SystemEntropy
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import Role, allow, grant, restrict
 from coterie.errors import Outcome
 from coterie.peers.tcp import TcpWire, WireConfig

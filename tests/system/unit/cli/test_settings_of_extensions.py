@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from core.unit.cli.test_configuration_page import CLUSTER
 
-from coterie._core.cli.extensions import installed_extensions
 from coterie._core.kernel.settings.config import OPTIONS
 from coterie._core.node.settings import all_options, resolve
+from coterie._ops.cli.extensions import installed_extensions
 
 SHARED = {
     "rows": "cassandra://h",

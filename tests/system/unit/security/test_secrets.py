@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from coterie import App
-from coterie._core.cli.main import main
-from coterie._core.cli.options import note_exposed
-from coterie._core.kernel.telemetry.log_output import LogFormatter
 from coterie._core.node.settings import resolve
+from coterie._core.telemetry.log_output import LogFormatter
+from coterie._ops.cli.main import main
+from coterie._ops.cli.options import note_exposed
 from coterie.errors import InvalidConfiguration
 from coterie.events import Topic
 from coterie.ledger import Ledger, verify_receipt
@@ -131,7 +131,7 @@ def test_the_command_config_masks_settings_from_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coterie._core.cli.extensions.load_app", lambda _: App("shop"))
+    monkeypatch.setattr("coterie._ops.cli.extensions.load_app", lambda _: App("shop"))
     Path("key").write_text(f"{WORD}1\n{WORD}2\n")
     Path("url").write_text(f"redis://:{WORD}@db\n")
     Path("coterie.toml").write_text('security.cluster_key_file = "key"\nengine_file = "url"')

@@ -12,7 +12,7 @@ import pytest
 
 import coterie
 
-KEPT = {"_core", "testing"}
+KEPT = {"_core", "_ops", "testing"}
 PROGRAM = """
 import asyncio
 from coterie import App, step

@@ -15,9 +15,9 @@ import pydantic
 import pytest
 
 from coterie import App, services
-from coterie._core.cli import main
-from coterie._core.ports.codec import codec_for
-from coterie._core.work.schedules import SchedulePolicy
+from coterie._core.codec import codec_for
+from coterie._core.schedules import SchedulePolicy
+from coterie._ops.cli import main
 from coterie.errors import InvalidArgument
 from coterie.events import Json, Topic
 from coterie.testing.review.compatibility import compare

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from simulated import done
 
-from coterie._core.cli.main import main
+from coterie._ops.cli.main import main
 from coterie.testing.history import History, encode_history, write_history
 
 OK = done((0, "write", "x", 1, None), (1, "read", "x", None, 1))

@@ -16,7 +16,7 @@ import asyncpg
 import pytest
 from lab import servers as lab
 
-from coterie._core.cli import main
+from coterie._ops.cli import main
 
 ROOT = Path(__file__).parents[4]
 PROGRAMS = Path(__file__).with_name("programs")

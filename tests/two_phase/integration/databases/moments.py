@@ -9,11 +9,11 @@ from typing import Any, Literal
 from money import ALL, Accounts, app, bank, purse, save, vault
 
 from coterie import CoterieError
-from coterie._core.kernel.membership import MembershipBlock
-from coterie._core.kernel.table import Table
+from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.node import Node
 from coterie._core.ports import Store
 from coterie._core.ports.store import Commit
+from coterie._core.storage.table import Table
 from coterie.errors import Outcome, Unavailable
 from coterie.testing import Cluster
 from coterie.two_phase import TwoPhaseBlock

@@ -10,8 +10,8 @@ from typing import Any
 import asyncpg
 
 from coterie import App, Transaction, step
-from coterie._core.kernel import read_all
 from coterie._core.ports import Store
+from coterie._core.storage.reading import read_all
 from coterie.two_phase import Database
 from coterie.two_phase.coordinator import prefix_of
 

@@ -18,9 +18,9 @@ from lab.servers.pooler import Pooler
 from money import at
 
 from coterie import App, Transaction, step
-from coterie._core.kernel.executions import within_scope
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.effects import within_scope
 from coterie._core.node.moved import Move, write_move
-from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.store import Fence
 from coterie.errors import Fenced, InvalidConfiguration, Outcome, Unavailable
 from coterie.testing import Cluster

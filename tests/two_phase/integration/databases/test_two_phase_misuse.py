@@ -15,8 +15,8 @@ from lab.servers.pooler import Pooler
 from money import ALL, Accounts, accounts, app, at, bank, purse, save, saving, vault
 
 from coterie import App, Transaction
+from coterie._core.effects import within_scope
 from coterie._core.engines.postgres.participant import PostgresParticipant
-from coterie._core.kernel.executions import within_scope
 from coterie.errors import (
     HeuristicOutcome,
     InvalidArgument,

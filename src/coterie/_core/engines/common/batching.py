@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from typing import Any, Generic, Protocol, TypeVar
 
+from ...concurrency.background import cancel_and_wait
 from ...errors import Outcome, Overloaded, Unavailable
-from ...ports.background import cancel_and_wait
 from ...ports.usage import Usage
 from .shared import engine_closed, fail
 

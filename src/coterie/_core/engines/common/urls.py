@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from ...errors import InvalidConfiguration
-from ...ports.ranges import check_known, field_rules
+from ...ranges import check_known, field_rules
 
 __all__ = [
     "as_fields",

@@ -23,7 +23,7 @@ from itertools import groupby, takewhile
 
 import msgspec
 
-from ...ports.background import collect
+from ...concurrency.background import collect
 from ...ports.store import Change, ChangeBatch
 from ..common.feed import Feed
 from ..common.prefixes import prefix_upper_bound

@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
-from ...ports.ranges import StringPattern, Timeout, check_fields
+from ...ranges import StringPattern, Timeout, check_fields
 from ..common.urls import as_fields, split_url
 from .dsn import asyncpg_dsn
 

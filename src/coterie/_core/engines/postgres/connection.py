@@ -15,8 +15,8 @@ from typing import Any
 
 import asyncpg
 
+from ...concurrency.forks import keep_transport_from_children
 from ...errors import CoterieError, InvalidConfiguration, Outcome, PermissionDenied, Unavailable
-from ...ports.forks import keep_transport_from_children
 from .config import PostgresConfig
 
 __all__ = [

@@ -8,8 +8,8 @@ from typing import Any
 
 import asyncpg
 
+from ...concurrency.background import ignore_error, wait_at_most
 from ...errors import CoterieError, Outcome, Unavailable
-from ...ports.background import ignore_error, wait_at_most
 from ...ports.entropy import Entropy
 from .config import PostgresConfig
 from .connection import STUCK_S, error_of, tag_of, text_of

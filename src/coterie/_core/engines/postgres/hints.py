@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
+from ...concurrency.background import cancel_and_wait, wait_at_most
 from ...errors import CoterieError
-from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.entropy import Entropy
 from .connection import is_pooled
 from .database import PostgresDatabase

@@ -13,8 +13,8 @@ from typing import Any
 
 import asyncpg
 
+from ...concurrency.background import ignore_error
 from ...errors import CoterieError, Outcome, Unavailable
-from ...ports.background import ignore_error
 from ...ports.entropy import Entropy
 from .connection import error_of
 from .database import PostgresDatabase

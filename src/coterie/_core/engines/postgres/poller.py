@@ -15,8 +15,8 @@ from itertools import chain
 
 import msgspec
 
+from ...concurrency.background import Background, wait_at_most
 from ...errors import NotFound
-from ...ports.background import Background, wait_at_most
 from ...ports.entropy import Entropy
 from ..common.feed import Feed
 from ..common.shared import fail

@@ -12,8 +12,8 @@ import logging
 from collections import Counter, deque
 from typing import Any
 
+from ...concurrency.background import cancel_and_wait
 from ...errors import CoterieError, Outcome, Unavailable
-from ...ports.background import cancel_and_wait
 from ..common.shared import engine_closed, fail
 from .config import PostgresConfig
 from .connection import connect

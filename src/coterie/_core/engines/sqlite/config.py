@@ -10,7 +10,7 @@ import msgspec
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
-from ...ports.ranges import check_fields
+from ...ranges import check_fields
 from ..common.urls import as_fields, options_of, split_url
 
 __all__ = ["SqliteConfig"]

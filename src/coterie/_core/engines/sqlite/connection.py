@@ -11,9 +11,9 @@ from typing import Any, cast
 
 import msgspec
 
+from ...codec.frames import PREFIX, FrameSplitter
+from ...concurrency.forks import own_descriptor, return_to_children
 from ...errors import ProtocolError, TooLarge
-from ...ports.codec.frames import PREFIX, FrameSplitter
-from ...ports.forks import own_descriptor, return_to_children
 from .operations import Operation, Result
 
 __all__ = [

@@ -6,9 +6,9 @@ import asyncio
 import socket
 from collections.abc import Callable
 
+from ...concurrency.forks import keep_from_children, return_to_children
 from ...errors import ProtocolError, TooLarge
 from ...ports.clock import Clock
-from ...ports.forks import keep_from_children, return_to_children
 from .batch import Applied
 from .config import SqliteConfig
 from .connection import (

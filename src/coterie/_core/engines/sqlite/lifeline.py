@@ -8,7 +8,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from ...ports.forks import keep_from_children, return_to_children
+from ...concurrency.forks import keep_from_children, return_to_children
 
 __all__ = ["FileLifeline"]
 

@@ -8,8 +8,8 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
+from ...concurrency.forks import keep_from_children, return_to_children
 from ...errors import InvalidConfiguration
-from ...ports.forks import keep_from_children, return_to_children
 
 __all__ = ["WriterLock"]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from ...concurrency.background import Background
 from ...errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
-from ...ports.background import Background
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ..common.shared import engine_closed

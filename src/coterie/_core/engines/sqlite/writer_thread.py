@@ -14,8 +14,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ...concurrency.threads import run_in_own_thread
 from ...ports.clock import Clock
-from ...ports.threads import run_in_own_thread
 from .batch import Applied
 from .config import SqliteConfig
 from .leader import WriteLeader

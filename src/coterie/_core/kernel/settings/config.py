@@ -18,8 +18,8 @@ import msgspec
 
 from ...errors import InvalidConfiguration
 from ...ports import mask_url
-from ...ports.ranges import DAY_S, Field, Range, check_fields, field_rules
-from ..telemetry.logs import parse_levels
+from ...ranges import DAY_S, Field, Range, check_fields, field_rules
+from ...telemetry.logs import parse_levels
 from .addresses import parse_advertise
 
 __all__ = [

@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management import BaseCommand, CommandParser
 
-from coterie.lowlevel import main
+from coterie._ops.cli.main import main
 
 from ...apps import uses_celery
 from ...project import SIMULATED, TARGET

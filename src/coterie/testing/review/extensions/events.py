@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
+from coterie._core.maps import Transaction
 from coterie._core.node import App
-from coterie._core.state.strong import Transaction
 from coterie.events import Subscription, Topic, View
 
 from ..changes import Compatibility, DeclarationChange, changes_of_type

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from coterie._core.maps import StrongMap
 from coterie._core.node import App
-from coterie._core.state.strong import StrongMap
 from coterie.replicated import LargeMap, MergedMap
 from coterie.replicated.crdt.shapes import mismatch, shape_of
 

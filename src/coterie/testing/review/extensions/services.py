@@ -6,8 +6,8 @@ import inspect
 from collections.abc import Iterable, Iterator
 from types import MethodType
 
+from coterie._core.codec import fields_of
 from coterie._core.node import App
-from coterie._core.ports.codec import fields_of
 from coterie.services import Policy
 from coterie.services.clients import ClientSpec, called_by
 from coterie.services.contracts import Export

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
+from coterie._core.locks.locks import Lockable, ReadWriteLock
 from coterie._core.node import App
 from coterie._core.ports.guarantees import Durability, SharingScope
-from coterie._core.state.coordination.locks import Lockable, ReadWriteLock
 
 from ..findings import DesignFinding
 from ..program import Place, ReviewedProgram, place_of

@@ -6,9 +6,9 @@ import ast
 from collections import defaultdict
 from collections.abc import Iterator
 
+from coterie._core.locks.locks import Lockable
+from coterie._core.maps import StrongMap
 from coterie._core.node import App
-from coterie._core.state.coordination.locks import Lockable
-from coterie._core.state.strong import StrongMap
 
 from ..findings import DesignFinding
 from ..program import Part, ReviewedProgram, Use, place_of

@@ -6,7 +6,7 @@ import ast
 from collections.abc import Iterable, Iterator
 from enum import EnumType
 
-from coterie._core.state.strong import StrongMap
+from coterie._core.maps import StrongMap
 
 from ..findings import DesignFinding
 from ..program import ReviewedProgram, Use

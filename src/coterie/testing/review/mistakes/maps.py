@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 
-from coterie._core.state.strong import StrongMap
+from coterie._core.maps import StrongMap
 
 from ..findings import DesignFinding
 from ..program import ReviewedProgram, Use

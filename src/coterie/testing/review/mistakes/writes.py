@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
-from coterie._core.state.strong import StrongMap
+from coterie._core.maps import StrongMap
 
 from ..findings import DesignFinding
 from ..program import ReviewedProgram, Use

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from coterie._core.ports.background import wait_at_most
+from coterie._core.concurrency.background import wait_at_most
 
 from ..errors import Refused
 from ..program.aim import Aim, Hit

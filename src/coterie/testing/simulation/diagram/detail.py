@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 
-from coterie._core.gateway.html import Markup
+from coterie._ops.html import Markup
 
 from .drawing import Drawing
 from .scene import Arrow, Scene

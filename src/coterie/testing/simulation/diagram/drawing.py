@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Literal
 
-from coterie._core.gateway.html.markup import Markup, element
+from coterie._ops.html.markup import Markup, element
 
 __all__ = ["Drawing", "Timeline"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from coterie._core.gateway.html import Markup
+from coterie._ops.html import Markup
 
 from .drawing import Timeline
 from .scene import Scene

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from coterie._core.gateway.html import Markup, Template, element
+from coterie._ops.html import Markup, Template, element
 
 from ...pages import PAGE, fault_list, headline
 from ..universes.universe import Result, Verdict

@@ -7,7 +7,7 @@ import random
 from concurrent.futures import Future
 from typing import Any, NamedTuple
 
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 
 from ..loop.loop import VirtualLoop
 from ..network.fabric import Fabric

@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from coterie._core.kernel.synchronous import patch_thread_pool_submit, presence
-from coterie._core.ports import threads as pools
+from coterie._core.concurrency import threads as pools
+from coterie._core.concurrency.synchronous import patch_thread_pool_submit, presence
 
 from ..errors import refuse
 from ..loop.threads import SimulatedThread, running_thread, wait_until

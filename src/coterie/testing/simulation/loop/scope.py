@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from coterie._core.work.workflows.loop import DeterministicLoop
+from coterie._core.replay.event_loop import DeterministicLoop
 
 __all__ = [
     "ARGS",

@@ -7,7 +7,7 @@ import random
 from itertools import count
 from typing import Any
 
-from coterie._core.kernel.synchronous import as_async
+from coterie._core.concurrency.synchronous import as_async
 from coterie.errors import CoterieError
 
 from ...declarations import SimulationDeclarations, Workload

@@ -11,11 +11,12 @@ from functools import partial
 from operator import attrgetter
 from types import ModuleType
 
-from coterie._core.kernel import Observer, Operation
+from coterie._core.kernel.operations import Observer, Operation
+from coterie._core.locks.leaders import LeaderFunction
 from coterie._core.node import App
-from coterie._core.state.coordination.leaders import LeaderFunction
-from coterie._core.work.schedules import Schedule
-from coterie._core.work.workflows import Workflow, step
+from coterie._core.schedules import Schedule
+from coterie._core.tasks.steps import step
+from coterie._core.tasks.workflow import Workflow
 
 __all__ = ["PARTS", "Coverage", "parts_of"]
 

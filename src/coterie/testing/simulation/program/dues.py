@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from coterie._core.kernel.names import unquoted
-from coterie._core.ports.ranges import DAY_S
 from coterie._core.ports.store import Commit, Put
-from coterie._core.work.schedules.cron import Cron, Every
-from coterie._core.work.schedules.policy import ScheduleRecord, read_record
-from coterie._core.work.schedules.schedule import Schedule
-from coterie._core.work.schedules.stored import Schedules, StoredSchedule
+from coterie._core.ranges import DAY_S
+from coterie._core.schedules.cron import Cron, Every
+from coterie._core.schedules.policy import ScheduleRecord, read_record
+from coterie._core.schedules.schedule import Schedule
+from coterie._core.schedules.stored import Schedules, StoredSchedule
+from coterie._core.storage.names import unquoted
 
 from ..loop.scope import TimerHandle
 from .stage import Stage

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from coterie._core.kernel import Block
+from coterie._core.kernel.runtime import Block
+from coterie._core.maps import StrongMap
 from coterie._core.node import App
-from coterie._core.state.strong import StrongMap
 from coterie.replicated.crdt import CrdtEntries, Dot
 from coterie.replicated.edge.block import EdgeBlock
 from coterie.replicated.edge.disk import subscriptions

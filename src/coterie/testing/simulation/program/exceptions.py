@@ -18,11 +18,11 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from coterie._core.kernel import Observer, Operation
-from coterie._core.kernel.executions import is_outage
-from coterie._core.kernel.telemetry.logs import exception_of
+from coterie._core.effects import is_outage
+from coterie._core.kernel.operations import Observer, Operation
 from coterie._core.node import App
-from coterie._core.work.tables.connector import DriverErrorKind, classify_error
+from coterie._core.sql.connector import DriverErrorKind, classify_error
+from coterie._core.telemetry.logs import exception_of
 from coterie.errors import CoterieError, InvalidArgument
 
 from ...declarations import SimulationDeclarations

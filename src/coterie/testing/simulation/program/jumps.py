@@ -15,11 +15,11 @@ from itertools import pairwise
 from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
-from coterie._core.kernel import StoreLease
-from coterie._core.ports.ranges import DAY_S
-from coterie._core.work.schedules import Schedule
-from coterie._core.work.schedules.cron import Cron
-from coterie._core.work.workflows.keys import RunKeys
+from coterie._core.cluster.leases import StoreLease
+from coterie._core.ranges import DAY_S
+from coterie._core.runs.keys import RunKeys
+from coterie._core.schedules import Schedule
+from coterie._core.schedules.cron import Cron
 
 from ..host.patches import Patches
 from ..standin.server import SHORT_LEASE_S

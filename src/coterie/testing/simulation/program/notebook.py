@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from coterie._core.maps.deadlines import without_deadline
 from coterie._core.ports.context import Principal
 from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Fence, Put
 from coterie._core.ports.wire import Failure
-from coterie._core.state.strong.deadlines import without_deadline
 from coterie.errors import CoterieError, Outcome
 
 from ...history import Interval

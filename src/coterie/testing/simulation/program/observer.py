@@ -11,10 +11,10 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
-from coterie._core.kernel.synchronous import as_async
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.concurrency.synchronous import as_async
 from coterie._core.node import App
-from coterie._core.ports.background import wait_at_most
-from coterie._core.work.workflows import Workflow
+from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError, Unavailable
 
 from ...declarations import Promise, SimulationDeclarations

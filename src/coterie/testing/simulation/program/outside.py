@@ -20,12 +20,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie._core.gateway import GatewayConfig
-from coterie._core.gateway.accepted import AcceptedConnections
-from coterie._core.gateway.request import AsgiMessage, Receive, Scope, Send
-from coterie._core.kernel.synchronous import as_async
-from coterie._core.ports.background import backoff_s
+from coterie._core.concurrency.background import backoff_s
+from coterie._core.concurrency.synchronous import as_async
 from coterie._core.ports.context import CURRENT
+from coterie._ops.http import GatewayConfig
+from coterie._ops.http.accepted import AcceptedConnections
+from coterie._ops.http.request import AsgiMessage, Receive, Scope, Send
 
 from ...declarations import SimulationDeclarations
 from ..errors import os_error, own_place, refuse
@@ -108,7 +108,7 @@ class _System:
             await asyncio.Event().wait()
 
     def _connection(self) -> asyncio.BaseProtocol:
-        from coterie._core.gateway.connection import HttpConnection  # aiohttp takes long to load.
+        from coterie._ops.http.connection import HttpConnection  # aiohttp takes long to load.
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             # The next request waits until this returns, but must not wait for what follows the answer.

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import reduce
 from typing import Any
 
-from coterie._core.kernel import Block
+from coterie._core.kernel.runtime import Block
 from coterie.replicated.crdt import CrdtEntries, Delta, Dot, render
 from coterie.replicated.merged.access import MergedBinding
 from coterie.replicated.merged.block import ReplicationBlock

@@ -10,9 +10,11 @@ from typing import TypeVar
 
 from coterie._core.node import App
 from coterie._core.ports.context import current
-from coterie._core.work.workflows import RunHead, Runs, Status, Workflow
-from coterie._core.work.workflows.history import Filter, find_runs, read_run
-from coterie._core.work.workflows.replay import replay
+from coterie._core.replay.compatibility import replay
+from coterie._core.runs.client import Runs
+from coterie._core.runs.search import Filter, find_runs, read_run
+from coterie._core.runs.state import RunHead, Status
+from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError
 
 from ..universes.universe import Violation

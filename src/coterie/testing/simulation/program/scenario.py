@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from coterie._core.work.workflows import Workflow
+from coterie._core.tasks.workflow import Workflow
 
 from ...declarations import SimulationDeclarations
 from ..database.host import HOST

@@ -7,7 +7,8 @@ from functools import partial
 from importlib import import_module
 
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel import Block, Observer
+from coterie._core.kernel.operations import Observer
+from coterie._core.kernel.runtime import Block
 from coterie._core.node import App
 from coterie._core.ports.store import ChangeBatch
 from coterie.errors import InvalidConfiguration, Unsupported

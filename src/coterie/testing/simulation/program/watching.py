@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from coterie._core.kernel import Observer, Operation
-from coterie._core.kernel.executions import recording
+from coterie._core.effects import recording
+from coterie._core.kernel.operations import Observer, Operation
+from coterie._core.locks.lock_machine import Mode
 from coterie._core.ports.store import ChangeBatch
-from coterie._core.state.coordination.lock_machine import Mode
 
 from ..loop.loop import VirtualLoop
 from ..loop.scope import ProcessScope, drop

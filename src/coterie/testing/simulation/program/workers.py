@@ -7,10 +7,10 @@ import signal
 import socket
 from functools import partial
 
-from coterie._core.kernel import Block
-from coterie._core.work.processes import Job, WorkerProgram, Workers
-from coterie._core.work.processes.jobs import JobReply, JobRequest
-from coterie._core.work.processes.template import reply_to
+from coterie._core.kernel.runtime import Block
+from coterie._core.processes import Job, WorkerProgram, Workers
+from coterie._core.processes.jobs import JobReply, JobRequest
+from coterie._core.processes.template import reply_to
 from coterie.errors import Outcome, RemoteError
 
 from ..host.process import ProcessState

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel import Observer, Operation
+from coterie._core.kernel.operations import Observer, Operation
+from coterie._core.maps.draft import Draft
 from coterie._core.ports.store import ChangeBatch, Commit
-from coterie._core.state.strong.draft import Draft
 
 from ..errors import own_place
 from ..host.environment import Environment

@@ -33,8 +33,8 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from coterie._core.codec.annotations import signature_of
 from coterie._core.node import App
-from coterie._core.ports.annotations import signature_of
 from coterie.errors import InvalidArgument
 
 from ..diagram import render

@@ -10,7 +10,7 @@ import pytest
 from coterie._core.engines.common.urls import options_of, split_url
 from coterie._core.node import open_engine
 from coterie._core.ports.engine import mask_url
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 
 

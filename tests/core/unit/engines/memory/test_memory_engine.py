@@ -6,7 +6,7 @@ from coterie._core.engines.memory.engine import MemoryEngine, open_engine
 from coterie._core.ports import Consistency, Durability, Engine, SharingScope
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Unavailable
 
 

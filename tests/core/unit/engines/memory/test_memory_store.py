@@ -10,7 +10,7 @@ import pytest
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MAX_BUFFERED_CHANGES
 from coterie._core.ports.store import ABSENT, Change, Check, Commit, Put
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 from coterie.errors import Conflict, LeaseLost
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from coterie._core.engines.postgres.config import PostgresConfig
 from coterie._core.engines.postgres.database import PostgresDatabase
-from coterie._core.ports.system import SystemEntropy
+from coterie._core.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
 
 

@@ -14,7 +14,7 @@ from coterie._core.engines.sqlite.engine import SqliteEngine
 from coterie._core.engines.sqlite.writer import Writer
 from coterie._core.ports import Clock
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 __all__ = ["ManualClock", "blocked", "configure_writer", "opened", "put", "until", "writer_of"]
 

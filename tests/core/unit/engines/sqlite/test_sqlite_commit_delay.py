@@ -16,7 +16,7 @@ from coterie._core.engines.sqlite.schema import prepare
 from coterie._core.engines.sqlite.sessions import decode_results
 from coterie._core.engines.sqlite.writer import Writer
 from coterie._core.ports.store import Commit, Put
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 
 OTHER = "another process"
 

@@ -16,7 +16,7 @@ from sqlite_sample import opened, put
 
 from coterie._core.engines.sqlite.config import SqliteConfig
 from coterie._core.engines.sqlite.engine import open_engine
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Outcome
 
 NOBODY = 65534

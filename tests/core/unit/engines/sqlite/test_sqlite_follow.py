@@ -13,7 +13,7 @@ from requirements import not_tested
 from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie._core.engines.sqlite.follower import Follower
 from coterie._core.ports.store import Check, Commit, Put
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict
 
 

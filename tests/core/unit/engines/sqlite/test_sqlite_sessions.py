@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from sqlite_sample import ManualClock, opened, put
 
+from coterie._core.codec.frames import PREFIX
 from coterie._core.engines.sqlite import member as member_module
 from coterie._core.engines.sqlite.connection import JoinSession, Results, Submit
 from coterie._core.engines.sqlite.operations import Append, DoCommit, FailedOperation, Result
-from coterie._core.ports.codec.frames import PREFIX
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
 

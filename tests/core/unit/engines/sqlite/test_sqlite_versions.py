@@ -24,7 +24,7 @@ from coterie._core.engines.sqlite.operations import (
 )
 from coterie._core.engines.sqlite.schema import connect, prepare
 from coterie._core.ports.store import Check, Commit, Put
-from coterie._core.ports.system import SystemClock
+from coterie._core.system import SystemClock
 
 
 @pytest.fixture

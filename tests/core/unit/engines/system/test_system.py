@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import time
 
-from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemClock, SystemEntropy
 
 ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coterie import App
-from coterie._core.cli import main
+from coterie._ops.cli import main
 from coterie.engines.rabbitmq.config import RabbitConfig
 from coterie.errors import InvalidConfiguration
 from coterie.events import Topic
@@ -55,7 +55,7 @@ def test_rabbitmq_is_refused_as_a_log_and_the_error_names_alternatives(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Topic(app := App("shop"), "orders", int)
-    monkeypatch.setattr("coterie._core.cli.extensions.load_app", lambda _: app)
+    monkeypatch.setattr("coterie._ops.cli.extensions.load_app", lambda _: app)
     with pytest.raises(SystemExit) as ended:
         main([*words.split(), "--json"])
     assert ended.value.code == 2

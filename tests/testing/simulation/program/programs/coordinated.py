@@ -6,8 +6,8 @@ import asyncio
 import random
 
 from coterie import App
-from coterie._core.state.coordination import Lease
-from coterie._core.work.schedules import SchedulePolicy, Tick
+from coterie._core.locks import Lease
+from coterie._core.schedules import SchedulePolicy, Tick
 from coterie.testing import Simulation
 
 locked = App("locked")

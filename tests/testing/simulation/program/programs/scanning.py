@@ -6,7 +6,7 @@ import asyncio
 import random
 
 from coterie import App
-from coterie._core.state.strong import maps
+from coterie._core.maps import strong_map as maps
 from coterie.testing import Simulation
 
 maps._PAGE = 4

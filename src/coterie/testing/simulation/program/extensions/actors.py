@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from coterie._core.kernel import Observer, Operation
+from coterie._core.kernel.operations import Observer, Operation
 from coterie.actors.records import read_reminder
 
 from ..stage import Plugin, Stage

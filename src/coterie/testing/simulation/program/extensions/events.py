@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
-from coterie._core.kernel import Observer, Operation
+from coterie._core.kernel.operations import Observer, Operation
 from coterie._core.node import App
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import ChangeBatch

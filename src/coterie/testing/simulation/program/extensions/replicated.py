@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from importlib import import_module
 
-from coterie._core.kernel import Block
+from coterie._core.kernel.runtime import Block
 from coterie._core.node import App
 from coterie.replicated import ReplicationBlock
 from coterie.replicated.edge.disk import subscriptions

@@ -15,7 +15,7 @@ from django.db import connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from orders.models import Order
 
-from coterie._core.work.tables.schema import TABLES
+from coterie._core.sql.schema import TABLES
 from coterie.django import app, db
 from coterie.django.testing import running_cluster
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, NotRunning

@@ -1,0 +1,259 @@
+"""The shared lease under which a node writes everything that it holds or waits for.
+
+One lease covers all of a node's locks, or all of its claims on idempotency keys, so acquiring one of those
+costs a single commit. The lease is granted on first use, and revoked when the node has held nothing for a
+while.
+
+A commit that got no response may still reach the Store later, so finding its entry absent proves nothing.
+After such a commit, the node writes nothing new under that lease, and revokes the lease as soon as it holds
+nothing else under it. From then on the Store rejects the commit. Until then, the node checks for the entry at
+each renewal and deletes it, because it would block a lock that is not in use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+
+from ..concurrency.background import Background, wait_at_most
+from ..errors import Conflict, CoterieError, LeaseLost, NotRunning, Outcome, outcome_of
+from ..ports.clock import Clock
+from ..ports.entropy import Entropy
+from ..ports.store import Check, Commit, Put, Store, version_of
+from ..storage.commits import erase, items_per_commit
+from .leases import StoreLease
+
+__all__ = ["NodeLease", "NodeLeases"]
+
+T = TypeVar("T")
+
+_IDLE_RENEWALS = 10
+"""The lease is revoked after this many consecutive renewals during which nothing was held."""
+
+
+class _Member(msgspec.Struct, frozen=True):
+    on_lost: Callable[[str], None]
+    check: Check | None
+    """If set, each renewal runs this check to detect that the entry has been deleted by force."""
+
+
+class NodeLease:
+    """A lease and the entries written under it, each with a callback for when the entry is lost."""
+
+    def __init__(self, store: Store, lease: StoreLease) -> None:
+        self.id: int = lease.id
+        self.usable: bool = True
+        """Whether new entries may be written under the lease."""
+        self.ended: bool = False
+        self.lost: int = 0
+        """How many entries were held or waited for when the lease ended."""
+        self._store = store
+        self._lease = lease
+        self._members: dict[Hashable, _Member] = {}
+        self._deleting: dict[str, int | None] = {}
+        """The version to delete, by key. None means any version, for a key that is never written again."""
+        self._unconfirmed: list[Put] = []
+        """Writes whose commit got no response. Their entries may appear at any time while the lease lasts."""
+        self._wake = asyncio.Event()
+        self._timer = self._expire_later()
+
+    @property
+    def valid(self) -> bool:
+        """Whether the lease is certain not to have ended yet."""
+        return not self.ended and self._lease.valid
+
+    async def commit(self, key: str, commit: Commit) -> int:
+        """Apply a commit that writes `key` under the lease, and return the entry's version.
+
+        If the outcome of the commit is unknown, the entry is deleted as soon as it appears.
+        """
+        try:
+            return await self._store.commit(commit)
+        except LeaseLost:
+            self.lose("the Store has expired its lease")
+            raise
+        except BaseException as error:
+            if outcome_of(error) is Outcome.UNKNOWN:
+                self.usable = False
+                self._unconfirmed += [put for put in commit.puts if put.key == key]
+                self._wake.set()
+            raise
+
+    def attach(self, name: Hashable, on_lost: Callable[[str], None], check: Check | None = None) -> None:
+        """Keep the lease alive for the entry `name`.
+
+        `on_lost(reason)` is called if the lease is lost or `check` fails.
+        """
+        if self.ended:
+            on_lost("its lease was lost")
+        else:
+            self._members[name] = _Member(on_lost, check)
+
+    async def guard(self, key: str, wait: Awaitable[T]) -> T:
+        """Await `wait` on behalf of the entry `key`. Raises `LeaseLost` as soon as the lease is lost."""
+        scope, loop = asyncio.timeout(None), asyncio.get_running_loop()
+        try:
+            async with scope:
+                self.attach(key, lambda _reason: scope.reschedule(loop.time()))
+                return await wait
+        except TimeoutError:
+            if self.ended:
+                raise LeaseLost("the lease was lost while waiting") from None
+            raise
+        finally:
+            self.detach(key)
+
+    def holds(self, name: Hashable) -> bool:
+        """Return whether the entry `name` is attached."""
+        return name in self._members
+
+    def detach(self, name: Hashable) -> None:
+        """Undo `attach`."""
+        self._members.pop(name, None)
+        if not self.usable and not self._members:
+            self._wake.set()
+
+    def delete(self, key: str, version: int | None = None) -> None:
+        """Detach the entry, and delete it in the background if it still has `version`."""
+        self.detach(key)
+        self._deleting[key] = version
+        self._wake.set()
+
+    def lose(self, reason: str) -> None:
+        """Stop using the lease, and notify the holders of all entries under it."""
+        if self.ended:
+            return
+        self.ended, self.usable = True, False
+        self._timer.cancel()
+        self._wake.set()
+        members, self._members = self._members, {}
+        self.lost = len(members)
+        for member in members.values():
+            member.on_lost(reason)
+
+    async def revoke(self) -> None:
+        """Revoke the lease. All entries written under it are gone when this returns."""
+        await self._lease.revoke()
+
+    def _expire_later(self) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(self._lease.valid_for_s, self._expire)
+
+    def _expire(self) -> None:
+        if self.valid:
+            self._timer = self._expire_later()  # The lease was renewed after the timer was set.
+        else:
+            self.lose("its lease could not be renewed in time")
+
+    async def keep(self) -> None:
+        """Renew the lease until it is lost or no longer needed, and then revoke it."""
+        idle = 0
+        self._wake.set()  # If this loop is restarting after a failure, deletions may be pending.
+        while not self.ended:
+            await wait_at_most(self._wake, self._lease.renewal_in_s)
+            self._wake.clear()
+            idle = 0 if self._members or self._deleting else idle + 1
+            if idle >= _IDLE_RENEWALS or not (self.usable or self._members):
+                self.lose("it is given back")
+            if self.ended:
+                break
+            try:
+                if not self._lease.renewal_in_s:
+                    await self._lease.renew()
+                    await self._detect_deleted_entries()
+                await self._delete()
+            except LeaseLost:
+                self.lose("the Store has expired its lease")
+        with suppress(CoterieError):  # If revoking fails, the lease expires by itself.
+            await self.revoke()
+
+    async def _detect_deleted_entries(self) -> None:
+        """Notify the holders of entries that have been deleted by force."""
+        names = {member.check: name for name, member in self._members.items() if member.check is not None}
+        checks, size = tuple(names), items_per_commit(self._store)
+        for first in range(0, len(checks), size):
+            try:
+                await self._store.commit(Commit(checks=checks[first : first + size]))
+            except Conflict:
+                for check in checks[first : first + size]:
+                    deleted = version_of(await self._store.get(check.key)) != check.version
+                    member = self._members.get(names[check])
+                    if deleted and member is not None and member.check == check:
+                        self.detach(names[check])
+                        member.on_lost("somebody released it by force")
+
+    async def _delete(self) -> None:
+        for put in tuple(self._unconfirmed):
+            entry = await self._store.get(put.key)
+            # An entry with a different value or lease belongs to another attempt.
+            if entry is not None and (entry.value, entry.lease) == (put.value, self.id):
+                self._deleting[put.key] = entry.version
+        deleting = sorted(self._deleting.items())
+        await erase(self._store, [key for key, version in deleting if version is None])
+        for key, version in deleting:
+            if not self._lease.renewal_in_s:  # A renewal is due, and takes priority.
+                return
+            if version is not None:
+                with suppress(Conflict):
+                    await erase(self._store, [key], (Check(key, version),))
+            if self._deleting[key] == version:
+                del self._deleting[key]
+
+
+class NodeLeases:
+    """A node's current lease for new entries, and its older leases while they still have entries."""
+
+    def __init__(self, store: Store, clock: Clock, entropy: Entropy, lease_s: float) -> None:
+        self.store: Store = store
+        self.random: Callable[[], float] = entropy.random
+        self._clock = clock
+        self._lease_s = lease_s
+        self._background = Background(entropy.random)
+        self._granting = asyncio.Lock()
+        self._all: list[NodeLease] = []
+        self._lost = 0
+        self._closed = False
+
+    @property
+    def lost(self) -> int:
+        """How many entries have been lost so far because their lease ended."""
+        return self._lost + sum(node_lease.lost for node_lease in self._all)
+
+    async def current(self) -> NodeLease:
+        """Return the lease for new entries. Raises `Unavailable` if a new lease cannot be granted."""
+        async with self._granting:
+            self._check_open()
+            if self._all and self._all[-1].usable and self._all[-1].valid:
+                return self._all[-1]
+            self._lost = self.lost
+            self._all = [node_lease for node_lease in self._all if not node_lease.ended]
+            lease = await StoreLease.grant(self.store, self._clock, self._lease_s)
+            if self._closed:
+                with suppress(CoterieError):  # If revoking fails, the lease expires by itself.
+                    await lease.revoke()
+            self._check_open()
+            node_lease = NodeLease(self.store, lease)
+            self._all.append(node_lease)
+            self._background.run("the lease of what this node holds", node_lease.keep)
+            return node_lease
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise NotRunning("this node is leaving; it takes no more locks or idempotent calls")
+
+    async def release(self) -> None:
+        """Revoke all leases. Everything that this node held is free when this returns."""
+        held = [node_lease for node_lease in self._all if not node_lease.ended]
+        await self.close()
+        await asyncio.gather(*(node_lease.revoke() for node_lease in held))
+
+    async def close(self) -> None:
+        """Stop without contacting the Store, as a crash would. Idempotent."""
+        self._closed = True
+        node_leases, self._all = self._all, []
+        for node_lease in node_leases:
+            node_lease.lose("the node stops")
+        await self._background.stop()

@@ -1,0 +1,167 @@
+"""Internal requests to nodes, such as pings and the queries of `coterie status`.
+
+A request travels through the engine (see `inbox.py`), unless both sides are peers that can reach each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Generic, TypeVar, cast, get_args
+
+import msgspec
+
+from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ..kernel.inbox import DELIVERY_S
+from ..kernel.runtime import Runtime
+from ..kernel.settings.addresses import is_loopback, this_machine
+from ..ports.wire import Channel, Failure, Wire
+from .members import Member, members_of
+
+__all__ = ["PING", "TIMEOUT_S", "NodeRequest", "NodeResponses"]
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+
+TIMEOUT_S: ContextVar[float] = ContextVar("coterie.node_requests.timeout_s", default=2.0)
+"""The default timeout of `ask_all`. The console lowers it, because it repeats its requests frequently."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(frozen=True)
+class NodeResponses(Generic[A]):
+    """The results of sending a request to several nodes, in the order in which the nodes were listed."""
+
+    answered: dict[Member, A]
+    failed: dict[Member, str]
+    """The reason for the failure, for each node that did not respond."""
+
+    @property
+    def silent(self) -> list[str]:
+        """The names of the nodes that did not respond."""
+        return [member.name for member in self.failed]
+
+
+class NodeRequest(Generic[Q, A]):
+    """A kind of request between nodes, with a body of type `Q` and a response of type `A`.
+
+    For example: `PING = NodeRequest[None, str]("ping")`.
+    """
+
+    __orig_class__: object
+    """Set by Python to the generic class with its type arguments."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.target: str = f"_node.{name}"
+        """The name of the request on the wire and in permission checks."""
+
+    def about(self, subject: str) -> NodeRequest[Q, A]:
+        """Return a request with the same types for one declaration, so that each has its own handler."""
+        question = NodeRequest[Q, A](f"{self.name} {subject}")
+        question.__orig_class__ = self.__orig_class__
+        return question
+
+    def answer(self, runtime: Runtime, function: Callable[[Q], A | Awaitable[A]]) -> None:
+        """Register `function` as this node's handler for the request. It is called with the body."""
+        decode = msgspec.msgpack.Decoder(get_args(self.__orig_class__)[0]).decode
+
+        async def reply(body: bytes) -> bytes:
+            answer = function(decode(body))
+            return _encode(await answer if isinstance(answer, Awaitable) else answer)
+
+        runtime.answers[self.target] = reply
+
+    async def ask(self, channel: Channel, body: Q, *, timeout_s: float) -> A:
+        """Send the request to the node at the other end of `channel`, and return its response.
+
+        Raises `Unavailable` or `DeadlineExceeded` if the node does not respond, or cannot handle this
+        request.
+        """
+        responding = channel.request(self.target, _encode(body), timeout_s=timeout_s)
+        return await self._decode_response(responding, channel.address)
+
+    async def ask_member(self, runtime: Runtime, member: Member, body: Q, *, timeout_s: float) -> A:
+        """Like `ask`, but for any member. The request goes through the engine unless it is a peer."""
+        if _is_reachable_peer(runtime, member):
+            return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
+        return await self._ask_through_engine(runtime, member, body, timeout_s)
+
+    async def _ask_through_engine(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
+        responding = runtime.inbox.request(member.id, self.target, _encode(body), timeout_s=timeout_s)
+        return await self._decode_response(responding, member.name)
+
+    async def _ask_by_any_route(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
+        """Like `ask_member`, but allow for a slow delivery, and use the engine if the network fails."""
+        if not _is_reachable_peer(runtime, member):
+            return await self._ask_through_engine(runtime, member, body, timeout_s + DELIVERY_S)
+        try:
+            return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
+        except (Unavailable, DeadlineExceeded) as error:
+            # Nodes report a broken network between them. A command may just be running outside that network.
+            if not runtime.node and error.outcome is Outcome.NOT_APPLIED:
+                with suppress(CoterieError):
+                    return await self._ask_through_engine(runtime, member, body, timeout_s + DELIVERY_S)
+            raise
+
+    async def _decode_response(self, responding: Awaitable[bytes], sender: str) -> A:
+        try:
+            response = await responding
+            return cast("A", msgspec.msgpack.decode(response, type=get_args(self.__orig_class__)[1]))
+        except (Failure, msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise Unavailable(f"{sender} gave no answer to {self.name!r}: {error}") from error
+
+    async def ask_at(self, wire: Wire, address: str, body: Q, *, timeout_s: float) -> A:
+        """Like `ask`, but over a new connection, which shows whether the node can be reached now."""
+        channel = wire.connect(address)
+        try:
+            return await self.ask(channel, body, timeout_s=timeout_s)
+        finally:
+            await channel.close()
+
+    async def ask_all(
+        self,
+        runtime: Runtime,
+        body: Q,
+        *,
+        members: Iterable[Member] | None = None,
+        timeout_s: float | None = None,
+    ) -> NodeResponses[A]:
+        """Send the request concurrently to all nodes, or only to `members`.
+
+        A node that hangs or fails is reported in the result, and does not make the whole call fail.
+        """
+        wait_s = TIMEOUT_S.get() if timeout_s is None else timeout_s
+
+        async def one(member: Member) -> A | CoterieError:
+            try:
+                return await self._ask_by_any_route(runtime, member, body, wait_s)
+            except CoterieError as error:
+                return error
+
+        asked = members_of(runtime) if members is None else list(members)
+        answers = NodeResponses[A]({}, {})
+        for member, answer in zip(asked, await asyncio.gather(*map(one, asked)), strict=True):
+            # The error's own message would name the internal request.
+            if isinstance(answer, DeadlineExceeded):
+                answers.failed[member] = f"timed out after {wait_s:g} s"
+            elif isinstance(answer, CoterieError):
+                answers.failed[member] = str(answer)
+            else:
+                answers.answered[member] = answer
+        return answers
+
+
+def _is_reachable_peer(runtime: Runtime, member: Member) -> bool:
+    if not runtime.has_peers or not member.address or member.unreachable:
+        return False
+    # The loopback address of another container leads nowhere, or to the wrong node.
+    return not is_loopback(member.address) or member.machine == this_machine()
+
+
+PING = NodeRequest[None, str]("ping")
+"""A request to which every node responds with its id."""

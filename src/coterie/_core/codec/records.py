@@ -1,0 +1,33 @@
+"""Decoding of the small internal records that Coterie keeps in a Store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+
+from ..errors import CorruptData
+
+__all__ = ["record_decoder"]
+
+T = TypeVar("T")
+
+
+def record_decoder(kind: type[T], what: str) -> Callable[[bytes], T]:
+    """Return a decoder for MessagePack records of type `kind`.
+
+    The decoder raises `CorruptData` for invalid bytes, with a message about "the record of `what`".
+    """
+    decode = msgspec.msgpack.Decoder(kind).decode
+
+    def read(value: bytes) -> T:
+        try:
+            return decode(value)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise CorruptData(
+                f"the record of {what} is not readable: {error}",
+                hint="was it written by a newer version of Coterie, or by another program?",
+            ) from error
+
+    return read

@@ -1,0 +1,1 @@
+"""Background tasks, threads, deadlines, and the bridge between blocking code and the event loop."""

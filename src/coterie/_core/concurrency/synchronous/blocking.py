@@ -1,0 +1,201 @@
+"""Implements `.sync`, a view of a handle whose methods block until they have their result."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    aclosing,
+    contextmanager,
+    nullcontext,
+)
+from contextvars import ContextVar
+from functools import partial
+from types import GenericAlias, TracebackType
+from typing import Any, TypeVar
+
+from ...errors import InvalidArgument, NotRunning
+from ...ports.context import CURRENT, Call
+from ..threads import ProgramThreads
+from .misuse import require_event_loop
+from .plain import counts_as_async, is_async
+from .portal import Portal, check_may_block
+from .presence import Presence, own_loop
+
+__all__ = ["Blocking", "BlockingApp", "Synchronous", "blocking", "blocking_type", "on_own_loop", "unwrapped"]
+
+T = TypeVar("T")
+
+_END = object()
+_ENTERED: ContextVar[tuple[ExitStack, ...]] = ContextVar("coterie_entered", default=())
+"""The `with` blocks that the current thread is in. Not stored on the handle, which threads may share."""
+
+
+class Synchronous:
+    """The base class of handles that synchronous code can use through `.sync`."""
+
+    presence: Presence = Presence()
+    """The `Presence` of the app that declared this handle."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Make the async methods raise an error when synchronous code calls them without `.sync`."""
+        super().__init_subclass__(**options)
+        for name in ("__call__", *(name for name in dir(cls) if not name.startswith("_"))):
+            method = inspect.getattr_static(cls, name, None)
+            if inspect.isfunction(method) and is_async(method):
+                setattr(cls, name, counts_as_async(require_event_loop(method)))
+
+    @property
+    def sync(self) -> Any:
+        """The same handle for code that is not `async`: `stock.sync.get("tea")`.
+
+        Calls block, `async for` becomes `for`, and `async with` becomes `with`. This works on any thread. If
+        no node of the app runs in this process, the first use connects to the configured engine.
+
+        Coterie's handles declare exact types for this property, such as `BlockingHandle[int]`, in the `forms`
+        module of their package. A subclass can do the same under `TYPE_CHECKING`, as `Task` does.
+        """
+        return Blocking(self, self.presence)
+
+
+class Blocking:
+    """A blocking proxy for `target`. Handles that its methods return are wrapped in the same way."""
+
+    def __init__(self, target: Any, presence: Presence) -> None:
+        self.__wrapped__ = target
+        self._presence = presence
+
+    def __repr__(self) -> str:
+        return f"{self.__wrapped__!r}.sync"
+
+    @property
+    def sync(self) -> Blocking:
+        """This proxy itself, which is already blocking."""
+        return self
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        value = getattr(self.__wrapped__, name)
+        if inspect.ismethod(value):
+            return partial(blocking, self._presence, value)
+        return Blocking(value, self._presence) if isinstance(value, Synchronous) else value
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return blocking(self._presence, self.__wrapped__, *args, **kwargs)
+
+    def __iter__(self) -> Iterator[Any]:
+        items: Any = aiter(self.__wrapped__)
+        closing = aclosing(items) if hasattr(items, "aclose") else nullcontext()
+        with _portal_to(self._presence) as (portal, root):
+            portal.enter(closing, CURRENT.get(root))
+            try:
+                while (item := portal.ask(partial(anext, items, _END), CURRENT.get(root))) is not _END:
+                    yield item
+            finally:
+                portal.exit(closing, None)
+
+    def __enter__(self) -> Any:
+        with ExitStack() as stack:
+            portal, call = stack.enter_context(_portal_to(self._presence))
+            manager = self._manager()
+            value, inner = portal.enter(manager, call)
+            stack.callback(CURRENT.reset, CURRENT.set(inner or call))
+            stack.push(lambda _type, error, _traceback: portal.exit(manager, error))
+            _ENTERED.set((*_ENTERED.get(), stack.pop_all()))
+        return _adapted(value, self._presence)
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> bool | None:
+        *outer, innermost = _ENTERED.get()
+        _ENTERED.set(tuple(outer))
+        return innermost.__exit__(exc_type, exc, tb)
+
+    def _manager(self) -> AbstractAsyncContextManager[Any]:
+        if not isinstance(self.__wrapped__, AbstractAsyncContextManager):
+            raise InvalidArgument(f"{self.__wrapped__!r} cannot be used in a `with`")
+        return self.__wrapped__
+
+
+class BlockingApp(Blocking):
+    """The type of `app.sync`. Inside `with app.sync:`, a thread can use `acting_as`, `deadline` and so on."""
+
+    def __call__(self, function: Any, /) -> Any:
+        """Return a blocking version of any `async def` function or client method."""
+        return partial(blocking, self._presence, function)
+
+    def connect(self, *args: Any, **kwargs: Any) -> AbstractContextManager[Any]:
+        """Like `App.connect`, but for a plain `with` statement."""
+        return on_own_loop(self.__wrapped__.connect(*args, **kwargs), self._presence)
+
+    def _manager(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
+
+
+@contextmanager
+def on_own_loop(manager: AbstractAsyncContextManager[Any], presence: Presence) -> Generator[Any, None, None]:
+    """Run a connection or a cluster on a background loop. Inside the `with`, this thread's handles use it."""
+    with own_loop(manager) as (value, call), ExitStack() as stack:
+        if call is not None:
+            stack.callback(CURRENT.reset, CURRENT.set(call))
+        yield Blocking(value, presence)
+
+
+def blocking(presence: Presence, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
+    args, kwargs = tuple(map(unwrapped, args)), {name: unwrapped(each) for name, each in kwargs.items()}
+
+    async def call() -> Any:
+        result = function(*args, **kwargs)
+        return await result if inspect.isawaitable(result) else result
+
+    with _portal_to(presence) as (portal, here):
+        return _adapted(portal.ask(call, here), presence)
+
+
+@contextmanager
+def _portal_to(presence: Presence) -> Generator[tuple[Portal, Call], None, None]:
+    """Yield a portal to the current thread's node, or else to the app, and the call to run under."""
+    check_may_block()
+    here = CURRENT.get(None)
+    is_on_a_node = here is not None and here.bindings.get(Presence) is presence
+    with nullcontext(here) if here is not None and is_on_a_node else presence.use() as call:
+        threads = call.bindings[ProgramThreads]
+        if threads.pid != os.getpid():
+            raise NotRunning(
+                "this process was forked within a task, a node or a connection, and cannot use that",
+                hint="let it return its result, and use handles in its parent",
+            )
+        if not threads.loop.is_running() and not threads.owns_this_thread():
+            raise NotRunning(
+                "the app runs on an event loop that is not running, so nothing would answer",
+                hint="in a plain `def` test, use cluster_fixture(app), or `with Cluster(app).sync:`",
+            )
+        yield Portal.to(threads), call
+
+
+def unwrapped(value: Any) -> Any:
+    """Return the handle behind a `Blocking` proxy. Any other value is returned unchanged."""
+    return value.__wrapped__ if isinstance(value, Blocking) else value
+
+
+def _adapted(result: Any, presence: Presence) -> Any:
+    if isinstance(result, Synchronous | AbstractAsyncContextManager):
+        return Blocking(result, presence)
+    if isinstance(result, AsyncIterator):
+        return iter(Blocking(result, presence))
+    if type(result) is list and result and isinstance(result[0], Synchronous):
+        return [Blocking(each, presence) for each in result]
+    return result
+
+
+def blocking_type(name: str) -> type:
+    """Return a placeholder for a type that only a stub defines: the `__getattr__` of `sync_types`."""
+    if not name.startswith("Blocking"):
+        raise AttributeError(name)
+    return type(name, (), {"__class_getitem__": classmethod(GenericAlias)})

@@ -1,0 +1,112 @@
+"""Runs plain `def` functions on threads, wherever a node would otherwise await an `async def`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from contextvars import copy_context
+from functools import partial, wraps
+from typing import Any, NamedTuple, ParamSpec, TypeVar, cast
+
+from ...codec.annotations import signature_of
+from ...ports.context import current
+from ..threads import ProgramThreads
+from .portal import Portal
+from .presence import Presence
+
+__all__ = ["as_async", "counts_as_async", "in_thread", "is_async", "is_plain"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_AWAITABLE = re.compile(r"(\w+\.)*(Awaitable|Coroutine|Coro|Future)\b")
+
+
+def counts_as_async(function: F) -> F:
+    """Mark a `def` that returns a coroutine, so that mocks and frameworks treat it as an `async def`."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
+
+
+def is_async(function: object) -> bool:
+    """Return whether a function or a callable object is an `async def`, or counts as one."""
+    check = inspect.iscoroutinefunction if sys.version_info >= (3, 12) else asyncio.iscoroutinefunction
+    return check(function) or (callable(function) and check(type(function).__call__))
+
+
+def is_plain(function: object) -> bool:
+    """Return whether calling `function` does its work directly, rather than returning an awaitable.
+
+    A lambda never counts as plain, because most lambdas only pass arguments to an async function.
+    """
+    while not is_async(function) and not inspect.isasyncgenfunction(function):
+        if isinstance(function, partial):
+            function = function.func
+        elif (code := getattr(function, "__code__", None)) is None:
+            return callable(function)
+        elif code.co_name == "<lambda>" or _is_ours(function):
+            return False
+        elif (wrapped := getattr(function, "__wrapped__", None)) is not None:
+            function = wrapped
+        else:
+            return not _AWAITABLE.match(str(signature_of(cast("Any", function)).return_annotation))
+    return False
+
+
+def _is_ours(function: object) -> bool:
+    """Return whether `function` is a method of a handle or a client. Those must be called on the loop."""
+    return str(getattr(function, "__globals__", {}).get("__name__")).startswith("coterie.")
+
+
+class _TimedOut(NamedTuple):
+    """Carries a `TimeoutError` out of a thread. If raised, asyncio would copy it without its traceback."""
+
+    error: TimeoutError
+
+
+async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a plain function on one of the node's threads. The current task performs its `.sync` calls."""
+    bindings = current().bindings
+    threads, around = bindings[ProgramThreads], bindings[Presence].around
+    portal = Portal(threads.loop, threads)
+
+    def call() -> T:
+        with ExitStack() as stack:
+            for manager in around:
+                stack.enter_context(manager())
+            try:
+                return function(*args, **kwargs)
+            except StopIteration as error:  # A future cannot hold this exception, and would never complete.
+                raise RuntimeError("the function has raised StopIteration") from error
+
+    def call_within_portal() -> T | _TimedOut:
+        try:
+            return portal.within(call)
+        except TimeoutError as error:
+            return _TimedOut(error)
+
+    with threads.lending():
+        thread = threads.loop.run_in_executor(threads, copy_context().run, call_within_portal)
+        result = await portal.serve(thread)
+    if isinstance(result, _TimedOut):
+        raise result.error
+    return await result if inspect.iscoroutine(result) else result
+
+
+def as_async(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
+    """Wrap a plain function in an `async def` that calls it on a thread. Return other functions unchanged."""
+    if not is_plain(function) or inspect.isgeneratorfunction(function):
+        return function
+
+    @wraps(function)
+    async def on_a_thread(*args: Any, **kwargs: Any) -> Any:
+        return await in_thread(function, *args, **kwargs)
+
+    return on_a_thread

@@ -1,0 +1,150 @@
+"""Lets a thread find a running node or connection of an app in this process, or open a connection."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import gc
+import os
+import sys
+import threading
+from collections.abc import Callable, Generator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
+from contextvars import Context
+from typing import ClassVar, TypeVar
+from weakref import WeakSet
+
+from ...errors import NotRunning
+from ...ports.context import Call
+from ..threads import end_idle_threads
+from .portal import Portal, has_loop
+
+__all__ = ["Presence", "own_loop"]
+
+T = TypeVar("T")
+
+
+@contextmanager
+def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call | None], None, None]:
+    """Enter `manager` on a new event loop in a new thread. Yield its value, and the call inside it."""
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    loop, over = runner.get_loop(), asyncio.Event()
+
+    def run() -> None:
+        with runner:
+            runner.run(over.wait())
+
+    thread = threading.Thread(target=run, name="coterie-loop", daemon=True)
+    thread.start()
+    try:
+        portal = Portal(loop)
+        entered = Context().run(portal.enter, manager, None)
+        try:
+            yield entered
+        finally:
+            Context().run(portal.exit, manager, None)
+    finally:
+        if not sys.is_finalizing():
+            loop.call_soon_threadsafe(over.set)
+            thread.join()
+
+
+class Presence:
+    """The nodes and connections of one app in this process. If there are none, `use` calls `connect`."""
+
+    barred: ClassVar[Callable[[], Exception] | None] = None
+    """Set in a process that must not access the engine. Returns the error that explains why."""
+
+    def __init__(self, connect: Callable[[], AbstractAsyncContextManager[object]] | None = None) -> None:
+        self._connect = connect
+        self.running: list[Call] = []
+        """The root calls of the running nodes and connections, oldest first."""
+        self.tested: list[Call] = []
+        """The root calls of test clusters, which take precedence over `running`."""
+        self.around: list[Callable[[], AbstractContextManager[object]]] = []
+        """Context managers that wrap each plain function, on its thread or in its worker process."""
+        self.imports: dict[str, str] = {}
+        """The modules that a worker process imports before those of its tasks: file paths by module name."""
+        self.loaders: list[Callable[[], None]] = []
+        """Callbacks that complete the app's declarations once the whole application is imported.
+
+        See `load`.
+        """
+        self.check_engine: Callable[[], None] = lambda: None
+        """Raises while this app must not access a configured engine, as in the tests of a Django project."""
+        self.target: str = "TARGET"
+        """How the app was named on the command line, for use in the commands that the console suggests."""
+        self._lock = threading.Lock()
+        self._connection = ExitStack()
+        self._users = 0
+        _ALL.add(self)
+
+    def load(self) -> None:
+        """Call the `loaders`. The command line and worker processes do so; a web server does not."""
+        for load in self.loaders:
+            load()
+
+    def adopt(self, handle: T) -> T:
+        """Bind the `.sync` of `handle`, if it has one, to this app, and return `handle`."""
+        if isinstance(getattr(type(handle), "presence", None), Presence):
+            vars(handle)["presence"] = self
+        return handle
+
+    @contextmanager
+    def use(self) -> Generator[Call, None, None]:
+        """Yield the call under which a thread that belongs to no node can use the app."""
+        with self._lock:
+            if Presence.barred is not None:
+                raise Presence.barred()
+            if not self.tested:
+                self.check_engine()
+            if not (self.tested or self.running):
+                if self._connect is None:
+                    raise NotRunning("this handle belongs to no app", hint="get it from a method of the App")
+                self._connection.callback(end_idle_threads)
+                self._connection.enter_context(own_loop(self._connect()))
+            call = (self.tested or self.running)[-1]
+            self._users += 1
+        try:
+            yield call
+        finally:
+            with self._lock:
+                self._users -= 1
+
+    def disconnect(self) -> None:
+        """Close the connection that `use` has opened, unless a thread is using it."""
+        if not has_loop():
+            with self._lock:
+                if not self._users:
+                    self._connection.close()
+
+    def forget(self) -> None:
+        """In a forked child, abandon the parent's nodes and connections without closing them."""
+        if not (self.running or self.tested or self._lock.locked()):
+            return
+        _INHERITED.append((self._connection, self.running, self.tested))
+        self._lock, self._connection, self._users = threading.Lock(), ExitStack(), 0
+        self.running, self.tested = [], []
+
+
+_ALL: WeakSet[Presence] = WeakSet()
+_INHERITED: list[object] = []
+"""Objects inherited through a fork.
+
+They are never freed, as their finalizers would use the parent's sockets.
+"""
+
+
+def _each(method: Callable[[Presence], None]) -> Callable[[], None]:
+    def call() -> None:
+        for presence in tuple(_ALL):
+            method(presence)
+
+    return call
+
+
+atexit.register(_each(Presence.disconnect))
+# Registered first: any other hook may trigger a collection, and the parent's garbage can crash the child.
+os.register_at_fork(after_in_child=gc.freeze)
+# An open SQLite file must not cross a fork, as it would under `gunicorn --preload`.
+os.register_at_fork(before=_each(Presence.disconnect), after_in_child=_each(Presence.forget))

@@ -1,0 +1,334 @@
+"""The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
+
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import datetime
+from types import TracebackType
+from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+
+from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.locks.election import Leader
+from coterie._core.locks.lease import Lease
+from coterie._core.maps.deadlines import Ttl
+from coterie._core.maps.fencing import Fencing
+from coterie._core.maps.strong_map import MapChange
+from coterie._core.maps.values import Item
+from coterie._core.replay.commands import StepCall
+from coterie._core.runs.queues import Queue
+from coterie._core.runs.state import Status
+from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
+from coterie._core.tasks.batch import Progress
+from coterie._core.tasks.outputs import Output, OutputItem
+from coterie._core.tasks.queries import Query
+from coterie._core.tasks.signals import Signal
+from coterie._core.tasks.status import RunStatus
+from coterie._core.tasks.updates import Update
+from coterie._core.tasks.workflow import Handle
+from coterie._ops.admin.facts import NodeStatus
+
+_A = TypeVar("_A")
+_B = TypeVar("_B")
+_D = TypeVar("_D")
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_Ts = TypeVarTuple("_Ts")
+_V = TypeVar("_V")
+
+class _Form:
+    @property
+    def sync(self) -> Self: ...
+
+class BlockingConnection(_Form):
+    def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
+        """Return every member's status, including members that do not respond within `timeout_s`."""
+
+class BlockingApp(_Form):
+    def connect(
+        self, engine: str | None = None, *, config: NodeConfig | None = None
+    ) -> AbstractContextManager[BlockingConnection]:
+        """Connect as a client that runs no work. The app's handles work within the `async with`."""
+    def lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingLock:
+        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
+    def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingReadWriteLock:
+        """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
+    def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> BlockingSemaphore:
+        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
+    def election(self, name: str, *, wait_s: float | None = None) -> BlockingElection:
+        """Return the election `name`: `async with election as lease:` waits until this task leads."""
+    @overload
+    def __call__(
+        self, function: Callable[_P, Awaitable[Handle[_R]]], /
+    ) -> Callable[_P, BlockingHandle[_R]]: ...
+    @overload
+    def __call__(self, function: Callable[_P, Awaitable[_R]], /) -> Callable[_P, _R]: ...
+    @overload
+    def __call__(self, function: Callable[_P, AsyncIterator[_R]], /) -> Callable[_P, Iterator[_R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[_P, AbstractAsyncContextManager[_R]], /
+    ) -> Callable[_P, AbstractContextManager[_R]]: ...
+    def __enter__(self) -> None: ...
+    def __exit__(self, *details: object) -> None: ...
+
+class BlockingWorkflow(_Form, Generic[_P, _R]):
+    @property
+    def name(self) -> str: ...
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
+    def options(
+        self,
+        *,
+        id: str | None = None,
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: str = "",
+        priority: int = 0,
+        attributes: Mapping[str, str] = ...,
+        debounce_s: float = 0.0,
+        longest_s: float = ...,
+        timeout_s: float | None = None,
+        expires: float | datetime | None = None,
+        unique: bool = False,
+    ) -> BlockingStarter[_P, _R]:
+        """Choose how to start a run: `await checkout.options(id=order.id).start(order)`."""
+    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run, and wait for its result. `options` gives it an id, a delay or a queue."""
+    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+        """Start a run, and return its handle. `options` gives it an id, a delay or a queue."""
+    def start_many(
+        self: Callable[[*_Ts], _A],
+        many: Iterable[tuple[*_Ts]],
+        *,
+        id: Callable[[*_Ts], str],
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: Callable[[*_Ts], str] | None = None,
+        priority: int = 0,
+    ) -> list[BlockingHandle[_A]]:
+        """Start a run for each tuple of arguments, and return the handles."""
+    def handle(self, id: str) -> BlockingHandle[_R]:
+        """Return the handle of an existing run."""
+    def find(
+        self, *statuses: Status | str, attributes: Mapping[str, str] = ..., limit: int = 100
+    ) -> list[RunStatus]:
+        """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`."""
+
+class BlockingTask(BlockingWorkflow[_P, _R]):
+    @property
+    def function(self) -> Callable[_P, Any]:
+        """The undecorated function. Calling it involves no node, which suits unit tests."""
+    def step_of(self, arguments: bytes) -> StepCall:
+        """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""
+    def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
+    def map(
+        self: Callable[[_A], _B], inputs: Iterable[_A], *, id: str | None = None, chunk: int | None = None
+    ) -> BlockingBatch[_B]:
+        """Call the task with each input, on all nodes. Return the batch once the inputs are stored."""
+    def batch(self, id: str) -> BlockingBatch[_R]:
+        """Return the batch that `map` has started with this id, in any process."""
+
+class BlockingTransactional(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+
+class BlockingStrongMap(_Form, Generic[_V]):
+    @property
+    def name(self) -> str: ...
+    @overload
+    def get(self, key: str) -> _V | None: ...
+    @overload
+    def get(self, key: str, default: _V) -> _V: ...
+    @overload
+    def get(self, key: str, default: _D) -> _V | _D: ...
+    def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, _V]:
+        """Return the values of the `keys` that exist, in the given order. Each read is linearizable."""
+    def get_item(self, key: str) -> Item[_V] | None:
+        """Return the value of `key` with its version and expiry time, or None when it is absent."""
+    def put(
+        self,
+        key: str,
+        value: _V,
+        *,
+        expect: int | None = None,
+        fence: Fencing | None = None,
+        ttl_s: Ttl = None,
+    ) -> int:
+        """Write `value` under `key` and return its version."""
+    def put_many(
+        self, items: Mapping[str, _V], *, atomic: bool = True, fence: Fencing | None = None, ttl_s: Ttl = None
+    ) -> None:
+        """Write all `items` or none. Raises `TooLarge` if they do not fit in one commit. See also `put`."""
+    def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
+        """Remove the entry of `key`, if there is one. `expect` and `fence` work as in `put`."""
+    @overload
+    def update(
+        self,
+        key: str,
+        fn: Callable[[_V | None], _V],
+        *,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> _V: ...
+    @overload
+    def update(
+        self,
+        key: str,
+        fn: Callable[[_V], _V],
+        *,
+        default: _V,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> _V: ...
+    def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_V]]:
+        """Iterate over the entries whose keys start with `prefix`, in key order."""
+    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_V]]:
+        """Yield each change to the keys that start with `prefix`, beginning with the existing entries."""
+
+class BlockingStarter(_Form, Generic[_P, _R]):
+    def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
+        """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
+    @property
+    def name(self) -> str:
+        """The name of the workflow or task."""
+    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+        """Start a run, or find the existing run with this id, and return its handle."""
+    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run, or find the existing run with this id, and wait for its result."""
+
+class BlockingSqlStep(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Run the transaction. In a step, a handler or other code that is retried, it commits only once."""
+
+class BlockingSchedules(_Form, Generic[*_Ts]):
+    def add(
+        self,
+        id: str,
+        *args: *_Ts,
+        cron: str | None = None,
+        tz: str = "UTC",
+        every_s: float | None = None,
+        policy: SchedulePolicy | None = None,
+    ) -> BlockingStoredSchedule:
+        """Add a schedule that starts the workflow with `args`."""
+    def get(self, id: str) -> BlockingStoredSchedule:
+        """Return the schedule with this id, for example to pause it. Raises `NotFound` if there is none."""
+    def list(self) -> Sequence[BlockingStoredSchedule]:
+        """Return all schedules that the caller may see."""
+    def remove(self, id: str) -> None:
+        """Remove a schedule, if it exists. Runs that it has already started continue."""
+
+class BlockingSchedule(_Form):
+    @property
+    def name(self) -> str: ...
+    def __call__(self, *args: Any) -> object: ...
+    def history(self) -> list[TickRecord]:
+        """Return the outcomes of the latest ticks, oldest first. Parked ticks are always included."""
+    def pause(self) -> None:
+        """Stop starting ticks, on all nodes, until `resume` is called. Runs in progress continue."""
+    def resume(self) -> None:
+        """Resume the schedule with its next tick."""
+    def trigger(self) -> None:
+        """Start one extra run now, even if the schedule is paused. Does not wait for the run."""
+    def unpark(self, tick: float, how: Unparking = "resume") -> None:
+        """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run."""
+    def backfill(self, since: datetime, until: datetime) -> int:
+        """Start the workflow for each tick from `since` up to, but excluding, `until` that has no run yet."""
+
+class BlockingStoredSchedule(BlockingSchedule):
+    @property
+    def id(self) -> str: ...
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """The arguments of the schedule's runs, by name."""
+
+class BlockingReadWriteLock(_Form):
+    @property
+    def read(self) -> BlockingLockable: ...
+    @property
+    def write(self) -> BlockingLockable: ...
+
+class BlockingQuery(_Form, Generic[_R]):
+    def report(self, value: _R) -> None:
+        """Set the answer from inside a step, and store it now. That costs one commit."""
+    def reported(self) -> _R | None:
+        """Return the value that the running step last reported, even in an earlier attempt on any node."""
+
+class BlockingOutput(_Form, Generic[_R]):
+    def write(self, value: _R) -> None:
+        """Append a value of up to 32 KiB to the output of the run, from within a step or a task."""
+
+class BlockingLockable(_Form):
+    @property
+    def name(self) -> str: ...
+    def __enter__(self) -> Lease: ...
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None: ...
+    def acquire(self) -> Lease:
+        """Wait for the lock and return the lease. Release it with `release(lease)`."""
+    def release(self, lease: Lease) -> None:
+        """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
+
+class BlockingSemaphore(BlockingLockable): ...
+class BlockingLock(BlockingLockable): ...
+
+class BlockingElection(BlockingLockable):
+    def leader(self) -> Leader | None:
+        """Return the current leader, or None."""
+    def candidates(self) -> list[str]:
+        """Return the node names of all candidates in queue order, starting with the leader."""
+    def watch(self) -> Generator[Leader | None]:
+        """Yield the current leader, then every change, forever. Raises `Unavailable` if the Store does."""
+
+class BlockingHandle(_Form, Generic[_R]):
+    @property
+    def id(self) -> str: ...
+    def result(self) -> _R:
+        """Wait for the run to end, and return its result."""
+    def result_for(self, digest: bytes) -> _R:
+        """Like `result`, but given a `digest`, raise `NotFound` if a run with other arguments has the id."""
+    def status(self) -> RunStatus:
+        """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
+    def cancel(self) -> None:
+        """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
+    def terminate(self) -> None:
+        """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
+    def resume(self) -> None:
+        """Continue a parked run from the step where it stopped. Does nothing if the run is not parked."""
+    def signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> None:
+        """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later."""
+    def update(self, update: Update[_A, _B], value: _A, *, id: str = "") -> _B:
+        """Send the run a value as `signal` does, and wait for the run's answer."""
+    def query(self, query: Query[_A]) -> _A | None:
+        """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
+    def follow(self, query: Query[_A]) -> Iterator[_A]:
+        """Yield the run's answer to `query` and each change, until the run ends or is parked."""
+    def read(self, output: Output[_A], *, after: int | str | None = None) -> Iterator[OutputItem[_A]]:
+        """Yield the items of an output in order, as steps write them, until the run ends or is parked."""
+    def retry(self) -> None:
+        """Restart a failed or cancelled run from the beginning. Does nothing if it has another status."""
+    def fork(self, step: str, *, id: str = "") -> BlockingHandle[_R]:
+        """Start a new run that reuses this run's results before `step`, which is a name or a number."""
+
+class BlockingBatch(_Form, Generic[_R]):
+    @property
+    def id(self) -> str: ...
+    def progress(self) -> Progress:
+        """Return the batch's progress, without waiting."""
+    def results(self) -> Iterator[_R | Exception]:
+        """Yield the result or the error of each input, in input order, as soon as it is available."""
+    def reduce(self, function: Callable[[_A, _R], _A], initial: _A) -> _A:
+        """Fold the results in input order, in the calling process. Raises the first error of any input."""
+    def cancel(self) -> None:
+        """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""

@@ -1,0 +1,301 @@
+"""Thread pools: one per node for user code, and one per process for Coterie's own work.
+
+The pools never share a thread, so user code that blocks cannot cut its node off from the engine. All threads
+are daemon threads, so work that a node has abandoned stops when the process exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Generator
+from concurrent.futures import Executor, Future
+from contextlib import contextmanager, suppress
+from contextvars import Context, ContextVar
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, ParamSpec, TypeAlias, TypeVar
+from weakref import WeakSet
+
+from ..errors import Outcome, Overloaded
+from ..ports.context import CURRENT
+from .background import backoff_s
+
+__all__ = [
+    "ATTEMPT_THREADS",
+    "SPARE_THREADS",
+    "AttemptThreads",
+    "ProgramThreads",
+    "Threads",
+    "end_idle_threads",
+    "run_in_own_thread",
+    "separate_threads",
+    "with_current_execution",
+]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_Job: TypeAlias = tuple[Future[Any], Callable[[], object]]
+
+_log = logging.getLogger("coterie.threads")
+
+SPARE_THREADS = 8
+"""A node's threads in addition to those for tasks, so that tasks cannot starve method calls."""
+_IDLE_S = 60.0
+_OWN_THREADS = 32
+_MAX_WAITING = 100_000
+_OVERDUE_S = 5.0
+"""Log a warning when an attempt has waited this long for one of its threads to finish."""
+
+
+class Threads(Executor):
+    """A pool that runs up to `size` functions concurrently. Threads start on demand and exit when idle."""
+
+    def __init__(self, size: int, name: str) -> None:
+        self.size: int = size
+        self.busy: int = 0
+        self.is_closed: bool = False
+        self._name = name
+        self._lock = threading.Lock()
+        self._waiting: deque[_Job] = deque()
+        self._idle: list[SimpleQueue[_Job | None]] = []
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
+        with self._lock:
+            if len(self._waiting) >= _MAX_WAITING:
+                self._waiting = deque(job for job in self._waiting if not job[0].cancelled())
+                if len(self._waiting) > _MAX_WAITING // 2:
+                    raise Overloaded(
+                        f"too many calls wait for {self.size} threads", outcome=Outcome.NOT_APPLIED
+                    )
+            self._waiting.append((future, partial(fn, *args, **kwargs)))
+            self._dispatch()
+        return future
+
+    def resize(self, by: int) -> None:
+        """Add `by`, which may be negative, to the number of functions that can run concurrently."""
+        with self._lock:
+            self.size += by
+            self._dispatch()
+
+    def close(self) -> None:
+        """Make each thread exit as soon as it is idle. Does not wait for the threads."""
+        with self._lock:
+            self.is_closed = True
+            while self._idle:
+                self._idle.pop().put(None)
+
+    def _dispatch(self) -> None:
+        while self._waiting and self.busy < self.size:
+            if not self._idle:
+                self._idle.append(jobs := SimpleQueue[_Job | None]())
+                thread = threading.Thread(target=self._work, args=(jobs,), name=self._name, daemon=True)
+                Context().run(thread.start)
+            self.busy += 1
+            self._idle.pop().put(self._waiting.popleft())
+
+    def _work(self, jobs: SimpleQueue[_Job | None]) -> None:
+        while True:
+            try:
+                if not self._run(jobs.get(timeout=_IDLE_S), jobs):
+                    return
+            except Empty:
+                # ValueError: the thread was given a job just as it timed out.
+                with self._lock, suppress(ValueError):
+                    self._idle.remove(jobs)
+                    return
+
+    def _run(self, job: _Job | None, jobs: SimpleQueue[_Job | None]) -> bool:
+        if job is None:
+            return False
+        future, function = job
+        tell: Callable[[], object] = future.done
+        if future.set_running_or_notify_cancel():
+            try:
+                tell = partial(future.set_result, function())
+            except BaseException as error:  # noqa: BLE001 - whoever awaits it gets it
+                tell = partial(future.set_exception, error)
+        # Mark the thread as idle before publishing the result, so that the waiter finds a free thread.
+        with self._lock:
+            self.busy -= 1
+            self._idle.append(jobs)
+            self._dispatch()
+        tell()
+        if self.is_closed:
+            self.close()
+        return True
+
+
+class ProgramThreads(Threads):
+    """The thread pool on which one node runs user code."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size, "coterie-program")
+        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+        self.pid: int = os.getpid()
+        self.serving: set[asyncio.Task[Any] | None] = set()
+        """The asyncio tasks that a thread of this pool is blocked on."""
+        self.attempts: set[Future[Any]] = set()
+        """The futures of unfinished functions that belong to an attempt, which another node would repeat."""
+        self.on_slot_free: Callable[[], None] = lambda: None
+        """Called when a blocked thread has lent its slot in the pool to other work. See `lending`."""
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        return self.noted(super().submit(with_current_execution(partial(fn, *args, **kwargs))))
+
+    def noted(self, future: Future[T]) -> Future[T]:
+        """Register `future` with the current attempt, if any, so that the attempt lasts until it is done."""
+        if (started := ATTEMPT_THREADS.get()) is not None:
+            started.add(self, future)
+            self.attempts.add(future)
+            future.add_done_callback(self.attempts.discard)
+        return future
+
+    def owns_this_thread(self) -> bool:
+        """Return whether the caller is running on a thread of any `ProgramThreads` pool."""
+        return threading.current_thread().name == self._name
+
+    @contextmanager
+    def lending(self) -> Generator[None, None, None]:
+        """Grow the pool by one thread for this block, if a pool thread is blocked on the current task.
+
+        The task may need a thread itself, and could otherwise wait forever for the thread that is waiting for
+        it.
+        """
+        if not self.serving or asyncio.current_task() not in self.serving:
+            yield
+            return
+        self.resize(1)
+        self.on_slot_free()
+        try:
+            yield
+        finally:
+            self.resize(-1)
+
+
+def with_current_execution(function: Callable[[], T]) -> Callable[[], T]:
+    """Wrap `function` so that it runs as part of the current execution, if any, on another thread.
+
+    No other context variables are propagated, because they may hold connections.
+    """
+    if (call := CURRENT.get(None)) is None or call.execution is None:
+        return function
+
+    def within() -> T:
+        token = CURRENT.set(call)
+        try:
+            return function()
+        finally:
+            CURRENT.reset(token)
+
+    return within
+
+
+class AttemptThreads:
+    """The functions that one attempt has started on threads.
+
+    A thread cannot be interrupted, so the attempt lasts until these functions have finished.
+    """
+
+    __slots__ = ("_futures", "_pool")
+
+    def __init__(self) -> None:
+        self._futures: set[Future[Any]] = set()
+        self._pool: Threads | None = None
+
+    def add(self, pool: Threads, future: Future[Any]) -> None:
+        """Track the future of a function that was submitted to `pool`."""
+        self._pool = pool
+        self._futures.add(future)
+        future.add_done_callback(self._futures.discard)
+
+    @property
+    def are_running(self) -> bool:
+        """Whether any of the functions is unfinished. False once the node has closed its pool."""
+        return bool(self._futures) and self._pool is not None and not self._pool.is_closed
+
+    async def wait_for_threads(self, within_s: float) -> None:
+        """Wait up to `within_s` for the functions to finish. Cancellation is deferred until afterwards."""
+        time, polls = asyncio.get_running_loop().time, 0
+        began, warned, cancelled = time(), False, None
+        while self.are_running and time() < began + within_s:
+            if not warned and (warned := time() > began + _OVERDUE_S):
+                _log.warning(
+                    "an attempt has timed out, failed or was cancelled, but its thread is still running, and "
+                    "nothing follows until that ends. A task with process=True can be killed"
+                )
+            try:
+                await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.001, longest_s=0.1))
+            except asyncio.CancelledError as error:
+                cancelled = error
+        if cancelled is not None:
+            raise cancelled
+
+
+ATTEMPT_THREADS: ContextVar[AttemptThreads | None] = ContextVar("coterie_threads", default=None)
+"""The threads started by the current attempt."""
+
+
+_own_pools: dict[int, Threads] = {}
+"""Coterie's own thread pool, keyed by process id because a forked child inherits no threads."""
+
+
+def _own_threads() -> Threads:
+    return _own_pools.get(os.getpid()) or _own_pools.setdefault(os.getpid(), Threads(_OWN_THREADS, "coterie"))
+
+
+def end_idle_threads() -> None:
+    """Stop Coterie's own threads if all are idle. Python warns about a fork while other threads exist."""
+    if (pool := _own_pools.get(os.getpid())) is not None and not pool.busy:
+        threads = [each for each in threading.enumerate() if each.name == "coterie"]
+        _own_pools.pop(os.getpid(), pool).close()
+        for thread in threads:
+            thread.join(0.1)
+
+
+def run_in_own_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+    """Run a blocking function of Coterie's own on a thread that user code cannot occupy."""
+    return asyncio.get_running_loop().run_in_executor(_own_threads(), partial(function, *args, **kwargs))
+
+
+class _TrackedExecutor(Executor):
+    """Wraps an application's executor, so that each function is tracked by the attempt that submits it."""
+
+    def __init__(self, executor: Executor, pool: ProgramThreads) -> None:
+        self._executor, self._pool = executor, pool
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        return self._pool.noted(self._executor.submit(fn, *args, **kwargs))
+
+
+def _executor_for(given: Executor | None, function: Callable[..., object]) -> Executor | None:
+    """Route `asyncio.to_thread` to the current node's pool, and DNS lookups to Coterie's own pool."""
+    if given is None and "getaddrinfo" in getattr(function, "__name__", ""):
+        return _own_threads()
+    pool = None if (here := CURRENT.get(None)) is None else here.bindings.get(ProgramThreads)
+    is_ours = isinstance(given, Threads) or str(getattr(function, "__module__", "")).startswith("coterie.")
+    if pool is None or (given is not None and is_ours):
+        return given
+    return pool if given is None else _TrackedExecutor(given, pool)
+
+
+_separated: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+
+
+def separate_threads() -> None:
+    """Patch the running loop to keep user code off Coterie's threads, and to track each attempt's threads."""
+    if (loop := asyncio.get_running_loop()) in _separated:
+        return
+    _separated.add(loop)
+    run = loop.run_in_executor
+
+    def run_in_executor(executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        return run(_executor_for(executor, func), func, *args)
+
+    # Setting a default executor is not enough: it would miss calls that pass the application's own executor.
+    vars(loop)["run_in_executor"] = run_in_executor

@@ -1,0 +1,62 @@
+"""Outages: transient errors that are not the fault of the work.
+
+They are retried without using up attempts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from ..codec import UndecodablePayload
+from ..concurrency.background import backoff_s
+from ..errors import DeadlineExceeded, LeaseLost, Overloaded, TimedOut, Unavailable
+
+__all__ = ["OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_backoff_s", "retry_during_outage"]
+
+T = TypeVar("T")
+
+OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
+"""The errors that mean "no response for now"."""
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether `error` is an outage, a lost lease, a missing payload key, or a group of only those."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_outage, error.exceptions))
+    return isinstance(error, (*OUTAGES, LeaseLost, UndecodablePayload)) and not isinstance(error, TimedOut)
+
+
+def is_cancelled() -> bool:
+    """Return whether the current task was asked to cancel.
+
+    If not, a `CancelledError` is an ordinary failure.
+    """
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def is_panic(error: BaseException) -> bool:
+    """Return whether `error` is neither an `Exception` nor a request to stop. `SystemExit` is an example."""
+    return not isinstance(error, Exception | asyncio.CancelledError | GeneratorExit | KeyboardInterrupt)
+
+
+def outage_backoff_s(outages: int) -> float:
+    """Return the maximum backoff after this many consecutive outages."""
+    return backoff_s(outages, first_s=0.025, longest_s=5.0)
+
+
+async def retry_during_outage(ask: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
+    """Return the result of `ask()`, retrying with backoff for as long as the engine is unavailable."""
+    outages = 0
+    while True:
+        try:
+            return await ask()
+        except asyncio.CancelledError:  # Some client libraries raise this when their connection is closed.
+            if is_cancelled():
+                raise
+        except OUTAGES:
+            pass
+        outages += 1
+        await asyncio.sleep(min(1.0, outage_backoff_s(outages)) * (0.5 + 0.5 * random()))

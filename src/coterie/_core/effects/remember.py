@@ -1,0 +1,148 @@
+"""Implements `remember`, which records a value from outside Coterie so that a retry gets the same value."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any, TypeAlias, TypeVar, overload
+from uuid import UUID
+
+import msgspec
+
+from ..codec import UNENCODABLE, Codec, codec_for
+from ..codec.annotations import type_of
+from ..errors import InvalidArgument
+from ..ports.store import Commit
+from .execution import Execution
+from .raised import deserialize_error, serialize_error
+from .records import Ask, RecordKind, digest_of
+from .steps import OUTLIVED, RecordedStep, current_scope, keep_reads, recording, within_scope
+
+__all__ = ["Key", "digest_of_key", "remember"]
+
+T = TypeVar("T")
+
+Key: TypeAlias = str | int | UUID | tuple[str | int | UUID, ...]
+"""The types of key that can identify an item."""
+
+_KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
+"""Types that work without a return annotation, which `uuid4` lacks, although they are not in MessagePack."""
+_NAME_THE_ITEM = 'the key must name the item, as in f"charge/{invoice.id}"'
+
+
+def digest_of_key(key: object, of: str) -> bytes:
+    """Return the digest of a `Key`, or raise `InvalidArgument`.
+
+    `of` names the caller in the error message.
+    """
+    parts = key if isinstance(key, tuple) and key else (key,)
+    is_fit = all(isinstance(each, str | int | UUID) and not isinstance(each, bool) for each in parts)
+    if not is_fit or key == "" or not (digest := digest_of(key)):
+        raise InvalidArgument(
+            f"{of} needs a key, and got {key!r:.60}: {_NAME_THE_ITEM}",
+            hint="a key is a non-empty string, an integer, a UUID, or a tuple of those",
+        )
+    return digest
+
+
+@overload
+async def remember(key: Key, function: Callable[[], Awaitable[T]], /) -> T: ...
+@overload
+async def remember(key: Key, function: Callable[[], T], /) -> T: ...
+async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> Any:
+    """Return the result of `function()`, and the same value for the same `key` in every later attempt.
+
+    Use this for values from outside Coterie, such as the time, a random id or another system's response:
+
+        for invoice in unpaid:
+            token = await remember(f"token/{invoice.id}", uuid4)
+            await bank.charge(invoice, idempotency_key=token)
+
+    The key must identify the item, not its position. It is a string, an integer, a `UUID` or a tuple of
+    those, and is scoped to the running task, step or handler. Using a key twice in one attempt raises
+    `InvalidArgument`, unless the first call raised an error. A retry may use different keys, in any order.
+
+    The value is stored before it is returned. Its type is taken from the function's return annotation.
+    Without an annotation, it must be a plain value, a date, a `Decimal` or a `UUID`, or else
+    `InvalidArgument` is raised.
+
+    If the function raises, the next attempt calls it again. The exception is code that catches the error and
+    then has an effect: in that case the next attempt gets a copy of the error.
+
+    The function itself may run more than once, and its use of handles is not recorded, just like a call to
+    another system. It may therefore catch an outage and return a fallback.
+    """
+    digest = digest_of_key(key, "remember(key, function)")
+    if not callable(function):
+        raise InvalidArgument(
+            f"remember takes a function after its key, not {function!r:.60}",
+            hint="write remember(key, lambda: ...), or remember(key, function)",
+        )
+    if current_scope() is OUTLIVED:  # Nothing is recorded any more, so a retry would get another value.
+        raise OUTLIVED.refusal()
+    if (execution := recording()) is None:
+        return await _called(function)
+    if digest in execution.remembered:
+        raise InvalidArgument(
+            f"remember got the key {key!r:.60} twice in one attempt: {_NAME_THE_ITEM}",
+            hint="to use a value twice, keep it in a variable. To poll, add the round to the key",
+        )
+    execution.remembered.add(digest)
+    try:
+        return await _recorded(Ask("remember", digest, is_optional=True), function, execution)
+    except BaseException:
+        execution.remembered.discard(digest)  # The key has no value yet, so the code may try again.
+        raise
+
+
+async def _recorded(ask: Ask, function: Callable[[], Any], execution: Execution) -> Any:
+    returns = type_of(function, "return")
+    _codec(returns, "")  # Reject a type that cannot be stored now, before the function has had an effect.
+    async with RecordedStep(execution, ask) as step:
+        if step.record is not None and step.record.kind is RecordKind.EFFECT:
+            return _decoded(returns, step.answer)
+    if step.record is not None:
+        raise deserialize_error(step.answer, execution)
+    await keep_reads(execution)  # The function may act on earlier reads, so make those final first.
+    try:
+        with within_scope(None):
+            encoded = _encoded(function, returns, await _called(function))
+    except Exception as error:
+        await step.record_read(
+            serialize_error(error)
+        )  # Like any read, the error is final only if an effect follows.
+        raise
+    async with step:
+        await step.commit(Commit(), execution.pages.journal.store.commit, encoded)
+    return _decoded(returns, encoded)
+
+
+async def _called(function: Callable[[], Any]) -> Any:
+    value = function()
+    return await value if inspect.isawaitable(value) else value
+
+
+def _codec(returns: Any, type_name: str) -> Codec[Any]:
+    return codec_for(_KNOWN.get(type_name, Any) if returns is Any else returns)
+
+
+def _encoded(function: Callable[[], Any], returns: Any, value: object) -> bytes:
+    type_name = type(value).__name__
+    codec = _codec(returns, type_name)
+    with suppress(*UNENCODABLE, InvalidArgument):
+        copy = codec.decode(encoded := codec.encode(value))
+        if codec.type is not Any or (type(copy) is type(value) and copy == value):
+            return msgspec.msgpack.encode((type_name, encoded))
+    raise InvalidArgument(
+        f"remember cannot store the {type_name} that {function!r} has returned, and return it again",
+        hint="annotate the function's result, with a type that a map could hold. "
+        "In place of a lambda, write functools.partial(function, ...)",
+    )
+
+
+def _decoded(returns: Any, answer: bytes) -> Any:
+    type_name, encoded = msgspec.msgpack.decode(answer, type=tuple[str, bytes])
+    return _codec(returns, type_name).decode(encoded)

@@ -1,0 +1,66 @@
+"""The methods of `App` that declare locks and leaders."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from ..kernel.declarations import Declarations, checked_function, checked_name
+from .election import Election
+from .leaders import LeaderFunction
+from .lease import Lease
+from .locks import Lock, Lockable, ReadWriteLock, Semaphore
+
+__all__ = ["CoordinationDeclarations", "NamedLocks"]
+
+D = TypeVar("D", bound="Callable[[Lease], Awaitable[object]]")
+L = TypeVar("L", bound="Lockable | ReadWriteLock")
+
+_MAX_LOCKS = 1000
+"""The size limit of `NamedLocks`, needed because an application may generate lock names at run time."""
+
+
+class NamedLocks(dict[str, Lockable | ReadWriteLock]):
+    """The first `_MAX_LOCKS` locks that the application has created, by kind and name."""
+
+
+class CoordinationDeclarations(Declarations):
+    """The part of `App` for work that nodes must not do at the same time."""
+
+    def lock(self, name: str, *, wait_s: float | None = 30.0) -> Lock:
+        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
+        return self._named("lock", Lock(name, wait_s=wait_s))
+
+    def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> ReadWriteLock:
+        """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
+        lock = ReadWriteLock(name, wait_s=wait_s)
+        lock.read.presence = lock.write.presence = self.presence
+        return self._named("read-write lock", lock)
+
+    def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> Semaphore:
+        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
+        return self._named("semaphore", Semaphore(name, places, wait_s=wait_s))
+
+    def election(self, name: str, *, wait_s: float | None = None) -> Election:
+        """Return the election `name`: `async with election as lease:` waits until this task leads."""
+        return self._named("election", Election(name, wait_s=wait_s))
+
+    def _named(self, kind: str, lock: L) -> L:
+        if len(named := self.state(NamedLocks)) < _MAX_LOCKS:
+            named[f"{kind} {lock.name!r}"] = lock
+        return self.presence.adopt(lock)
+
+    def leader(self, name: str) -> Callable[[D], D]:
+        """Declare an `async def f(lease)` that runs only on the node that leads the election `name`.
+
+        The function is cancelled when the lease is lost or the node drains. If the function returns, the node
+        keeps leading and does not run it again. If the function raises, another node may become the leader.
+        """
+        checked_name("a leader", name)
+
+        def declare(function: D) -> D:
+            checked_function(f"the leader {name!r}", function, "lease")
+            self.declare("leader", LeaderFunction(name, function))
+            return function
+
+        return declare

@@ -1,0 +1,98 @@
+"""The lease that the holder of a lock receives."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from ..cluster.node_lease import NodeLease
+from ..effects import Execution, Section
+from ..ports.store import Check, Fence
+
+__all__ = ["Lease"]
+
+
+class Lease:
+    """The right to hold a lock, valid for as long as `lost` is false.
+
+    Checking `lost` does not make an action safe, because the process may be paused right after the check. Let
+    the Store decide instead: `put(..., fence=lease)` is refused as soon as the lease has ended.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        node_lease: NodeLease | None,
+        key: str,
+        token: int,
+        *,
+        fence: str | None,
+        behind: int = 0,
+    ) -> None:
+        self.name: str = name
+        self.token: int = token
+        """The fencing token. Of two leases on the same lock, the later lease has the greater token."""
+        self.version: int = token
+        """The version of the queue entry. Equals `token`, except while a finished section is replayed."""
+        self.behind: int = behind
+        """How many requests were waiting for the lock when it was acquired."""
+        self.reason: str = ""
+        """Why the lease was lost."""
+        self.over: bool = False
+        """Whether the lease has been released."""
+        self.mark: bytes = b""
+        """The mark that an execution wrote to the queue's tail. While it is set, a release keeps the tail."""
+        self.bookmark: str = ""
+        """The key that holds a reader's mark. Readers use such a key instead of the tail."""
+        self.section: tuple[Execution, Section] | None = None
+        self.node_lease: NodeLease | None = node_lease
+        """The node's lease. This lease ends when the node's lease does, at the latest."""
+        self.key: str = key
+        """The key of the Store entry that represents this lease."""
+        self._fence = fence
+        self._ended = asyncio.Event()
+        self._on_lost: list[Callable[[], None]] = []
+
+    def __repr__(self) -> str:
+        state = "over" if self.over else f"lost: {self.reason}" if self.lost else "held"
+        return f"Lease({self.name!r}, token={self.token}, {state})"
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lock may have another holder by now, because the lease was lost or released."""
+        return self._ended.is_set() or not (self.node_lease is None or self.node_lease.valid)
+
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        """The check that only the holder's commits pass: the holder's queue entry must still exist."""
+        return (Check(self.key, self.version),)
+
+    @property
+    def fences(self) -> tuple[Fence, ...]:
+        """The name and the token, which another process can pass as `fence=`."""
+        return (Fence(self._fence, self.version),) if self._fence is not None else ()
+
+    async def wait_lost(self) -> str:
+        """Wait until the lease is lost or released, and return `reason`."""
+        await self._ended.wait()
+        return self.reason
+
+    def when_lost(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when the lease is lost. It is not called when the lease is released."""
+        self._on_lost.append(callback)
+
+    # The remaining methods are for the code that created this lease.
+
+    def lose(self, reason: str) -> None:
+        """Mark the lease as lost: the lock may have another holder now."""
+        if not self._ended.is_set():
+            self.reason = reason
+            self._ended.set()
+            for callback in self._on_lost:
+                callback()
+
+    def end(self) -> None:
+        """Mark the lease as released."""
+        self.over = True
+        self._on_lost.clear()
+        self._ended.set()

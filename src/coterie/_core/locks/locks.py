@@ -1,0 +1,123 @@
+"""Locks, read-write locks and semaphores: fenced, fair, and with bounded waits."""
+
+from __future__ import annotations
+
+import sys
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+from ..concurrency.synchronous import Synchronous, sync_types
+from ..errors import InvalidArgument
+from .coordination import DEFAULT_WAIT_S, bound
+from .lease import Lease
+from .lock_machine import Mode
+from .names import checked_name
+from .queueing import QueueSpec
+from .sections import end_section
+
+__all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
+
+_MAX_PLACES = 500
+
+
+class Lockable(Synchronous):
+    """Base class for locks held with `async with`. The `with` block is cancelled if the lease is lost."""
+
+    def __init__(self, spec: QueueSpec, wait_s: float | None) -> None:
+        if wait_s is not None and not wait_s >= 0:
+            raise InvalidArgument(f"wait_s must be at least 0, or None for any time, not {wait_s}")
+        self._spec = spec
+        self._wait_s = wait_s
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingLockable: ...
+
+    @property
+    def name(self) -> str:
+        return self._spec.name
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+    async def __aenter__(self) -> Lease:
+        return await bound().enter(self._spec, self._wait_s)
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        await bound().leave(self._spec).__aexit__(exc_type, exc, tb)
+
+    async def acquire(self) -> Lease:
+        """Wait for the lock and return the lease. Release it with `release(lease)`.
+
+        Raises the same errors as `async with`. Nothing is cancelled if the lease is lost, so check
+        `lease.lost`.
+        """
+        return await bound().acquire(self._spec, self._wait_s)
+
+    async def release(self, lease: Lease) -> None:
+        """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
+        try:
+            await end_section(lease, well=sys.exception() is None)
+        finally:
+            await bound().queues.release(self._spec, lease)
+
+
+class Lock(Lockable):
+    """A lock that one task in the cluster holds at a time. Waiters acquire it in the order of their requests.
+
+        async with app.lock("restock") as lease:
+            await stock.put("tea", 10, fence=lease)
+
+    Raises `DeadlineExceeded` if the lock is not free before the call's deadline, or within `wait_s` seconds
+    (None means no limit, and 0 means only if the lock is free now). If the lease is lost, the `with` block is
+    cancelled and `LeaseLost` is raised. The lock is not reentrant: a task that requests a lock it already
+    holds gets `InvalidArgument`.
+
+    The lock does not guarantee that nobody else holds it while the `with` block runs. A process can be paused
+    until its lease has expired, and only `fence=lease` prevents it from writing after that.
+    """
+
+    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+        super().__init__(QueueSpec("lock", checked_name("a lock", name)), wait_s)
+
+
+class ReadWriteLock(Synchronous):
+    """A lock that can be held by many readers or by one writer.
+
+    A reader waits for the writers that requested the lock before it, and a writer waits for all earlier
+    requests. A steady stream of readers therefore cannot starve a writer. A reader cannot upgrade to a writer
+    without releasing the lock.
+    """
+
+    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+        self.name: str = checked_name("a read-write lock", name)
+        self.read: Lockable = Lockable(QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s)
+        """The lock for readers, which other readers can share: `async with lock.read as lease:`."""
+        self.write: Lockable = Lockable(QueueSpec("rwlock", name, Mode.EXCLUSIVE, mixed=True), wait_s)
+        """The exclusive lock for writers: `async with lock.write as lease:`."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingReadWriteLock: ...
+
+    def __repr__(self) -> str:
+        return f"ReadWriteLock({self.name!r})"
+
+
+class Semaphore(Lockable):
+    """A lock that up to `places` tasks in the cluster can hold concurrently.
+
+    A semaphore's leases have no `Fence`, because a later holder does not displace an earlier one. A write
+    with `fence=lease` is refused only once that lease itself has ended.
+    """
+
+    def __init__(self, name: str, places: int, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+        if type(places) is not int or not 1 <= places <= _MAX_PLACES:
+            raise InvalidArgument(f"a semaphore has 1 to {_MAX_PLACES} places, not {places!r}")
+        self.places: int = places
+        spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, places, mixed=True)
+        super().__init__(spec, wait_s)

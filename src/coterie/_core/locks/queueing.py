@@ -1,0 +1,478 @@
+"""Lock queues in the Store: joining a queue, waiting for the lock, and releasing it.
+
+`lock_machine.decide` determines who holds a lock. This module reads and writes the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
+
+import msgspec
+
+from ..cluster.leases import QUEUE_FENCE
+from ..cluster.node_lease import NodeLease, NodeLeases
+from ..concurrency.background import backoff_s
+from ..concurrency.stepping import within
+from ..effects import Execution, current_scope, digest_of
+from ..errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Overloaded, Unavailable
+from ..ports.clock import Clock
+from ..ports.entropy import Entropy
+from ..ports.store import ABSENT, Check, Commit, Put, Store, version_of
+from ..storage.commits import erase
+from ..storage.names import quoted
+from ..storage.reading import read_all
+from .lease import Lease
+from .lock_machine import (
+    Granted,
+    LockRequest,
+    Mode,
+    Queued,
+    Removed,
+    Waiting,
+    apply_batch,
+    decide,
+    read_request,
+)
+from .sections import break_section, end_section, send_request
+
+__all__ = ["LockQueues", "QueueSpec", "held"]
+
+MAX_WAITING = 1000
+"""The maximum number of requests in one lock's queue, counting both holders and waiters."""
+_log = logging.getLogger("coterie.coordination")
+_encode = msgspec.msgpack.Encoder().encode
+_PAGE = 10_000
+"""The page size for scanning a queue. No queue should ever be this long."""
+_MAX_CONCURRENT = 8
+"""The limit on a node's concurrent writes to one queue, and on its concurrent scans of that queue."""
+
+
+class QueueSpec(msgspec.Struct, frozen=True):
+    """Identifies a lock, and the mode in which it is requested."""
+
+    kind: str
+    name: str
+    mode: Mode = Mode.EXCLUSIVE
+    places: int = 1
+    mixed: bool = False
+    """Whether requests for this lock may differ in mode, so that the lock can have several holders."""
+    waits: bool = True
+    """Whether the request waits for the requests ahead of it. If false, it only takes a free lock."""
+
+    @property
+    def path(self) -> str:
+        """The key prefix of this queue, relative to the common prefix of all queues."""
+        return f"{self.kind}/{quoted(self.name)}"
+
+    @property
+    def one_holder(self) -> bool:
+        """Whether the lock never has two holders."""
+        return self.places == 1 and not self.mixed
+
+    @property
+    def fenced(self) -> bool:
+        """Whether a later holder fences off the writes of an earlier holder."""
+        return self.places == 1 and self.mode is Mode.EXCLUSIVE
+
+    @property
+    def reads(self) -> bool:
+        """Whether this is a reader's request for a read-write lock."""
+        return self.mode is Mode.SHARED
+
+    def __str__(self) -> str:
+        return f"the {self.kind} {self.name!r}"
+
+
+class _Requesters:
+    """Throttles the tasks of one node that request the same lock.
+
+    The tasks join the queue a few at a time, and share their scans of it. If hundreds wrote and scanned
+    concurrently, the renewal of the node's lease would wait behind them until the lease expired.
+    """
+
+    def __init__(self, scan: Callable[[], Awaitable[list[Queued]]]) -> None:
+        self.count = 0
+        self._entering = asyncio.Semaphore(_MAX_CONCURRENT)
+        self._outage: Unavailable | None = None
+        self._scanning = asyncio.Semaphore(_MAX_CONCURRENT)
+        self._scan = scan
+        self._begun = 0
+        self._latest: tuple[int, list[Queued]] = 0, []
+        """The sequence number and the result of the scan that finished last."""
+
+    @asynccontextmanager
+    async def entering(self) -> AsyncIterator[None]:
+        """Wait for a slot in which to write to the queue.
+
+        Raises `Unavailable` if another task hit an outage during the wait. Otherwise every waiting task would
+        run into the same outage, one after another.
+        """
+        earlier = self._outage
+        async with self._entering:
+            if (outage := self._outage) is not None and outage is not earlier:
+                raise Unavailable(outage.message, hint=outage.hint, outcome=Outcome.NOT_APPLIED)
+            try:
+                yield
+            except Unavailable as error:
+                self._outage = error
+                raise
+
+    async def queue(self) -> list[Queued]:
+        """Return the result of a scan that started after this call."""
+        too_early = self._begun
+        async with self._scanning:
+            if self._latest[0] <= too_early:
+                number = self._begun = self._begun + 1
+                self._latest = number, await self._scan()
+            return self._latest[1]
+
+
+class LockQueues:
+    """One node's access to all lock queues.
+
+    Each queue entry is written in the same commit as the queue's `tail` key. The Store orders commits that
+    share a key, so the versions of the entries give the order of the queue.
+
+    A holder that finds no request behind it deletes the tail when it releases the lock. For a lock that never
+    has two holders, a missing tail therefore means an empty queue, and a single commit acquires the lock. A
+    holder that dies leaves the tail behind, which costs the next request a scan.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        prefix: str,
+        *,
+        clock: Clock,
+        entropy: Entropy,
+        node: str,
+        lease_s: float,
+    ) -> None:
+        self.store = store
+        self.prefix = prefix
+        self.node_leases: NodeLeases = NodeLeases(store, clock, entropy, lease_s)
+        self._clock = clock
+        self._entropy = entropy
+        self._node = node
+        self._behind_own: set[str] = set()
+        """The tasks that have found a request from an earlier attempt of their own execution in a queue."""
+        self._askers: dict[str, _Requesters] = {}
+        """This node's pending requests, by queue path.
+
+        If there are several, the lock is known not to be free.
+        """
+
+    async def acquire(
+        self, spec: QueueSpec, *, until: float | None, owner: str = "", mark: bytes | None = b""
+    ) -> Lease:
+        """Wait for the lock and return the lease.
+
+        `mark` is written to the queue's tail. If it is None, the tail keeps its current value.
+
+        Raises `DeadlineExceeded` at `until`, a time on the event loop's clock, and `Unavailable` if the Store
+        fails before the request is queued. Once the request is queued, Store outages are waited out.
+        """
+        if (askers := self._askers.get(spec.path)) is None:
+            askers = self._askers[spec.path] = _Requesters(partial(self.requests, spec))
+        askers.count += 1
+        try:
+            return await within(self._acquire(spec, owner, mark), until, lambda: _not_free(spec))
+        except DeadlineExceeded as error:
+            if owner not in self._behind_own:
+                raise
+            # User code could take "not free" to mean that another process is doing its work.
+            raise Unavailable(
+                f"an earlier attempt still holds {spec}", outcome=Outcome.NOT_APPLIED
+            ) from error
+        finally:
+            self._behind_own.discard(owner)
+            askers.count -= 1
+            if not askers.count:
+                del self._askers[spec.path]
+
+    async def release(self, spec: QueueSpec, lease: Lease) -> None:
+        """Release a lease, in the background if the Store is unavailable.
+
+        Does nothing if already released.
+        """
+        if lease.over:
+            return
+        node_lease, key, lost = lease.node_lease, lease.key, bool(lease.reason)
+        assert isinstance(node_lease, NodeLease)  # noqa: S101 - every lock has one
+        lease.end()
+        node_lease.detach(key)
+        if lost or node_lease.ended:
+            return  # The entry is already gone, or will vanish with the node's lease.
+        try:
+            if lease.bookmark and not lease.mark:
+                await self.store.commit(Commit((), (lease.bookmark,), relaxed=True))
+            if lease.behind or lease.mark or not await self._delete_if_last(spec, lease):
+                await self.store.commit(Commit((), (key,)))
+                await self._delete_lone_tail(spec)
+        except Unavailable:
+            node_lease.delete(key)
+        except asyncio.CancelledError:
+            node_lease.delete(key)
+            raise
+
+    async def bookmark(self, spec: QueueSpec, lease: Lease, mark: bytes, *, again: bool) -> None:
+        """Write a reader's `mark` to a key of its own, which is safe from other readers.
+
+        If `again` is true, check instead whether the mark is still there, or a writer has removed it.
+        """
+        key = lease.bookmark = f"{self._bookmarks(spec)}{_execution_id().hex()}-{mark.decode()}"
+        if not again:
+            try:
+                await self.store.commit(Commit((Put(key, b""),), (), lease.checks, relaxed=True))
+            except Conflict:
+                raise _lost(spec, lease) from None
+        if not again or await self.store.get(key) is not None:
+            lease.mark = mark
+
+    async def _delete_if_last(self, spec: QueueSpec, lease: Lease) -> bool:
+        """Delete the entry and the tail if no request came after the holder.
+
+        Return whether that succeeded.
+        """
+        tail = self._tail(spec)
+        checks = (Check(tail, lease.version), Check(lease.key, lease.version))
+        try:
+            await self.store.commit(Commit((), (lease.key, tail), checks))
+        except Conflict:
+            return False
+        return True
+
+    async def _delete_lone_tail(self, spec: QueueSpec) -> None:
+        """Delete the tail if all later requests have been withdrawn, unless the tail has a mark."""
+        page = await self.store.scan(f"{self.prefix}{spec.path}/", limit=1)  # The tail sorts last.
+        for first in page.entries:
+            if first.key == self._tail(spec) and not first.value:
+                with suppress(Conflict):
+                    await self.store.commit(Commit((), (first.key,), (Check(first.key, first.version),)))
+
+    async def requests(self, spec: QueueSpec) -> list[Queued]:
+        """Return the current queue. Raises `Overloaded` if it is far longer than allowed."""
+        prefix = self.entries(spec)
+        page = await self.store.scan(prefix, limit=_PAGE)
+        if page.more:
+            raise self._overloaded(spec)
+        return [read_request(each.key[len(prefix) :], each.version, each.value) for each in page.entries]
+
+    async def _acquire(self, spec: QueueSpec, owner: str, mark: bytes | None) -> Lease:
+        while True:
+            lease = await self._attempt(spec, owner, mark)
+            if lease is not None:
+                return lease
+
+    async def _attempt(self, spec: QueueSpec, owner: str, mark: bytes | None) -> Lease | None:
+        """Join the queue and wait for the lock. Return None if the caller must try again."""
+        async with self._askers[spec.path].entering():
+            node_lease = await self.node_leases.current()
+            id_ = self._entropy.identifier()
+            key = self.entries(spec) + id_
+            unchanged: tuple[Check, ...] = ()
+            if mark is None:
+                tail = await self.store.get(self._tail(spec))
+                mark = b"" if tail is None else tail.value
+                unchanged = (Check(self._tail(spec), version_of(tail)),)
+            try:
+                version, free = await self._enter(
+                    node_lease, spec, key, owner, mark=mark, unchanged=unchanged
+                )
+            except (Conflict, LeaseLost):
+                return None
+        try:
+            granted = (
+                Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_, node_lease))
+            )
+            if spec.mixed and spec.fenced:  # A writer invalidates the marks of interrupted readers.
+                marks = await read_all(self.store, prefix := self._bookmarks(spec))
+                own = f"{prefix}{_execution_id().hex()}-"
+                await erase(self.store, [each.key for each in marks if not each.key.startswith(own)])
+        except BaseException as error:
+            node_lease.delete(key)
+            if isinstance(error, LeaseLost) and not node_lease.valid:
+                return None
+            raise
+        if not node_lease.valid:
+            node_lease.delete(key)
+            return None
+        fence = QUEUE_FENCE + self.entries(spec) if spec.fenced else None
+        lease = Lease(spec.name, node_lease, key, version, fence=fence, behind=granted.behind)
+        lease.mark = mark
+        node_lease.attach(key, lease.lose, Check(key, version))
+        return lease
+
+    async def _enter(
+        self,
+        node_lease: NodeLease,
+        spec: QueueSpec,
+        key: str,
+        owner: str,
+        *,
+        mark: bytes,
+        unchanged: tuple[Check, ...],
+    ) -> tuple[int, bool]:
+        """Write the queue entry. Return its version, and whether the queue was certainly empty."""
+        task = asyncio.current_task()
+        request = LockRequest(
+            mode=spec.mode,
+            places=spec.places,
+            node=self._node,
+            owner=owner,
+            task="" if task is None else task.get_name(),
+            since=self._clock.time(),
+            work=_execution_id(),
+        )
+        tail = self._tail(spec)
+        puts = (Put(key, _encode(request), node_lease.id), Put(tail, mark))
+        if spec.one_holder and self._askers[spec.path].count == 1 and not unchanged:
+            try:
+                return await node_lease.commit(key, Commit(puts, (), (Check(tail, ABSENT),))), True
+            except Conflict:
+                pass
+        return await send_request(Commit(puts, (), unchanged), partial(node_lease.commit, key)), False
+
+    async def _wait_granted(self, spec: QueueSpec, id_: str, node_lease: NodeLease) -> Granted:
+        """Wait until the request holds the lock. Raises `LeaseLost` if it was removed from the queue."""
+        failures = 0
+        while True:
+            try:
+                queue = await self._checked_requests(spec, id_)
+                state = decide(queue, id_)
+                if isinstance(state, Granted):
+                    return state
+                if isinstance(state, Removed):
+                    raise LeaseLost(f"the place in the queue of {spec} was released by force")
+                own = next(each.request for each in queue if each.id == id_)
+                same_work = (each.id for each in queue if own.work and each.request.work == own.work)
+                if not all(node_lease.holds(self.entries(spec) + each) for each in same_work):
+                    self._behind_own.add(own.owner)
+                if not spec.waits:
+                    raise _not_free(spec)
+                await self._wait_change(spec, state.ahead, id_)
+                failures = 0
+            except Unavailable as error:
+                failures += 1
+                _log.warning("waiting for %s, but the store does not answer: %s", spec, error)
+                pause_s = backoff_s(failures, first_s=0.02, longest_s=1.0)
+                await asyncio.sleep(pause_s * self._entropy.random())
+
+    def _overloaded(self, spec: QueueSpec) -> Overloaded:
+        return Overloaded(
+            f"more than {MAX_WAITING} hold and wait for {spec}",
+            hint="spread the work over several locks",
+        )
+
+    async def _checked_requests(self, spec: QueueSpec, id_: str) -> list[Queued]:
+        """Return the queue. Raises `Overloaded` if the request `id_` is beyond the length limit."""
+        requests = await self._askers[spec.path].queue()
+        # Only the excess requests fail, so new arrivals never displace those at the front.
+        too_late = sorted(requests, key=lambda each: each.version)[MAX_WAITING:]
+        if any(each.id == id_ for each in too_late):
+            raise self._overloaded(spec)
+        for request in (each.request for each in requests):
+            if request.places != spec.places:
+                raise InvalidArgument(
+                    f"{spec} has {spec.places} places here, but {request.places} at {request.node}",
+                    hint="declare it with the same number everywhere",
+                )
+        return requests
+
+    async def _wait_change(self, spec: QueueSpec, ahead: str | None, id_: str) -> None:
+        """Wait until the request `ahead` is gone or, if `ahead` is None, until `id_` can stop waiting."""
+        prefix = self.entries(spec)
+        queue: dict[str, Queued] = {}
+
+        def is_over() -> bool:
+            if ahead is not None:
+                return ahead not in queue
+            return not isinstance(decide(queue.values(), id_), Waiting)
+
+        async with aclosing(self.store.watch(prefix + (ahead or ""))) as batches:
+            async for batch in batches:
+                apply_batch(queue, batch, prefix)
+                if is_over():
+                    return
+
+    def entries(self, spec: QueueSpec) -> str:
+        """Return the key prefix of a queue's entries."""
+        return f"{self.prefix}{spec.path}/q/"
+
+    def _bookmarks(self, spec: QueueSpec) -> str:
+        return f"{self.prefix}{spec.path}/read/"
+
+    def _tail(self, spec: QueueSpec) -> str:
+        return f"{self.prefix}{spec.path}/tail"
+
+
+def _execution_id() -> bytes:
+    """Return an id shared by all attempts of the current execution, or empty bytes outside an execution."""
+    return digest_of(scope.pages.prefix) if isinstance(scope := current_scope(), Execution) else b""
+
+
+def _not_free(spec: QueueSpec) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"{spec} was not free in time",
+        hint="allow more time with wait_s=, or see who holds it: coterie locks",
+        outcome=Outcome.NOT_APPLIED,
+    )
+
+
+@asynccontextmanager
+async def held(queues: LockQueues, spec: QueueSpec, lease: Lease) -> AsyncIterator[Lease]:
+    """Run the `with` block under `lease`, cancel it if the lease is lost, and release the lease at the end.
+
+    Raises `LeaseLost`, with an unknown outcome, if the lease was lost before the block finished.
+    """
+    task = asyncio.current_task()
+    assert task is not None  # noqa: S101 - an asynchronous context runs in a task
+    before = task.cancelling()
+    cancelled, section = False, lease.section
+
+    def cancel() -> None:
+        nonlocal cancelled
+        cancelled = True
+        # Abort the attempt first, or the cancelled step would count as a failure of the user's code.
+        break_section(section, _lost(spec, lease))
+        task.cancel(f"{spec} was lost")
+
+    lease.when_lost(cancel)
+    try:
+        try:
+            yield lease
+            if lease.over or not lease.lost:
+                await end_section(lease, well=True)
+        except asyncio.CancelledError as error:
+            if not cancelled or task.cancelling() > before + 1:
+                raise  # The task was also cancelled for another reason.
+            raise _lost(spec, lease) from error
+        if lease.lost and not lease.over:
+            if cancelled:
+                # The block finished before the cancellation arrived. Absorb it before it hits later code.
+                try:
+                    await asyncio.sleep(0)
+                except asyncio.CancelledError:
+                    if task.cancelling() > before + 1:
+                        raise
+            raise _lost(spec, lease)
+    except LeaseLost as error:
+        break_section(section, error)
+        raise
+    finally:
+        if cancelled:
+            task.uncancel()
+        await end_section(lease, well=False)
+        await queues.release(spec, lease)
+
+
+def _lost(spec: QueueSpec, lease: Lease) -> LeaseLost:
+    return LeaseLost(
+        f"{spec} was lost while its body ran: {lease.reason or 'its lease is not certain any more'}",
+        hint="what it wrote with fence=lease is safe; check what was done, and take the lock again",
+        outcome=Outcome.UNKNOWN,
+    )

@@ -1,0 +1,261 @@
+"""The API of strong maps, which are typed, linearizable and versioned."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+import msgspec
+
+from ..codec import PLAIN_PAYLOADS, PayloadHook, type_name
+from ..concurrency.background import YIELD_EVERY
+from ..concurrency.synchronous import Synchronous, sync_types
+from ..errors import InvalidArgument
+from ..ports.guarantees import Consistency, Durability
+from ..ports.store import Change, ChangeBatch, Entry
+from .binding import binding_of
+from .deadlines import Ttl, deadline_of, expires_at
+from .fencing import Fencing
+from .values import Item, MapValues
+
+__all__ = ["MapChange", "StrongMap"]
+
+V = TypeVar("V")
+D = TypeVar("D")
+
+_PAGE = 500
+
+
+class MapChange(msgspec.Struct, Generic[V], frozen=True):
+    """The new state of a key. If `deleted` is true, `value` is None and `version` is that of the deletion."""
+
+    key: str
+    value: V | None
+    version: int
+    deleted: bool = False
+
+
+class StrongMap(MapValues[V], Synchronous):
+    """A linearizable map from strings to values of one type, shared by all nodes.
+
+    Declare it with `app.map(name, type)`, and use it from any code that runs on a node or inside
+    `app.connect()`. Keys are non-empty strings of up to about 1,000 bytes. Every method may raise
+    `Unavailable`, whose `outcome` says whether a write may have been applied.
+
+    A `scan` of more than one page is not a single snapshot. A `watch` that falls behind yields the newest
+    state of each key, and skips the states in between.
+    """
+
+    description: str = "strong"
+    """The map's consistency, as shown by `coterie maps list`."""
+
+    def __init__(
+        self,
+        name: str,
+        tp: type[V],
+        *,
+        durability: Durability = Durability.NONE,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
+    ) -> None:
+        super().__init__(name, tp, payload_hook)
+        self.consistency = Consistency.LINEARIZABLE
+        self.durability = durability
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingStrongMap[V]: ...
+
+    def __repr__(self) -> str:
+        return f"StrongMap({self.name!r}, {type_name(self.type)})"
+
+    @overload
+    async def get(self, key: str) -> V | None: ...
+    @overload
+    async def get(self, key: str, default: V) -> V: ...  # Lets a default of `[]` take the map's value type.
+    @overload
+    async def get(self, key: str, default: D) -> V | D: ...
+    async def get(self, key: str, default: Any = None) -> Any:
+        """Return the value of `key`, or `default` when it is absent."""
+        entry = await binding_of(self).get(key)
+        return default if entry is None else self.decode(entry)
+
+    async def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, V]:
+        """Return the values of the `keys` that exist, in the given order. Each read is linearizable.
+
+        With `atomic`, all values come from one snapshot, and more than 128 keys raise `TooLarge`.
+        """
+        if isinstance(keys, str | bytes) or not hasattr(keys, "__iter__"):
+            raise InvalidArgument(
+                f"get_many takes a list of keys, not {keys!r:.60}", hint="use get for one key"
+            )
+        entries = await binding_of(self).get_many(keys, atomic=atomic)
+        return {key: self.decode(entry) for key, entry in entries.items()}
+
+    async def get_item(self, key: str) -> Item[V] | None:
+        """Return the value of `key` with its version and expiry time, or None when it is absent."""
+        entry = await binding_of(self).get(key)
+        return None if entry is None else Item(key, self.decode(entry), entry.version, expires_at(entry))
+
+    async def put(
+        self,
+        key: str,
+        value: V,
+        *,
+        expect: int | None = None,
+        fence: Fencing | None = None,
+        ttl_s: Ttl = None,
+    ) -> int:
+        """Write `value` under `key` and return its version.
+
+        With `expect`, write only if the entry has that version, or for `expect=0`, only if there is no entry.
+        Otherwise raise `Conflict`. With a lease as `fence`, write only if that lease is still held. Otherwise
+        raise `Fenced`.
+
+        With `ttl_s`, the entry is deleted after that many seconds. Without `ttl_s`, the entry never expires,
+        even if the previous value had a time to live. With `ttl_s="keep"`, the entry expires when the
+        previous value would have.
+
+        Fields that a later version of the application added to the entry are preserved if `expect` is given,
+        or if this process has read the entry before. Otherwise the whole entry is replaced.
+        """
+        return await binding_of(self).put(key, value, expect=expect, fence=fence, ttl_s=ttl_s)
+
+    async def put_many(
+        self,
+        items: Mapping[str, V],
+        *,
+        atomic: bool = True,
+        fence: Fencing | None = None,
+        ttl_s: Ttl = None,
+    ) -> None:
+        """Write all `items` or none. Raises `TooLarge` if they do not fit in one commit. See also `put`.
+
+        A commit holds 128 keys, including expiry timers. `atomic=False` writes any number of items in several
+        commits. If one of those commits fails after others have succeeded, the error's outcome is `unknown`.
+        """
+        if not hasattr(items, "keys"):
+            raise InvalidArgument(f"put_many takes a dict of values by key, not a {type(items).__name__}")
+        await binding_of(self).put_many(dict(items), atomic=atomic, fence=fence, ttl_s=ttl_s)
+
+    async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
+        """Remove the entry of `key`, if there is one. `expect` and `fence` work as in `put`."""
+        await binding_of(self).delete(key, expect=expect, fence=fence)
+
+    @overload
+    async def update(
+        self,
+        key: str,
+        fn: Callable[[V | None], V],
+        *,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> V: ...
+    @overload
+    async def update(
+        self,
+        key: str,
+        fn: Callable[[V], V],
+        *,
+        default: V,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> V: ...
+    async def update(
+        self,
+        key: str,
+        fn: Callable[[Any], V],
+        *,
+        default: V | None = None,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> V:
+        """Atomically replace the value of `key` with `fn(value)`, and return the new value.
+
+        `fn` receives `default` if the key is absent. It may be called several times, so it must have no side
+        effects. `ttl_s` sets a new time to live; without it, the entry keeps its deadline.
+
+        Raises `Conflict` if each of many attempts conflicts with another write, `Fenced` as `put` does, and
+        any error that `fn` raises.
+        """
+
+        def change(entry: Entry | None) -> V:
+            return fn(default if entry is None else self.decode(entry))
+
+        return await binding_of(self).update(key, change, fence=fence, ttl_s=ttl_s)
+
+    async def scan(self, prefix: str = "", *, limit: int | None = None) -> AsyncGenerator[Item[V], None]:
+        """Iterate over the entries whose keys start with `prefix`, in key order.
+
+        Every entry that exists throughout the scan is yielded exactly once. Entries that are written or
+        deleted during the scan may or may not be yielded.
+        """
+        binding = binding_of(self)
+        start, skipped = binding.locate_prefix(prefix), len(binding.prefix)
+        left, after = limit, ""
+        observed = binding.operations.observed("scan")
+        with binding.operations.begin("scan", self.name, (prefix, limit)) as operation:
+            while left is None or left > 0:
+                entries, after = await binding.page(start, after, _PAGE if left is None else min(_PAGE, left))
+                for entry, value in self.readable(entries):
+                    item = Item(entry.key[skipped:], value, entry.version, expires_at(entry))
+                    if observed:
+                        operation.progress(Item(item.key, value, entry.version))
+                    yield item
+                    left = None if left is None else left - 1
+                if not after:
+                    return
+
+    async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[V], None]:
+        """Yield each change to the keys that start with `prefix`, beginning with the existing entries.
+
+        `initial=False` skips the existing entries. The newest state of a key is never missed. The generator
+        never finishes: to stop, leave the loop or close the generator.
+        """
+        binding = binding_of(self)
+        start, skipped = binding.locate_prefix(prefix), len(binding.prefix)
+        known: dict[str, int] = {}
+        first = True
+        async with aclosing(binding.store.watch(start)) as batches:
+            async for batch in batches:
+                for count, change in enumerate(_with_deletions(batch, known), 1):
+                    if count % YIELD_EVERY == 0:
+                        await asyncio.sleep(0)
+                    if not _is_new_state(change, known):
+                        continue
+                    if binding.expiry and deadline_of(Entry(change.key, change.value or b"", change.version)):
+                        binding.expiry.start_sweeping()
+                    if initial or not first:
+                        for seen in self._map_changes(change, change.key[skipped:]):
+                            yield seen
+                first = False
+
+    def _map_changes(self, change: Change, key: str) -> Iterator[MapChange[V]]:
+        """Convert a Store change to a `MapChange`. Yield nothing if the value cannot be decoded."""
+        if change.value is None:
+            yield MapChange(key, None, change.version, deleted=True)
+        else:
+            for entry, value in self.readable([Entry(change.key, change.value, change.version)]):
+                yield MapChange(key, value, entry.version)
+
+
+def _with_deletions(batch: ChangeBatch, known: Iterable[str]) -> Iterator[Change]:
+    """Yield the changes in `batch`. For a snapshot, also yield a deletion for each missing `known` key."""
+    missing = dict.fromkeys(known) if batch.snapshot else {}
+    for change in batch.changes:
+        missing.pop(change.key, None)
+        yield change
+    yield from (Change(key, None, batch.revision) for key in missing)
+
+
+def _is_new_state(change: Change, known: dict[str, int]) -> bool:
+    """Return whether `change` differs from the state of its key in `known`, and update `known`.
+
+    Comparing versions is not enough, because an engine that was restored from a backup reuses versions.
+    """
+    if change.value is None:
+        return known.pop(change.key, None) is not None
+    before, known[change.key] = known.get(change.key), hash((change.version, change.value))
+    return before != known[change.key]

@@ -1,0 +1,105 @@
+"""The encoding and decoding of a strong map's values."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Generic, TypeVar
+
+import msgspec
+
+from ..codec import (
+    UNENCODABLE,
+    UNREADABLE,
+    Codec,
+    PayloadHook,
+    UndecodablePayload,
+    UnknownFields,
+    codec_for,
+    type_name,
+)
+from ..errors import CorruptData, InvalidArgument
+from ..kernel.runtime import Runtime
+from ..ports.store import Entry
+from .deadlines import without_deadline
+
+__all__ = ["Item", "MapValues"]
+
+V = TypeVar("V")
+
+_log = logging.getLogger("coterie.state")
+
+
+class Item(msgspec.Struct, Generic[V], frozen=True):
+    """An entry of a map. Pass `version` to `put(expect=...)` for a compare-and-set."""
+
+    key: str
+    value: V
+    version: int
+    expires_at: float | None = None
+    """When the entry expires, in seconds since 1970 by the cluster's clock. None if it never expires."""
+
+
+class MapValues(Generic[V]):
+    """The part of a `StrongMap` that encodes and checks its values."""
+
+    def __init__(self, name: str, tp: type[V], payload_hook: PayloadHook) -> None:
+        self.name = name
+        self.type = tp
+        self.payload_hook: PayloadHook = payload_hook
+        self.codec: Codec[V] = codec_for(tp)
+        self.after_edit: Callable[[Runtime, str], Awaitable[object]] | None = None
+        """Called with the stored key after an operator has changed an entry, to invalidate caches."""
+        self._unknown = UnknownFields(self.codec)
+
+    def encode(self, value: V, former: Entry | None = None) -> bytes:
+        """Encode `value` for the Store. Raises `InvalidArgument` if it is not of the map's type.
+
+        Fields of the `former` entry that only a later version of the application knows are preserved.
+        """
+        written = self.encode_plain(value)
+        if former is not None:
+            written = self._unknown.keep(self.payload_of(former), written)
+        return self.payload_hook.encode(written)
+
+    def encode_plain(self, value: V) -> bytes:
+        """Like `encode`, but without the payload codec."""
+        try:
+            return self.codec.encode_valid(value)
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}") from error
+
+    def payload_of(self, entry: Entry) -> bytes:
+        """Return an entry's value in the form that `encode_plain` produces. Raises `UndecodablePayload`."""
+        return self.payload_hook.decode(without_deadline(entry.value))
+
+    def has_unknown_fields(self, stored: str) -> bool:
+        """Return whether the entry, when it was read, had fields that only a later version knows."""
+        return stored in self._unknown.places
+
+    def readable(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, V]]:
+        """Yield each entry with its value, skipping entries that this version of the app cannot decode."""
+        for entry in entries:
+            try:
+                value = self.decode(entry)
+            except UndecodablePayload:
+                raise  # Otherwise a full map could look empty.
+            except CorruptData as error:
+                _log.warning("left out of a scan or a watch: %s", error)
+                continue
+            yield entry, value
+
+    def decode(self, entry: Entry) -> V:
+        """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
+        written = self.payload_hook.decode(without_deadline(entry.value))
+        try:
+            value = self.codec.read(written)
+        except UNREADABLE as error:
+            raise CorruptData(
+                f"the entry {entry.key!r} of the map {self.name!r} is "
+                f"not a valid {type_name(self.type)}: {error}",
+                hint="was the map's type changed? give new fields defaults, or use a new map name",
+            ) from error
+        if self.codec.has_objects:
+            self._unknown.note(entry.key, written, value)
+        return value

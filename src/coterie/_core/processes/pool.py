@@ -1,0 +1,302 @@
+"""The pool of worker processes that belongs to one node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import Context
+from pathlib import Path
+from typing import Any, TypeAlias, TypeVar
+
+import msgspec
+
+from ..concurrency.threads import run_in_own_thread
+from ..errors import InvalidConfiguration, Outcome, Overloaded, RemoteError, TooLarge
+from ..ports.context import current
+from ..ports.usage import Usage
+from ..ports.wire import Failure
+from ..telemetry.tracing import forwarded_metadata
+from .jobs import MAX_BYTES, NUMBER, Job, JobReply, JobRequest, WorkerProgram, WorkerStep, framed
+
+__all__ = ["Answering", "Workers"]
+
+T = TypeVar("T")
+Answering: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+
+_IDLE_S = 60.0
+"""The template and all workers are stopped after this many seconds without a call."""
+_IMPORT_S = 120.0
+_MAX_WAITING = 10_000
+_MAX_LEFTOVER = 0.1
+"""The fraction of a task's `memory_mb` that earlier calls may have left allocated in a reused worker."""
+_STATM = "/proc/{}/statm"
+_MAIN = "import sys; sys.path.insert(0, {!r}); from coterie._core.processes.template import main; main()"
+_PACKAGES = __file__.removesuffix(f"/{__name__.replace('.', '/')}.py")
+_read_reply = msgspec.msgpack.Decoder(JobReply).decode
+
+
+class _Worker(asyncio.Protocol):
+    """The node's end of the socket to one worker."""
+
+    def __init__(self, template: _Template, pid: int) -> None:
+        self.template, self.pid = template, pid
+        self.transport: asyncio.Transport
+        self._reply: asyncio.Future[JobReply | None] | None = None
+        self._buffer = bytearray()
+        self._fresh_mb = _data_mb(pid)
+
+    def can_take(self, job: Job) -> bool:
+        """Return whether this worker is alive, and earlier calls have left enough of `job`'s memory limit."""
+        if self.transport.is_closing():
+            return False
+        if not job.memory_mb or self._reply is None:
+            return True
+        if self._fresh_mb is None or (now_mb := _data_mb(self.pid)) is None:
+            return False  # Without a measurement, only an unused worker is safe.
+        return now_mb - self._fresh_mb <= _MAX_LEFTOVER * job.memory_mb
+
+    def call(self, request: JobRequest | bytes) -> Awaitable[JobReply | None]:
+        """Send a call, or the response to a worker's request.
+
+        Return the reply, or None if the worker dies.
+        """
+        self._reply = asyncio.get_running_loop().create_future()
+        if self.transport.is_closing():
+            self._set_reply(None)
+        else:
+            self.transport.write(framed(request))
+        return self._reply
+
+    def data_received(self, data: bytes) -> None:
+        buffer = self._buffer
+        buffer += data
+        if len(buffer) >= NUMBER.size and len(buffer) - NUMBER.size >= NUMBER.unpack_from(buffer)[0]:
+            self._set_reply(_read_reply(buffer[NUMBER.size :]))
+            buffer.clear()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._set_reply(None)
+
+    def _set_reply(self, reply: JobReply | None) -> None:
+        if self._reply is not None and not self._reply.done():
+            self._reply.set_result(reply)
+
+
+class _Template:
+    """The node's handle to a template process. Its methods block, and are not thread-safe."""
+
+    def __init__(self, program: WorkerProgram) -> None:
+        self._control, theirs = socket.socketpair()
+        command = sys.executable, "-c", _MAIN.format(_PACKAGES), msgspec.json.encode(program).decode()
+        with theirs:  # Use a new session, so that Ctrl-C reaches only the node and lets it drain.
+            self.process = subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True)  # noqa: S603
+        self._control.settimeout(_IMPORT_S)
+
+    def wait_ready(self) -> None:
+        """Wait until the template has imported the application. Raises `InvalidConfiguration` on failure."""
+        try:
+            with self._control.makefile("rb") as reader:
+                size = NUMBER.unpack(reader.read(NUMBER.size).ljust(NUMBER.size, b"\0"))[0]
+                problem = msgspec.msgpack.decode(reader.read(size)) if size else "it exited while importing"
+        except TimeoutError:
+            problem = f"that took more than {_IMPORT_S:g} s"
+        if problem:
+            self.process.kill()
+            self.close()
+            raise InvalidConfiguration(f"a worker process cannot import the program: {problem}")
+
+    def ask(self, number: int, *descriptors: int) -> int | None:
+        """Send a command to the template. Return its response, or None if the template has died."""
+        with suppress(OSError):
+            socket.send_fds(self._control, [NUMBER.pack(number)], descriptors)
+            if answer := self._control.recv(NUMBER.size):
+                return int(NUMBER.unpack(answer)[0])
+        return None
+
+    def close(self) -> None:
+        """Make the template kill its workers, and wait for it to exit."""
+        with self._control, suppress(OSError):
+            self._control.shutdown(socket.SHUT_RDWR)
+        try:
+            self.process.wait(1.0)
+        except subprocess.TimeoutExpired:  # The template is still importing.
+            self.process.kill()
+            self.process.wait()
+
+
+class Workers:
+    """A pool of worker processes that runs up to `size` calls at a time.
+
+    `program` says what the workers import, and how they log.
+    """
+
+    uses_processes: bool = True
+    """False in the simulator, whose workers receive no signals and cannot send requests to their node."""
+
+    def __init__(self, size: int, program: WorkerProgram, *, keeps_idle: bool = False) -> None:
+        self.size: int = size
+        self._keeps_idle = keeps_idle
+        self._program = program
+        self._slots = asyncio.Semaphore(size)
+        self._calls = 0
+        self._idle: list[_Worker] = []
+        self._template: _Template | None = None
+        self._template_lock = asyncio.Lock()
+        self._template_tasks: set[asyncio.Task[Any]] = set()
+        self._last_used = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def usage(self) -> Usage:
+        """The number of busy workers, and the limit."""
+        return Usage("workflows", "workers", min(self._calls, self.size), self.size)
+
+    async def run(
+        self,
+        job: Job,
+        arguments: bytes,
+        step: WorkerStep | None,
+        first: int | None = None,
+        *,
+        answer: Answering | None = None,
+    ) -> bytes:
+        """Run `job` in a worker, and return its result or raise its error. Cancellation kills the worker.
+
+        `answer` handles the requests that the function sends with `ask_node`.
+        """
+        if len(arguments) > MAX_BYTES:
+            raise TooLarge(f"the arguments of {job.declared.name} have more than {MAX_BYTES >> 20} MiB")
+        if self._calls >= self.size + _MAX_WAITING:
+            raise Overloaded(f"{_MAX_WAITING:,} calls wait for a worker process", outcome=Outcome.NOT_APPLIED)
+        loop = asyncio.get_running_loop()
+        request = JobRequest(job.id, arguments, step, current().node, forwarded_metadata(), first)
+        self._calls += 1
+        try:
+            async with self._slots:
+                reply = await self._call(job, request, answer)
+        finally:
+            self._calls, self._last_used = self._calls - 1, loop.time()
+            if not self._keeps_idle:
+                self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
+        if reply.failure is None:
+            return reply.value
+        code, message, hint, outcome, trace = reply.failure
+        if reply.is_last and job.memory_mb:
+            message = f"{job.declared.name} needs more than its memory_mb of {job.memory_mb}"
+        raise job.declared.errors.from_failure(
+            Failure(code, message, hint=hint, outcome=outcome, detail=reply.value, traceback=trace)
+        )
+
+    async def _call(self, job: Job, request: JobRequest, answer: Answering | None) -> JobReply:
+        worker = await self._free_worker(job)
+        try:
+            reply = await worker.call(request)
+            while reply is not None and reply.is_request:
+                reply = await worker.call(b"" if answer is None else await answer(reply.value))
+        except BaseException:
+            self._kill(worker)
+            raise
+        if reply is None:
+            raise RemoteError(
+                f"the worker process of {job.declared.name} {_describe_exit(await self._kill(worker))}",
+                outcome=Outcome.UNKNOWN,
+            )
+        if reply.is_last:
+            self._kill(worker)
+        else:
+            self._idle.append(worker)
+        return reply
+
+    async def _free_worker(self, job: Job) -> _Worker:
+        while not self._idle or not self._idle[-1].can_take(job):
+            await (self._kill(self._idle.pop()) if self._idle else self._exclusively(self._fork()))
+        return self._idle.pop()
+
+    def _exclusively(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Run `work` with exclusive use of the template.
+
+        The work finishes even if the caller is cancelled.
+        """
+
+        async def run() -> T:
+            async with self._template_lock:
+                return await work
+
+        task = asyncio.create_task(run(), context=Context())
+        self._template_tasks.add(task)
+        task.add_done_callback(self._template_tasks.discard)
+        return asyncio.shield(task)
+
+    async def _fork(self) -> None:
+        if self._idle:  # A worker was forked for a cancelled caller, or has finished its call meanwhile.
+            return
+        if self._template is None or self._template.process.poll() is not None:
+            await self._end()
+            self._template = await run_in_own_thread(_Template, self._program)
+            await run_in_own_thread(self._template.wait_ready)
+        template, (ours, theirs) = self._template, socket.socketpair()
+        with theirs:
+            pid = await run_in_own_thread(template.ask, 0, theirs.fileno())
+        if pid is None:
+            ours.close()
+            raise RemoteError("the process that starts workers has died", outcome=Outcome.NOT_APPLIED)
+        worker, loop = _Worker(template, pid), asyncio.get_running_loop()
+        worker.transport, _ = await loop.create_unix_connection(lambda: worker, sock=ours)
+        self._idle.append(worker)
+
+    def _kill(self, worker: _Worker) -> asyncio.Future[int | None]:
+        """Kill a worker and its children immediately. The returned future yields the worker's exit code."""
+
+        async def reap() -> int | None:
+            return await run_in_own_thread(worker.template.ask, worker.pid)
+
+        # The pid cannot be reused until the worker is reaped.
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(worker.pid, signal.SIGKILL)
+        worker.transport.abort()
+        return self._exclusively(reap())
+
+    def _end_if_idle(self) -> None:
+        loop, self._timer = asyncio.get_running_loop(), None
+        if self._calls or loop.time() < self._last_used + _IDLE_S:
+            self._timer = loop.call_later(_IDLE_S, self._end_if_idle)
+        else:
+            self._exclusively(self._end(if_idle=True))
+
+    async def _end(self, *, if_idle: bool = False) -> None:
+        if (template := self._template) is not None and not (if_idle and self._calls):
+            self._template = None
+            while self._idle:
+                self._idle.pop().transport.abort()
+            await run_in_own_thread(template.close)
+
+    async def close(self) -> None:
+        """Stop the template and all workers. Idempotent."""
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._end()  # Without the lock first: its holder may be waiting for the template's import.
+        await self._exclusively(self._end())
+
+
+def _data_mb(pid: int) -> float | None:
+    """Return the memory of a process that counts against `memory_mb`, or None if /proc is unavailable."""
+    try:
+        pages = int(Path(_STATM.format(pid)).read_bytes().split()[5])
+    except OSError:
+        return None
+    return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20) or None  # Some sandboxes always report 0.
+
+
+def _describe_exit(code: int | None) -> str:
+    if code is None:
+        return "was killed together with the process that had started it"
+    if code >= 0:
+        return f"has ended with the exit code {code}"
+    why = ", perhaps because the machine ran out of memory" if code == -signal.SIGKILL else ""
+    return f"was ended by the signal {signal.strsignal(-code)!r}{why}"

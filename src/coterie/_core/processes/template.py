@@ -1,0 +1,216 @@
+"""The code that runs in the template process, and in the workers that the template forks.
+
+The node sends integers as commands. 0 comes with a socket and requests a new worker on that socket; the
+response is the worker's process id. Any other number is the process id of a worker to kill; the response is
+that worker's exit code.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import importlib.util
+import math
+import os
+import resource
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import NoReturn
+
+import msgspec
+
+from ..codec import ENCODER
+from ..concurrency.synchronous import Presence
+from ..errors import InvalidArgument, NotRunning, TooLarge
+from ..ports.bindings import Bindings
+from ..ports.context import CURRENT, Call, own_context
+from ..system import SystemClock
+from ..telemetry.log_output import configure
+from ..telemetry.logs import add_context
+from ..telemetry.tracing import resumed
+from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, JobReply, JobRequest, WorkerProgram, framed
+from .link import ProcessLink
+
+__all__ = ["main", "reply_to"]
+
+_SCRIPT = "__coterie_main__"
+"""The name under which the node's main module is imported, so that its `__main__` guard does not run."""
+_PR_SET_PDEATHSIG = 1
+
+
+def main() -> None:
+    """Import the application, then fork workers on request until the node disconnects."""
+    control = socket.socket(fileno=os.dup(0))
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    Presence.barred = partial(
+        NotRunning,
+        "a worker process cannot use handles, connect, or run a node",
+        hint="pass the task what it needs, and let it return its result. "
+        'In a script, put what starts the program under `if __name__ == "__main__":`',
+    )
+    try:
+        _import(program := msgspec.json.decode(sys.argv.pop(), type=WorkerProgram))
+        for presence in {job.declared.presence for job in JOBS.values()}:
+            presence.load()
+        add_context()
+        configure(program.log_level, program.log_format, program.node, own_process=True)
+    except BaseException:  # noqa: BLE001 - the node reports it
+        control.sendall(framed(traceback.format_exc()))
+        return
+    control.sendall(framed(""))
+    workers: set[int] = set()
+    try:
+        while (received := socket.recv_fds(control, NUMBER.size, 1))[0]:
+            if pid := NUMBER.unpack(received[0])[0]:
+                workers.remove(pid)
+                control.sendall(NUMBER.pack(_kill(pid)))
+            else:
+                workers.add(pid := _fork(control, received[1][0]))
+                control.sendall(NUMBER.pack(pid))
+    finally:
+        for pid in workers:
+            _kill(pid)
+        os._exit(0)  # A normal exit would wait for threads that the application started.
+
+
+def _import(program: WorkerProgram) -> None:
+    sys.path[:] = program.path
+    for name, file in program.modules.items():
+        if name != "__main__" and (name in sys.modules or "." in name or importlib.util.find_spec(name)):
+            importlib.import_module(name)
+        elif (
+            spec := importlib.util.spec_from_file_location(name.replace("__main__", _SCRIPT), file)
+        ) and spec.loader:
+            spec.loader.exec_module(sys.modules.setdefault(spec.name, importlib.util.module_from_spec(spec)))
+
+
+def _kill(pid: int) -> int:
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+def _fork(control: socket.socket, descriptor: int) -> int:
+    _flush()
+    os.set_inheritable(descriptor, False)
+    if pid := os.fork():
+        os.setpgid(pid, pid)
+        os.close(descriptor)
+        return pid
+    try:
+        control.close()
+        if sys.platform == "linux":  # Make the worker die if the template itself is killed.
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if (random := sys.modules.get("numpy.random")) is not None:
+            random.seed()  # Otherwise all workers would generate the same random numbers.
+        # The worker's children must not inherit the socket, or the node would not notice the worker's death.
+        null = os.open(os.devnull, os.O_RDONLY)
+        os.register_at_fork(after_in_child=partial(os.dup2, null, descriptor, inheritable=False))
+        ProcessLink.current = ProcessLink(descriptor)
+        _work(ProcessLink.current)
+    finally:
+        os._exit(1)
+
+
+def _work(link: ProcessLink) -> NoReturn:
+    while (request := link.next_request()) is not None:
+        reply = reply_to(JOBS[request.job], request)
+        _flush()
+        link.reply(reply)
+    os._exit(0)
+
+
+def reply_to(
+    job: Job,
+    request: JobRequest,
+    on_error: Callable[[BaseException], object] = lambda _: None,
+    *,
+    is_simulated: bool = False,
+) -> JobReply:
+    """Call a job's function, and return its outcome. The job's memory limit applies to the whole process."""
+    # These bindings contain no node, so handles cannot be used.
+    bindings = Bindings({Presence: job.declared.presence} if is_simulated else {})
+    CURRENT.set(Call(request.node, bindings, metadata=request.metadata, work=request.step))
+    try:
+        with resumed(request.metadata.context), _limited(0 if is_simulated else job.memory_mb):
+            if request.first is not None:
+                return JobReply(_call_each(job, request, request.first))
+            given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))
+            return JobReply(_encoded(job, _managed(job)(**given)))
+    except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
+        on_error(error)
+        sent = job.declared.errors.to_failure_with_traceback(error)
+        failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
+        return JobReply(sent.detail, failure, is_last=isinstance(error, MemoryError))
+
+
+def _limited(memory_mb: int) -> ExitStack:
+    """Limit the memory of this process until the returned stack is closed."""
+    stack = ExitStack()
+    if memory_mb:
+        before = resource.getrlimit(resource.RLIMIT_DATA)
+        resource.setrlimit(resource.RLIMIT_DATA, (memory_mb << 20, before[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_DATA, before)
+    return stack
+
+
+def _managed(job: Job) -> Callable[..., object]:
+    """Wrap a job's function to run in a separate context, inside the app's per-call context managers."""
+    around = job.declared.presence.around
+
+    def call(*args: object, **kwargs: object) -> object:
+        with ExitStack() as stack:
+            for manager in around:
+                stack.enter_context(manager())
+            return job.function(*args, **kwargs)
+
+    return lambda *args, **kwargs: own_context().run(call, *args, **kwargs)
+
+
+def _call_each(job: Job, request: JobRequest, first: int) -> bytes:
+    """Call the function for each input of a slice, and return the encoded results.
+
+    Stops at an input that raises or exceeds the timeout. The node then repeats that input as a step.
+    """
+    function, call, step, now = _managed(job), CURRENT.get(), request.step, SystemClock().monotonic
+    results, room, timeout_s = list[msgspec.Raw](), MAX_BYTES // 4, job.declared.timeout_s or math.inf
+    until = (ended := now()) + SLICE_S
+    try:
+        for at, value in enumerate(job.declared.inputs.decode(request.arguments), first):
+            call.work = step and msgspec.structs.replace(step, step_key=f"{step.step_key}-{at}")
+            began, encoded, ended = ended, _encoded(job, function(value)), now()
+            if ended - began > timeout_s:
+                return ENCODER.encode((results, False))
+            results.append(msgspec.Raw(encoded))
+            if (room := room - len(encoded)) < 0 or ended > until:
+                break
+    except MemoryError:  # The worker must be replaced.
+        raise
+    except BaseException:  # noqa: BLE001 - as in `reply_to`
+        return ENCODER.encode((results, False))
+    return ENCODER.encode((results, True))
+
+
+def _encoded(job: Job, result: object) -> bytes:
+    declared = job.declared
+    try:
+        encoded = declared.result.encode_valid(result)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise InvalidArgument(f"the result of the task {declared.name} cannot be stored: {error}") from error
+    if len(encoded) > MAX_BYTES:
+        raise TooLarge(
+            f"the result of the task {declared.name} has more than {MAX_BYTES >> 20} MiB",
+            hint="write it to a file or an object store, and return where it is",
+        )
+    return encoded
+
+
+def _flush() -> None:
+    """Flush stdout. These processes are ended by a signal, which would lose buffered output."""
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()

@@ -1,0 +1,1 @@
+"""Replays a workflow's body from its journal. No I/O."""

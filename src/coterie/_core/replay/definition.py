@@ -1,0 +1,223 @@
+"""The definition of a workflow: its function, and how its arguments and its result are stored."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Generic, Literal, ParamSpec, TypeVar
+
+import msgspec
+
+from ..codec import (
+    PLAIN_PAYLOADS,
+    UNENCODABLE,
+    Codec,
+    Find,
+    PayloadHook,
+    codec_for,
+    decodable,
+    field_finder,
+    result_codec,
+)
+from ..codec.annotations import signature_of, type_of
+from ..effects.error_registry import ErrorRegistry
+from ..errors import InvalidArgument, InvalidConfiguration
+from ..kernel.declarations import checked_function, checked_name
+from ..ranges import Range
+from ..runs.options import RunOptions
+from ..runs.queues import Queue
+from ..runs.state import RunHead, StepDetail
+from .body import Body
+from .commands import Coro
+from .event_loop import MustPark
+from .positions import Positions
+
+__all__ = ["WorkflowDefinition"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_BY_ID = "in place of an object of an ORM, pass its primary key, and load the row in the function"
+_NO_SELF = "leave it out: to retry, raise an error; for an id that each attempt shares, call step_key()"
+
+
+class WorkflowDefinition(Generic[P, R]):
+    """One version of a workflow, as the application declares it."""
+
+    kind = "workflow"
+    """The word for this kind of definition in messages."""
+    pool = ""
+    """The per-node pool in which each run needs a slot, if any."""
+    expires: float | None = None
+    """The default for the option `expires`."""
+    keep_s: float | None = None
+    """How long a run is retained after it succeeds. None means the node's default."""
+    crashed: Literal["again", "fail"] = "again"
+    """Whether a step runs again or fails after its node has died."""
+
+    def __init__(
+        self,
+        name: str,
+        function: Callable[P, Coro[R]],
+        version: int = 1,
+        patches: tuple[str, ...] = (),
+        *,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
+        queue: Queue | None = None,
+    ) -> None:
+        Range(1, 1_000_000).whole(f"the version of the workflow {name}", version)
+        if isinstance(patches, str):
+            raise InvalidConfiguration(f"patches must be a tuple of names: ({patches!r},)")
+        if not isinstance(queue, Queue | None):
+            raise InvalidConfiguration(
+                f"the queue of the {self.kind} {name} must be a Queue, not {queue!r}",
+                hint=f"declare it once with app.queue({queue!r}), and pass what that returns",
+            )
+        self.base: str = checked_name(f"a {self.kind}", name)
+        """The name that all versions share."""
+        self.payload_hook: PayloadHook = payload_hook
+        self.queue: Queue | None = queue
+        """The default queue for the workflow's runs."""
+        self.name: str = self.base + (f"@{version}" if version > 1 else "")
+        """The name, followed by the version unless that is 1: `checkout@2`."""
+        self.patches: tuple[str, ...] = tuple(patches)
+        """Changes to the body that apply only to newer runs; see `patched`."""
+        self._function = function
+        self._check_function()
+        self._signature = signature_of(function)
+        self._defaults = {each.name: each.default for each in self._signature.parameters.values()}
+        self._positional = sum(
+            each.kind is each.POSITIONAL_OR_KEYWORD for each in self._signature.parameters.values()
+        )
+        self.arguments: Codec[Any] = self._codec_of_arguments()
+        """The codec for the arguments, which are stored as a Struct with a field for each parameter."""
+        try:
+            self.result: Codec[R] = result_codec(function)
+        except InvalidConfiguration as error:
+            raise InvalidConfiguration(
+                f"the result of the {self.kind} {self.name}: {error}",
+                hint="in place of an object of an ORM, return its primary key",
+            ) from error
+
+    def __repr__(self) -> str:
+        return f"<{self.kind} {self.name}>"
+
+    def _check_function(self) -> None:
+        checked_function("a workflow", self._function)
+
+    def of(self, head: RunHead) -> WorkflowDefinition[..., Any]:
+        """Return the definition that applies to the run `head`. A task has another for its chunks."""
+        return self
+
+    def body(
+        self,
+        head: RunHead,
+        arguments: bytes,
+        recorded: Mapping[str, StepDetail],
+        *,
+        node: str,
+        answers: dict[str, bytes],
+        errors: ErrorRegistry,
+    ) -> Body:
+        """Return the body of a run; raise `InvalidArgument` if this version has other parameters."""
+        return Body(
+            functools.partial(self._function, **self._decode(arguments)),
+            node=node,
+            head=head,
+            patches={name: name in head.patches for name in self.patches},
+            answers=answers,
+            errors=errors,
+            positions=Positions(recorded),
+        )
+
+    def _decode(self, arguments: bytes) -> dict[str, Any]:
+        given = self.arguments.decode(arguments)
+        return msgspec.structs.asdict(given)
+
+    def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
+        """Raise `InvalidArgument` if a run has a patch, parameter or nested field that this version lacks."""
+        if not set(patches) <= set(self.patches):
+            raise InvalidArgument(
+                f"it began with the patches {', '.join(patches)}, and not all are known here"
+            )
+        self.arguments.decode(arguments)
+        find = self._find_unknown
+        if find is not None and (found := find(msgspec.msgpack.decode(arguments))):
+            raise InvalidArgument(f"its arguments have a field {found[1]!r}, which is not known here")
+
+    @functools.cached_property
+    def _find_unknown(self) -> Find | None:
+        # Computed lazily, because a model may refer to types that are defined later.
+        return field_finder(self.arguments.info)
+
+    def ending(self, head: RunHead, value: R) -> dict[str, Any]:
+        """Return the head fields for a run that returned `value`. Raises `MustPark` if its type is wrong."""
+        try:
+            encoded = self.result.encode(value)
+            self.result.decode(encoded)
+        except (*UNENCODABLE, InvalidArgument) as error:
+            raise MustPark(f"the result of the run cannot be stored: {error}") from error
+        return {"result": encoded}
+
+    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Encode the arguments of a call for storage; raise `InvalidArgument` if they do not fit."""
+        return self._encode(self._bind(args, kwargs))
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        # A fast path for the usual case.
+        if not kwargs and len(args) == self._positional == len(self._defaults):
+            return dict(zip(self._defaults, args, strict=True))
+        try:
+            return self._signature.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            options = [
+                name for name in RunOptions.__struct_fields__ if name in kwargs.keys() - self._defaults
+            ]
+            hint = (
+                f"for an option of the run, write {self.base}.options({options[0]}=...)" if options else None
+            )
+            raise InvalidArgument(f"the {self.kind} {self.name}: {error}", hint=hint) from None
+
+    def _encode(self, given: dict[str, Any]) -> bytes:
+        try:
+            encoded = self.arguments.encode(self.arguments.type(**given))
+        except UNENCODABLE as error:
+            raise InvalidArgument(
+                f"an argument of the {self.kind} {self.name} cannot be stored: {error}", hint=_BY_ID
+            ) from error
+        try:
+            self.arguments.decode(encoded)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"the {self.kind} {self.name}: {error.__cause__}") from error
+        return encoded
+
+    def _codec_of_arguments(self) -> Codec[Any]:
+        """Return the codec for the arguments, which stores them by parameter name."""
+        fields: list[tuple[Any, ...]] = []
+        for name, parameter in self._signature.parameters.items():
+            what = f"the parameter {name!r} of the {self.kind} {self.name}"
+            if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
+                raise InvalidConfiguration(
+                    f"{what} cannot be *args, **kwargs or positional-only",
+                    hint="arguments are stored by name: name each one, or take a list or a dict",
+                )
+            if parameter.annotation is parameter.empty:
+                hint = _NO_SELF if name == "self" else f"write, for example, {name}: int"
+                raise InvalidConfiguration(f"{what} needs a type", hint=hint)
+            default = () if parameter.default is parameter.empty else (parameter.default,)
+            fields.append((name, decodable(type_of(self._function, name)), *default))
+        struct = msgspec.defstruct(f"{self.name}_arguments", fields, kw_only=True, forbid_unknown_fields=True)
+        try:
+            codec = codec_for(struct)
+        except InvalidConfiguration as error:
+            raise InvalidConfiguration(f"the {self.kind} {self.name}: {error}", hint=_BY_ID) from error
+        for name, default in self._defaults.items():
+            try:
+                if default is not inspect.Parameter.empty and default is not msgspec.UNSET:
+                    codec_for(type_of(self._function, name)).check_default(name, default)
+            except InvalidConfiguration as error:
+                raise InvalidConfiguration(
+                    f"the {self.kind} {self.name}: {error.message}", hint=error.hint
+                ) from error
+        return codec

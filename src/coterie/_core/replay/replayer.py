@@ -1,0 +1,171 @@
+"""Replays a run's records into a body, and checks that they match the body's calls. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from ..effects import StepRecord, deserialize_error
+from ..effects.error_registry import ErrorRegistry
+from ..errors import Diverged, InvalidArgument
+from ..runs.state import CANCEL, UNDO, Cause, RunHead, StepDetail, read_detail, step_numbers
+from .body import Body
+from .commands import Recorded, StepCall, UndoCall, WaitCall
+from .event_loop import MustPark
+
+__all__ = ["Playback"]
+
+_UNFINISHED_STEP_ADVICE = (
+    "It had only begun, but may have had an effect. Bring back the code or the item, and resume. In a new "
+    "version, read lists in a step. To go on without that step, use `coterie workflows restart`, unless it "
+    "is a child"
+)
+"""The advice for users when the start record of a step does not match the body."""
+
+
+class Playback:
+    """A body that has been fed the `records` of its run, as far as they match its calls.
+
+    `records` maps positions to records, in the order of `ordered_records`. `make_body` is called with the
+    records' details.
+    """
+
+    def __init__(
+        self,
+        make_body: Callable[[Mapping[str, StepDetail]], Body],
+        errors: ErrorRegistry,
+        head: RunHead,
+        records: Mapping[str, StepRecord],
+    ) -> None:
+        details = {position: read_detail(record.detail) for position, record in records.items()}
+        self.body: Body = make_body(details)
+        self.past_pivot: bool = False
+        """Whether a pivot step has succeeded."""
+        self.divergence: MustPark | None = None
+        """Describes the first record that does not match the body. Once this is set, no call may begin."""
+        self.mismatch: str = ""
+        """The position of the first mismatched record, if that is only the start record of a step."""
+        self.stranded: list[str] = []
+        """Descriptions of the recorded steps that need an undo which the body no longer provides."""
+        self.undone: list[str] = []
+        """The positions of the steps that were undone after the body had ended."""
+        self.last: int = max((detail.number for detail in details.values()), default=0)
+        """The highest sequence number among the records."""
+        self._errors = errors
+        self._head = head
+        self._records = records
+        for position, record in records.items():
+            self._match(position, record, details[position])
+
+    @property
+    def problem(self) -> MustPark | None:
+        """Why the body cannot continue, or None if it can."""
+        return self.divergence or self.body.programming_error
+
+    def begun(self) -> list[StepCall]:
+        """Return the open steps that have a start record in the journal."""
+        calls = self.body.open.values()
+        return [call for call in calls if isinstance(call, StepCall) and call.position in self._records]
+
+    def note_effect(self, call: StepCall) -> None:
+        """Mark a step as possibly having had an effect, so that its `undo` runs if the run is undone."""
+        if call.undo is not None:
+            self.body.undoable[call.position] = call
+
+    def deliver(self, position: str, record: StepRecord, detail: StepDetail) -> None:
+        """Give the body the record of an open call, or of the run's cancellation.
+
+        Raises `MustPark` if the result does not fit its type.
+        """
+        if position == CANCEL:
+            self.body.cancel(detail.at, interrupt=detail.interrupted)
+            return
+        call = self.body.open[position]
+        if isinstance(call, UndoCall):
+            del self.body.undoable[position]
+        elif isinstance(call, StepCall) and (not detail.copied or self._has_copied_undo(position)):
+            if call.may_have_acted(detail.cause):
+                self.note_effect(call)
+            self.past_pivot |= call.pivot and detail.cause is None
+        self._answer(call, record, detail)
+
+    def _has_copied_undo(self, position: str) -> bool:
+        """Return whether a fork copied a step's undo record too. If not, the fork never undoes the step."""
+        return position + UNDO in self._records
+
+    def _answer(self, call: Recorded, record: StepRecord, detail: StepDetail) -> None:
+        if detail.cause is None:
+            self.body.answer(call, detail.at, _result(call, record), None)
+        else:
+            self.body.answer(call, detail.at, None, self._error_of(detail.cause))
+
+    def _error_of(self, cause: Cause) -> Exception:
+        if cause.preserved:
+            with suppress(Diverged):  # This version of the application no longer has the error's class.
+                return deserialize_error(cause.preserved)
+        return self._errors.from_failure(cause.failure)
+
+    def _match(self, position: str, record: StepRecord, detail: StepDetail) -> None:
+        """Deliver a record, or note how it diverges. Later records may still match and need an undo."""
+        body, target = self.body, position.removesuffix(UNDO)
+        call = body.open.get(target)
+        try:
+            if position != target and not isinstance(call, UndoCall):
+                self.undone.append(target)
+            elif call is None and position != CANCEL:
+                if not (detail.until and position in body.withdrawn):
+                    self._note_unmatched(position, record, detail)
+            elif detail.interrupted and call is not None and target not in body.to_interrupt:
+                self._note_difference(
+                    position, f", {record.name!r}, was cancelled, but the body waits for it now"
+                )
+            elif not detail.until:
+                self.deliver(target, record, detail)
+        except MustPark as stuck:
+            self.divergence = self.divergence or stuck
+
+    def _note_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
+        """Note a record that matches no open call. A call that differs only in arguments still gets it."""
+        unrecorded = [call for call in self.body.open.values() if call.position not in self._records]
+        similar = next((call for call in unrecorded if call.name == record.name), None)
+        if isinstance(similar, StepCall):
+            self._note_difference(position, f" is {record.name!r} now, but had other arguments when it ran")
+            if not detail.until:
+                self._answer(similar, record, detail)
+        elif unrecorded and similar is None:
+            self._note_difference(
+                position, f" is {unrecorded[0].name!r} now, but was {record.name!r} when it ran"
+            )
+        else:
+            self._note_difference(position, f", {record.name!r}, is recorded, but the body skips it now")
+
+    def _note_difference(self, position: str, difference: str) -> None:
+        head, record = self._head, self._records[position]
+        detail = read_detail(record.detail)
+        is_stranded = detail.needs_undo and not detail.copied and position + UNDO not in self._records
+        if self.divergence is not None and not is_stranded:
+            return
+        step = f"step {step_numbers(self._records)[position.removesuffix(UNDO)]}"
+        if is_stranded:
+            doubt = " (begun, so it may have had no effect)" if detail.is_start else ""
+            self.stranded.append(f"{step}, {record.name!r}{doubt}")
+        if self.divergence is None:
+            remedy = (
+                f"If the code of {head.title} has changed, restore it and declare the new code with "
+                f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
+            )
+            stuck = MustPark(f"{step}{difference}. {_UNFINISHED_STEP_ADVICE if detail.is_start else remedy}")
+            self.divergence = self.body.programming_error or stuck
+            self.mismatch = position if detail.is_start and self.body.programming_error is None else ""
+
+
+def _result(call: Recorded, record: StepRecord) -> Any:
+    try:
+        if isinstance(call, StepCall):
+            return call.result.decode(record.result)
+        return (
+            call.signal.codec.decode(record.result) if isinstance(call, WaitCall) and record.result else None
+        )
+    except InvalidArgument as error:
+        raise MustPark(f"the result of the step {call.name!r} no longer fits its type: {error}") from error

@@ -1,0 +1,121 @@
+"""The options for starting a run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from ..errors import InvalidArgument
+from .queues import HIGHEST, Queue
+from .state import FOREVER_S, LATEST
+
+__all__ = ["RunOptions", "check_attributes"]
+
+_MAX_ATTRIBUTES = 10
+_MAX_NAME = 100
+
+
+class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options that `Workflow.options` documents. Raises `InvalidArgument` if they are invalid."""
+
+    id: str = ""
+    after_s: float = 0.0
+    at: datetime | None = None
+    queue: Queue | None = None
+    key: str = ""
+    priority: int = 0
+    attributes: Mapping[str, str] = {}
+    debounce_s: float = 0.0
+    longest_s: float = math.inf
+    timeout_s: float | None = None
+    expires: float | datetime | None = None
+    unique: bool = False
+
+    def __post_init__(self) -> None:
+        at, queue = self.at, self.queue
+        if not _is_time(self.after_s) or (self.after_s and at is not None):
+            raise InvalidArgument(
+                f"after_s must be 0 or more seconds, and cannot be combined with at; got {self.after_s!r}"
+            )
+        _check_type("at", at, datetime, "at=datetime.fromtimestamp(seconds, UTC)")
+        _check_type("queue", queue, Queue, 'declare it with mails = app.queue("mails"), and pass queue=mails')
+        if at is not None and at.tzinfo is None:
+            raise InvalidArgument(f"the time {at} has no time zone", hint="datetime.now(UTC) has one")
+        if type(self.priority) is not int or not -HIGHEST <= self.priority <= HIGHEST:
+            raise InvalidArgument(
+                f"a priority is an integer from -{HIGHEST} to {HIGHEST}, not {self.priority!r}",
+                hint="the higher one goes first",
+            )
+        if queue is None and (self.key or self.priority):
+            raise InvalidArgument("key and priority need a queue", hint="add queue=...")
+        if self.key or type(self.key) is not str:
+            _check_text("the key of a run", self.key)
+        if queue is not None and queue.per_key is not None and not self.key:
+            raise InvalidArgument(
+                f"the queue {queue.name!r} has a limit for each key, and this run has none",
+                hint="options(key=customer).start(...)",
+            )
+        if self.timeout_s is not None and not (_is_time(self.timeout_s) and 0 < self.timeout_s <= FOREVER_S):
+            raise InvalidArgument(f"timeout_s must be above 0 s and up to 100 years, not {self.timeout_s!r}")
+        expires = self.expires
+        if not (expires is None or (expires.tzinfo if isinstance(expires, datetime) else _is_time(expires))):
+            raise InvalidArgument(f"expires takes seconds, or a time with a time zone, not {expires!r:.60}")
+        if self.unique and (not self.id or self.debounce_s):
+            raise InvalidArgument(
+                "unique needs an id, and cannot be combined with debounce_s",
+                hint="options(id=user, unique=True).start(user)",
+            )
+        self._check_debouncing()
+        check_attributes(self.attributes)
+
+    def _check_debouncing(self) -> None:
+        wait_s, longest_s = self.debounce_s, self.longest_s
+        if not _is_time(wait_s) or not longest_s >= wait_s:
+            raise InvalidArgument(
+                f"debounce_s must be 0 or more seconds, and longest_s no shorter, "
+                f"not {wait_s!r} and {longest_s!r}"
+            )
+        if wait_s and (not self.id or self.after_s or self.at is not None):
+            raise InvalidArgument(
+                "debounce_s needs an id, and cannot be combined with after_s or at",
+                hint="options(id=page, debounce_s=5).start(page)",
+            )
+        if longest_s != math.inf and not wait_s:
+            raise InvalidArgument("longest_s limits how long debounce_s may delay a run: add debounce_s")
+
+    def due(self, now: float) -> float:
+        """Return when the run may begin, in seconds since 1970."""
+        due = now + self.after_s if self.at is None else self.at.timestamp()
+        if due >= LATEST:
+            raise InvalidArgument(f"a run must begin before {datetime.fromtimestamp(LATEST, UTC):%Y}")
+        return due
+
+
+def _is_time(seconds: object) -> bool:
+    return isinstance(seconds, int | float) and 0 <= seconds < math.inf
+
+
+def check_attributes(attributes: Any) -> None:
+    """Raise `InvalidArgument` unless the attributes of a run are valid as parts of Store keys."""
+    if not isinstance(attributes, Mapping) or len(attributes) > _MAX_ATTRIBUTES:
+        raise InvalidArgument(f"a run has up to {_MAX_ATTRIBUTES} attributes, not {attributes!r:.60}")
+    for name, value in attributes.items():
+        if not (type(name) is str and name.isidentifier() and type(value) is str):
+            raise InvalidArgument(
+                f"an attribute of a run is an identifier with a str, not {name!r:.40} and {value!r:.40}"
+            )
+        _check_text(f"the attribute {name}", value)
+
+
+def _check_text(what: str, value: Any) -> None:
+    if type(value) is not str or not value.isprintable() or not 0 < len(value.encode()) <= _MAX_NAME:
+        raise InvalidArgument(f"{what} must have 1 to {_MAX_NAME} printable bytes, not {value!r:.60}")
+
+
+def _check_type(name: str, value: object, expected: type, hint: str) -> None:
+    if value is not None and not isinstance(value, expected):
+        raise InvalidArgument(f"{name} must be a {expected.__name__}, not {value!r:.60}", hint=hint)

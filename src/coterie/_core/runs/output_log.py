@@ -1,0 +1,207 @@
+"""How the outputs of a run are stored, written and read.
+
+All outputs of a run share one append-only log. The owner writes each batch of items as a page, under the
+run's fence. The same commit updates the `OutputState`, whose key is under the head's key, so that a watch of
+the head wakes the readers. Readers then fetch the pages from the Store, so a slow reader costs the run
+nothing. When the run ends, the pages are merged into one archive, which expires with the head.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+from contextvars import Context
+from functools import partial
+from typing import Protocol
+
+import msgspec
+
+from ..codec import record_decoder
+from ..concurrency.background import cancel_and_wait, wait_at_most
+from ..effects import retry_during_outage
+from ..errors import TooLarge
+from ..ports.store import ABSENT, Check, Put
+from ..storage.reading import pages
+from .client import Runs
+from .payloads import INLINE_BYTES
+from .state import encode, read_head
+
+__all__ = [
+    "OutputRecord",
+    "OutputState",
+    "OutputWriter",
+    "follow_output",
+    "read_items",
+    "read_output_state",
+    "stored_items",
+]
+
+_MAX_BYTES = 16 * 1024 * 1024
+_BATCH_S = 0.05
+"""The minimum time between two batches, unless a step is waiting for a flush."""
+_ITEM_BYTES = 10
+"""The overhead of a stored item in bytes, in addition to its value and its names."""
+
+
+class OutputRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored form of an output item. A record without a value is a retraction."""
+
+    id: int
+    output: str
+    step: str
+    value: bytes | None
+
+
+class OutputState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored state of a run's output log."""
+
+    last: int = 0
+    """The id of the last item."""
+    size: int = 0
+    """The approximate total size of the items, in bytes."""
+    open: tuple[tuple[str, str], ...] = ()
+    """The pairs of output and step whose items must be retracted if the step turns out to have no record."""
+    dropped: int = 0
+    """The id of the last item that a retry of the run has deleted."""
+    archive: bytes = b""
+    """All items, as a payload, once the run has ended."""
+
+
+read_output_state = record_decoder(OutputState, "the state of a run's output")
+_read_page = record_decoder(list[OutputRecord], "the output of a run")
+
+
+class _Owner(Protocol):
+    """The part of a run that an `OutputWriter` needs."""
+
+    runs: Runs
+    path: str
+
+    async def commit(self, puts: tuple[Put, ...], *checks: Check) -> bool: ...
+
+    def is_finished(self, step: str) -> bool: ...
+
+
+class OutputWriter:
+    """Appends to the output log of a run that this node owns."""
+
+    def __init__(self, run: _Owner, state: OutputState) -> None:
+        self.state: OutputState = state
+        """The state as it was last stored."""
+        self._run = run
+        self._last, self._size, self._open = state.last, state.size, dict.fromkeys(state.open)
+        self._pending: list[OutputRecord] = []
+        self._batched_size = state.size
+        self._batch: asyncio.Task[None] | None = None  # The latest batch, which awaits the previous one.
+        self._flush_requested = asyncio.Event()
+        self._next_batch_at = 0.0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the buffer is full, so that the caller must `flush` before it writes more."""
+        return self._size - self._batched_size >= INLINE_BYTES
+
+    def write(self, output: str, step: str, value: bytes) -> None:
+        """Add a value to the next batch. Raises `TooLarge` if the log is at its limit."""
+        if self._size + len(value) > _MAX_BYTES:
+            raise TooLarge(
+                f"the outputs of the run {self._run.path} have reached their limit of {_MAX_BYTES >> 20} MiB",
+                hint="write less, or continue the work in another run",
+            )
+        self._open[output, step] = None
+        self._append(output, step, value)
+
+    async def retract(self, step: str = "") -> None:
+        """Store a retraction in each output that `step` wrote to. By default, for every unfinished step."""
+        for output, writer in list(self._open):
+            if writer == step if step else not self._run.is_finished(writer):
+                del self._open[output, writer]
+                self._append(output, writer, None)
+        await self.flush()
+
+    async def begin_again(self, archived: Iterable[OutputRecord]) -> None:
+        """Retract and delete the items of a run that had ended, and is now being retried."""
+        self.state = OutputState(last=self._last, dropped=self._last)
+        self._open, self._size, self._batched_size = {}, 0, 0
+        for output, step in dict.fromkeys((item.output, item.step) for item in archived):
+            self._append(output, step, None)
+        await self.flush()
+
+    async def flush(self) -> None:
+        """Return once all items are stored. Raises `Lost` if the run has another owner."""
+        if self._pending:
+            self._flush_requested.set()
+        if self._batch is not None:
+            await asyncio.shield(self._batch)
+
+    async def close(self) -> None:
+        """Stop writing."""
+        if self._batch is not None:
+            await cancel_and_wait([self._batch])
+
+    def _append(self, output: str, step: str, value: bytes | None) -> None:
+        if not self._pending:
+            self._batch = asyncio.create_task(self._store_batch(self._batch), context=Context())
+        self._last += 1
+        self._size += len(value or b"") + len(output) + len(step) + _ITEM_BYTES
+        self._pending.append(OutputRecord(self._last, output, step, value))
+
+    async def _store_batch(self, previous: asyncio.Task[None] | None) -> None:
+        run, runs, loop = self._run, self._run.runs, asyncio.get_running_loop()
+        if previous is not None:
+            await previous
+        if (pause_s := self._next_batch_at - loop.time()) > 0:
+            await wait_at_most(self._flush_requested, pause_s)
+        self._flush_requested.clear()
+        self._next_batch_at = loop.time() + _BATCH_S
+        items, self._pending, self._batched_size = self._pending, [], self._size
+        self._open = {each: None for each in self._open if not run.is_finished(each[1])}
+        state = OutputState(self._last, self._size, tuple(self._open), self.state.dropped)
+        page = Put(runs.keys.output_page(run.path, state.last), runs.payload_hook.encode(encode(items)))
+        # The check rejects a delayed duplicate of this commit, which would restore an older state.
+        await run.commit(
+            (page, Put(runs.keys.output_state(run.path), encode(state))), Check(page.key, ABSENT)
+        )
+        self.state = state
+
+
+async def read_items(runs: Runs, path: str, state: OutputState, after: int = 0) -> list[OutputRecord]:
+    """Return consecutive items after the id `after`. The last may be missing if the run has just ended."""
+    items: list[OutputRecord] = []
+    if state.archive:
+        items = _read_page(await runs.payloads(path).read(state.archive))
+        return [item for item in items if item.id > after]
+    after = max(after, state.dropped)
+    prefix, start = runs.keys.output_pages(path), runs.keys.output_page(path, after)
+    async for entries in pages(runs.store, prefix, after=start):
+        for entry in entries:
+            page = _read_page(runs.payload_hook.decode(entry.value))
+            if page[0].id > after + len(items) + 1:  # The owner is deleting the pages.
+                return items
+            items += (item for item in page if item.id > after)
+    return items
+
+
+async def stored_items(runs: Runs, path: str) -> list[OutputRecord]:
+    """Return the items that a run has written so far."""
+    entry = await runs.store.get(runs.keys.output_state(path))
+    return [] if entry is None else await read_items(runs, path, read_output_state(entry.value))
+
+
+async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[OutputRecord], None]:
+    """Yield the items after the id `after` as they are stored, until the run ends or is parked."""
+    async with aclosing(runs.changes(path)) as changes:
+        async for change in changes:
+            if change.value is None:
+                continue
+            if change.key == runs.keys.head(path) and read_head(change.value).is_settled:
+                return
+            if change.key != runs.keys.output_state(path):
+                continue
+            state = read_output_state(change.value)
+            if state.last > after:
+                read = partial(read_items, runs, path, state, after)
+                items = await retry_during_outage(read, runs.entropy.random)
+                after = items[-1].id if items else after
+                yield items

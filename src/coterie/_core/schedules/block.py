@@ -1,0 +1,49 @@
+"""The block that runs an app's schedules on a node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ..concurrency.background import Background
+from ..kernel.declarations import Declarations
+from ..kernel.requirement import Requirement
+from ..kernel.runtime import Block, Runtime
+from ..locks.coordination import NEEDS
+from .runner import ScheduleRunner
+from .schedule import Schedule
+from .stored import Schedules, StoredRunners
+
+__all__ = ["ScheduleBlock"]
+
+
+class ScheduleBlock(Block):
+    """Runs a background task for each schedule, and for each set of stored schedules."""
+
+    name = "schedules"
+    order = 20
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        if any(app.declared(kind) for kind in (Schedule, Schedules)):
+            yield NEEDS
+
+    async def run(self) -> None:
+        for schedule in self.runtime.app.declared(Schedule).values():
+            self._background.run(
+                f"the schedule of {schedule.name!r}", ScheduleRunner(schedule, self.runtime).run
+            )
+        for stored in self.runtime.app.declared(Schedules).values():
+            self._background.run(repr(stored), StoredRunners(stored.workflow, self.runtime).run)
+
+    async def retire(self) -> None:
+        await self._background.stop()
+
+    async def leave(self) -> None:
+        await self.retire()
+
+    async def close(self) -> None:
+        await self._background.stop()

@@ -1,0 +1,85 @@
+"""The methods of `App` that declare schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVarTuple
+
+from ..concurrency.synchronous import as_async
+from ..errors import InvalidConfiguration
+from ..kernel.declarations import Declarations, checked_function
+from ..runs.queues import OwnDeclarations
+from ..tasks.workflow import Workflow
+from .cron import Cron, Every, Timing
+from .policy import SchedulePolicy, default_policy
+from .schedule import Schedule
+from .stored import Schedules
+
+__all__ = ["ScheduleDeclarations"]
+
+Ts = TypeVarTuple("Ts")
+
+
+class ScheduleDeclarations(Declarations):
+    """The part of `App` that declares functions to run at set times."""
+
+    def every(
+        self, seconds: float, *, name: str | None = None, policy: SchedulePolicy | None = None
+    ) -> Callable[[Callable[..., object]], Schedule]:
+        """Run `f()` or `f(tick)`, `async` or plain, every `seconds`, once in the whole cluster.
+
+        The ticks are the multiples of `seconds` since 1970, so all nodes agree on them. `policy` says what
+        happens to a tick when no node is up, when the previous run has not finished, or when the node that
+        runs the tick dies. The default is `SchedulePolicy()`, with a `grace_s` of at most `seconds`.
+        """
+        return self._scheduled(Every(seconds), name, policy)
+
+    def cron(
+        self,
+        expression: str,
+        *,
+        tz: str = "UTC",
+        name: str | None = None,
+        policy: SchedulePolicy | None = None,
+    ) -> Callable[[Callable[..., object]], Schedule]:
+        """Run `f()` or `f(tick)`, `async` or plain, at the times of a cron expression in the time zone `tz`.
+
+        In all other respects this works like `every`. See `Cron` for the syntax and for daylight saving time.
+        """
+        return self._scheduled(Cron(expression, tz), name, policy)
+
+    def schedules(
+        self, workflow: Callable[[*Ts], Awaitable[object]], *, limit: int = 10_000
+    ) -> Schedules[*Ts]:
+        """Let the application add schedules for a workflow at run time, each with its own arguments.
+
+            reports = app.schedules(send_report)
+            await reports.add("ada", "ada@example.org", cron="0 8 * * mon", tz="Europe/London")
+
+        All versions of a workflow share the same schedules. Pass the version that new runs should use.
+        `limit` caps the number of schedules, because each takes a few kilobytes of memory on every node.
+        """
+        if not isinstance(workflow, Workflow):
+            raise InvalidConfiguration(
+                f"schedules start a workflow, not {workflow!r}", hint="declare it with @app.workflow"
+            )
+        if type(limit) is not int or limit < 1:
+            raise InvalidConfiguration(
+                f"the limit of schedules must be an integer above 0, not {limit!r:.60}"
+            )
+        return self.declare("set of schedules", Schedules[*Ts](workflow, limit))
+
+    def _scheduled(
+        self, timing: Timing, name: str | None, policy: SchedulePolicy | None
+    ) -> Callable[[Callable[..., object]], Schedule]:
+        def declare(function: Callable[..., object]) -> Schedule:
+            function = as_async(function)
+            checked_function("what runs on a schedule", function)
+            called = name or str(getattr(function, "__name__", ""))
+            schedule = Schedule(called, function, timing, policy or default_policy(timing))
+            self.declare("scheduled function", schedule)
+            if not schedule.starts_runs:
+                self.state(OwnDeclarations)[schedule.workflow.name] = self.presence.adopt(schedule.workflow)
+            return schedule
+
+        return declare

@@ -1,0 +1,320 @@
+"""The handle of a schedule, through which application code and operators inspect and control it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, get_args
+
+from msgspec.structs import replace
+
+from ..codec import ENCODER
+from ..codec.annotations import signature_of
+from ..concurrency.synchronous import Synchronous, sync_types
+from ..effects import begin_step, recorded
+from ..errors import (
+    Conflict,
+    InvalidArgument,
+    InvalidConfiguration,
+    KeyReused,
+    NodeLost,
+    NotFound,
+    PermissionDenied,
+)
+from ..kernel.authorization import acting_as
+from ..kernel.operations import Operations
+from ..locks.names import checked_name
+from ..maps.draft import Draft
+from ..ports.context import Principal, current
+from ..runs.client import Runs
+from ..runs.search import restart, terminate
+from ..runs.state import RunHead, Status
+from ..storage.contention import Attempts
+from ..storage.names import quoted
+from ..tasks.workflow import Starter, Workflow, in_several_commits
+from ..telemetry.logs import redact
+from ..telemetry.tracing import resumed_span
+from .cron import Timing, due
+from .functions import Tick, TickTask
+from .policy import SchedulePolicy, ScheduleRecord, TickRecord, TickStatus, Unparking, read_record
+
+__all__ = ["Schedule", "time_of"]
+
+_MAX_BACKFILLED = 10_000
+_BACKFILL_CONCURRENCY = 100
+"""How many runs `backfill` starts concurrently."""
+_MAX_ERROR = 500
+
+
+class Schedule(Synchronous):
+    """A function or a workflow with a schedule, declared with `app.every` or `app.cron`.
+
+    Calling this object calls the function directly.
+
+    Each tick starts a run whose id is the time of the tick, so there is one run per tick even if nodes die.
+    The runs of a scheduled function belong to the task `schedule.NAME`.
+    """
+
+    owner: Principal | None = None
+    """The principal on whose behalf the runs act. None means the app itself."""
+
+    def __init__(
+        self, name: str, function: Callable[..., Awaitable[object]], timing: Timing, policy: SchedulePolicy
+    ) -> None:
+        self.name: str = checked_name("a scheduled function", name)
+        self.function: Callable[..., Awaitable[object]] = function
+        self.timing: Timing = timing
+        self.policy: SchedulePolicy = policy
+        self.workflow: Workflow[..., Any] = (
+            function if isinstance(function, Workflow) else TickTask(name, self.run, policy)
+        )
+        """The workflow or task that each tick starts."""
+        self._takes_tick = self._check_parameters()
+
+    def _check_parameters(self) -> bool:
+        """Return whether the function takes the tick as an argument.
+
+        Raises `InvalidConfiguration` if it needs any other argument.
+        """
+        parameters = len(signature_of(self.function).parameters)
+        if self.starts_runs:
+            try:
+                self.workflow.encode_call((datetime.fromtimestamp(0, UTC),) if parameters else (), {})
+            except InvalidArgument as error:
+                raise InvalidConfiguration(
+                    f"on a schedule, a workflow takes no arguments, or the time of the tick: {error.message}",
+                    hint=f"async def {self.workflow.base}(tick: datetime)",
+                ) from error
+        elif parameters > 1:
+            raise InvalidConfiguration(
+                f"{self.name} is run on a schedule, so it takes no parameters, or one: the tick; "
+                f"not {parameters}"
+            )
+        return parameters > 0
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingSchedule: ...
+
+    def __repr__(self) -> str:
+        return f"Schedule({self.name!r}, {self.timing})"
+
+    async def __call__(self, *args: Any) -> object:
+        return await self.function(*args)
+
+    async def run(self, tick: Tick) -> None:
+        """Call the function for a tick."""
+        with current().bindings[Operations].begin("run", self.name, (self, tick)) as operation:
+            operation.result = await (self.function(tick) if self._takes_tick else self.function())
+
+    @property
+    def label(self) -> str:
+        """The name that identifies this schedule in traces."""
+        return self.name
+
+    @property
+    def starts_runs(self) -> bool:
+        """Whether the schedule starts one of the app's workflows or tasks, rather than a bare function."""
+        return self.workflow is self.function
+
+    async def history(self) -> list[TickRecord]:
+        """Return the outcomes of the latest ticks, oldest first. Parked ticks are always included."""
+
+        async def read() -> list[TickRecord]:
+            record = await self.read()
+            return [] if record is None else list(record.runs)
+
+        return await recorded(f"the history of {self.name}", read, list[TickRecord])
+
+    async def pause(self) -> None:
+        """Stop starting ticks, on all nodes, until `resume` is called. Runs in progress continue."""
+        await self._pause(paused=True)
+
+    async def resume(self) -> None:
+        """Resume the schedule with its next tick.
+
+        Ticks that fell due during the pause do not run. For a workflow, `backfill` can start them.
+        """
+        await self._pause(paused=False)
+
+    async def trigger(self) -> None:
+        """Start one extra run now, even if the schedule is paused. Does not wait for the run.
+
+        Raises `Conflict` if a run is in progress, unless the policy allows overlaps.
+        """
+
+        async def start(draft: Draft, record: ScheduleRecord, now: float) -> ScheduleRecord:
+            record = await self.refreshed(record)
+            if self.policy.overlap != "allow" and any(run.is_active for run in record.runs):
+                raise Conflict(f"{self.name!r} is running now", hint="try again when that run has ended")
+            # A run's id has microsecond precision.
+            return record.with_ticks(await self.draft_tick(draft, round(now, 6)))
+
+        await self._change("trigger", start)
+
+    async def unpark(self, tick: float, how: Unparking = "resume") -> None:
+        """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run.
+
+        `resume` continues the run where it stopped. `restart` runs it from the top, so its effects happen
+        again. `end` leaves it half done. Raises `NotFound` if that tick is not parked.
+        """
+        if how not in get_args(Unparking):
+            raise InvalidArgument(f"a parked tick can resume, restart or end, but not {how!r}")
+
+        async def settle(_key: str, resent: bool) -> None:
+            parked = [] if (record := await self.read()) is None else record.parked
+            if paths := [run.run for run in parked if round(run.tick, 6) == round(tick, 6)]:
+                change = terminate if how == "end" else restart if how == "restart" else Runs.resume
+                await change(self._runs, paths[0])
+            elif not resent:
+                ticks = ", ".join(str(run.tick) for run in parked)
+                raise NotFound(f"the tick {tick} is not parked", hint=f"parked are: {ticks or 'none'}")
+
+        await in_several_commits(f"{how} the tick {tick:.6f} of the schedule {self.name}", settle)
+
+    async def _pause(self, *, paused: bool) -> None:
+        async def switch(_draft: Draft, record: ScheduleRecord, now: float) -> ScheduleRecord:
+            return (
+                record
+                if record.paused == paused
+                else replace(record, paused=paused, tick=max(record.tick, now))
+            )
+
+        await self._change("pause" if paused else "resume", switch)
+
+    async def _change(
+        self, verb: str, change: Callable[[Draft, ScheduleRecord, float], Awaitable[ScheduleRecord]]
+    ) -> None:
+        runs = self._runs
+        key = self.key(runs.runtime.app.name)
+        async with begin_step(f"{verb} the schedule {self.name}") as step:
+            if step.record is not None:
+                return
+            async for _ in Attempts(runs.entropy):
+                draft, now = Draft(runs.store), await runs.clock.after(0)
+                record = read_record(found) if (found := await draft.read(key)) else self.first_record(now)
+                draft.put(key, ENCODER.encode(await change(draft, record, now)))
+                if await runs.commit(draft, step) is not None:
+                    return
+            raise Conflict(f"the schedule {self.name!r} changed during each attempt to {verb} it")
+
+    async def backfill(self, since: datetime, until: datetime) -> int:
+        """Start the workflow for each tick from `since` up to, but excluding, `until` that has no run yet.
+
+        Returns the number of ticks in that range. Runs that finished more than a week ago have been
+        discarded, so they start again. Raises `InvalidArgument` if the scheduled function is not a workflow,
+        if a time has no time zone or is in the future, or if there are more than 10,000 ticks.
+        """
+        if not self.starts_runs:
+            raise InvalidArgument(
+                f"{self.name!r} runs a function, and only the runs of a workflow can be started later",
+                hint="declare the function with @app.workflow, too",
+            )
+        now = self._runs.clock.time()
+        if since.tzinfo is None or until.tzinfo is None or until.timestamp() > now:
+            raise InvalidArgument(f"from {since} to {until} is not a past time with a time zone")
+        first, last = since.timestamp() - 1e-6, until.timestamp() - 1e-6
+        ticks, cut = due(self.timing, first, last, most=_MAX_BACKFILLED)
+        if cut:
+            raise InvalidArgument(
+                f"{self.name!r} has more than {_MAX_BACKFILLED:,} ticks from {since} to {until}",
+                hint="do it in parts",
+            )
+
+        async def start(tick: float) -> None:
+            starter, args, kwargs = self.call_for(tick)
+            with acting_as(self.owner):
+                await starter.start(*args, **kwargs)
+
+        for part in range(0, len(ticks), _BACKFILL_CONCURRENCY):
+            await asyncio.gather(*map(start, ticks[part : part + _BACKFILL_CONCURRENCY]))
+        return len(ticks)
+
+    # The remaining methods are internal to Coterie.
+
+    @property
+    def _runs(self) -> Runs:
+        return self.workflow.runs()
+
+    def key(self, app: str) -> str:
+        """Return the key of the schedule's record."""
+        return f"{app}/schedule/{quoted(self.name)}/record"
+
+    def first_record(self, now: float) -> ScheduleRecord:
+        """Return the initial record, to be used when the Store has none yet."""
+        return ScheduleRecord(tick=now)
+
+    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
+        """Return the `Starter` of a tick's run, with the positional and keyword arguments to pass."""
+        workflow, time = self.workflow, time_of(tick)
+        if not self.starts_runs:
+            key = hashlib.blake2b(self.name.encode(), digest_size=8).hexdigest() if workflow.queue else ""
+            return workflow.options(id=time, key=key), (tick,), {}
+        starter = workflow.options(id=time if self.name == workflow.base else f"{self.name}:{time}")
+        return starter, (datetime.fromtimestamp(tick, UTC),) if self._takes_tick else (), {}
+
+    async def draft_tick(self, draft: Draft, tick: float) -> TickRecord:
+        """Add the start of a tick's run to `draft`. If the start is refused, return a failed tick."""
+        runs = self._runs
+        try:
+            with acting_as(self.owner), resumed_span(None, f"schedule {self.label}", "internal", {}):
+                starter, args, kwargs = self.call_for(tick)
+                start = self.workflow.to_start(args, kwargs, starter.chosen, None, starter.chosen.id)
+                return _outcome(tick, await runs.draft_start(draft, start))
+        except (InvalidArgument, KeyReused, PermissionDenied) as error:
+            now, text = runs.clock.time(), f"{type(error).__name__}: {error}"[:_MAX_ERROR]
+            return TickRecord(tick=tick, status=TickStatus.FAILED, started=now, ended=now, error=redact(text))
+
+    async def read(self) -> ScheduleRecord | None:
+        """Return the schedule's record with up-to-date run states, or None if no node has run the app yet."""
+        entry = await self._runs.store.get(self.key(self._runs.runtime.app.name))
+        return None if entry is None else await self.refreshed(read_record(entry.value))
+
+    async def refreshed(self, record: ScheduleRecord) -> ScheduleRecord:
+        """Return a copy of `record` in which each open tick has the current state of its run."""
+        return replace(
+            record, runs=tuple([await self._refresh_tick(run) if run.is_open else run for run in record.runs])
+        )
+
+    async def _refresh_tick(self, run: TickRecord) -> TickRecord:
+        try:
+            return _outcome(run.tick, await self._runs.read(run.run))
+        except NotFound:  # Only successful runs are deleted this early.
+            return replace(
+                run, status=TickStatus.DONE, started=run.started or run.tick, ended=run.started or run.tick
+            )
+
+    async def wait_for(self, run: TickRecord) -> None:
+        """Wait until the run of a tick has finished or is parked."""
+        with suppress(NotFound):
+            await self._runs.wait(run.run)
+
+
+def time_of(tick: float) -> str:
+    """Format a tick, given in seconds since 1970, as the ISO 8601 string used in run ids."""
+    return datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
+
+
+def _outcome(tick: float, head: RunHead) -> TickRecord:
+    """Build the `TickRecord` of a tick from the head of its run."""
+    if head.status in {Status.FAILED, Status.CANCELLED}:
+        status = TickStatus.CRASHED if head.cause and head.cause.code == NodeLost.code else TickStatus.FAILED
+    elif head.status is Status.DUE:
+        status = TickStatus.WAITING if head.ready else TickStatus.RUNNING
+    else:
+        status = TickStatus(head.status)
+    return TickRecord(
+        tick=tick,
+        status=status,
+        node=head.node,
+        started=head.began or head.created,
+        ended=head.ended,
+        attempt=head.interruptions + 1,
+        tries=head.attempts,
+        error=redact(head.error or str(head.cause or ""))[:_MAX_ERROR],
+        run=head.path,
+    )

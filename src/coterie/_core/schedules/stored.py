@@ -1,0 +1,382 @@
+"""Schedules that the application adds and removes at run time, through `app.schedules`.
+
+Each of these schedules starts runs of a workflow. Its definition is part of its record in the Store. The
+commit that removes the schedule therefore also stops its ticks, and a node can follow all schedules of a
+workflow with one watch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVarTuple, cast
+from zlib import crc32
+
+import msgspec
+
+from ..cluster.clock import ClusterClock
+from ..codec import ENCODER, record_decoder
+from ..concurrency.background import Background
+from ..concurrency.synchronous import Presence, Synchronous, sync_types
+from ..effects import Step, begin_step, recorded
+from ..errors import (
+    AlreadyExists,
+    Conflict,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotFound,
+    TooLarge,
+)
+from ..kernel.runtime import Runtime
+from ..locks.coordination import bound
+from ..ports.context import Principal, acting, current
+from ..ports.store import ABSENT, Change, ChangeBatch, Commit
+from ..runs.options import RunOptions
+from ..storage.commits import joined
+from ..storage.contention import Attempts
+from ..storage.names import quoted, unquoted
+from ..storage.reading import follow, pages
+from ..storage.table import Table
+from ..tasks.workflow import Starter, Workflow
+from .cron import Cron, Every
+from .policy import SchedulePolicy, ScheduleRecord, default_policy, read_record
+from .runner import ScheduleRunner
+from .schedule import Schedule, time_of
+
+__all__ = ["Schedules", "StoredRunners", "StoredSchedule"]
+
+_log = logging.getLogger("coterie.schedules")
+
+Ts = TypeVarTuple("Ts")
+
+_MAX_ID = 100
+_MAX_ARGUMENT_BYTES = 4096
+"""The arguments must be small, because every tick rewrites them and every node holds them in memory."""
+_CONCURRENT_TICKS = 16
+"""How many ticks of a workflow's stored schedules a node decides concurrently."""
+_COUNTER_SHARDS = 64
+"""The count of schedules is sharded over this many entries, so that concurrent changes seldom conflict."""
+_MAX_SLEEP_S = 600.0
+"""How often a node checks the clock for each stored schedule. There may be tens of thousands of them."""
+
+
+class _Definition(msgspec.Struct, frozen=True):
+    when: float | tuple[str, str]
+    """An interval in seconds, or a cron expression and its time zone."""
+    policy: SchedulePolicy
+    arguments: bytes
+    """The workflow's arguments, encoded by the payload codec."""
+    owner: Principal | None
+
+
+_read_definition = record_decoder(_Definition, "a stored schedule")
+
+
+class StoredSchedule(Schedule):
+    """A `Schedule` that was added at run time. Its name is `WORKFLOW:ID`."""
+
+    def __init__(self, workflow: Workflow[..., Any], id_: str, definition: bytes) -> None:
+        stored = _read_definition(definition)
+        schedule = Cron(*stored.when) if isinstance(stored.when, tuple) else Every(stored.when)
+        super().__init__(f"{workflow.base}:{id_}", workflow, schedule, stored.policy)
+        self.id: str = id_
+        self.owner: Principal | None = stored.owner
+        """The principal who added the schedule, and on whose behalf its runs act. None means the app."""
+        self.presence: Presence = workflow.presence
+        self._arguments = stored.arguments
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingStoredSchedule: ...
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """The arguments of the schedule's runs, by name.
+
+        Raises `InvalidArgument` if they no longer match the workflow's parameters.
+        """
+        self.workflow.check(self._encoded)
+        return msgspec.structs.asdict(self.workflow.arguments.decode(self._encoded))
+
+    @cached_property
+    def _encoded(self) -> bytes:
+        """The serialized arguments, cached so that the payload codec decodes them only once."""
+        return self.workflow.payload_hook.decode(self._arguments)
+
+    @property
+    def label(self) -> str:
+        return self.workflow.base
+
+    def key(self, app: str) -> str:
+        return _prefix_of(self.workflow, app) + _record_key(self.id)
+
+    def first_record(self, now: float) -> ScheduleRecord:
+        raise NotFound(f"the schedule {self.name!r} was removed")
+
+    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
+        return self.workflow.options(id=f"{self.id}@{time_of(tick)}"), (), self.arguments
+
+    def _check_parameters(self) -> bool:
+        return False
+
+
+class Schedules(Synchronous, Generic[*Ts]):
+    """The stored schedules of one workflow, declared with `app.schedules(workflow)`.
+
+    The workflow's access rules apply: `allow` says who may add a schedule, and `manage` says who besides its
+    owner may see or remove it.
+    """
+
+    def __init__(self, workflow: Workflow[..., Any], limit: int) -> None:
+        self.name: str = workflow.base
+        self.workflow: Workflow[..., Any] = workflow
+        self._limit = limit
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingSchedules[*Ts]: ...
+
+    def __repr__(self) -> str:
+        return f"Schedules({self.name!r})"
+
+    async def add(
+        self,
+        id: str,  # noqa: A002
+        *args: *Ts,
+        cron: str | None = None,
+        tz: str = "UTC",
+        every_s: float | None = None,
+        policy: SchedulePolicy | None = None,
+    ) -> StoredSchedule:
+        """Add a schedule that starts the workflow with `args`.
+
+        Give either `cron`, a cron expression in the time zone `tz`, or `every_s`, an interval in seconds.
+        `id` must be 1 to 100 bytes long. The runs get the ids `ID@TIME`, and act on behalf of the caller.
+        Adding an identical schedule again does nothing.
+
+        Raises `AlreadyExists` if a different schedule has this id, and `InvalidArgument` for an invalid
+        argument. Raises `TooLarge` if `args` take more than 4 KiB, or if the workflow has reached its `limit`
+        of schedules.
+        """
+        _check_id(id)
+        workflow, timing = self.workflow, _timing(cron, tz, every_s)
+        start = workflow.to_start(args, {}, RunOptions(id=id), None, id)
+        if len(start.arguments) > _MAX_ARGUMENT_BYTES:
+            raise TooLarge(
+                f"the arguments of a schedule may have at most {_MAX_ARGUMENT_BYTES:,} bytes",
+                hint="put them into a map, and pass their key",
+            )
+        if not isinstance(cast("object", policy), SchedulePolicy | None):
+            raise InvalidArgument(f"policy must be a SchedulePolicy, not {policy!r:.60}")
+        when = timing.seconds if isinstance(timing, Every) else (timing.expression, timing.zone)
+        policy, arguments = policy or default_policy(timing), workflow.payload_hook.encode(start.arguments)
+        definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
+        schedule = StoredSchedule(workflow, id, definition)
+        async with begin_step(f"add {schedule.name}", when, policy, start.digest) as step:
+            if step.record is None:
+                now = await current().bindings[ClusterClock].after(0)
+                await self._insert(schedule, ScheduleRecord(tick=now, definition=definition), step)
+        return schedule
+
+    async def get(self, id: str) -> StoredSchedule:  # noqa: A002
+        """Return the schedule with this id, for example to pause it. Raises `NotFound` if there is none."""
+        _check_id(id)
+        definition = await recorded(f"get {self.name}:{id}", partial(self.definition_of, id), bytes)
+        if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, id, definition)):
+            raise NotFound(f"the {self.workflow.kind} {self.name} has no schedule {id!r}")
+        return schedule
+
+    async def list(self) -> Sequence[StoredSchedule]:
+        """Return all schedules that the caller may see."""
+
+        async def read() -> dict[str, bytes]:
+            return {id_: record.definition async for id_, record in self.records()}
+
+        found = await recorded(f"list {self.name}", read, dict[str, bytes])
+        return [*filter(self._may_access, (StoredSchedule(self.workflow, *each) for each in found.items()))]
+
+    async def remove(self, id: str) -> None:  # noqa: A002
+        """Remove a schedule, if it exists. Runs that it has already started continue."""
+        _check_id(id)
+        table = self._table()
+        async with begin_step(f"remove {self.name}:{id}") as step:
+            if step.record is not None:
+                return
+            async for _ in Attempts(bound().entropy):
+                row = await table.get(_record_key(id))
+                if row is None or not self._may_access(
+                    schedule := StoredSchedule(self.workflow, id, row.value.definition)
+                ):
+                    await step.record_read(b"")
+                    return
+                with suppress(Conflict):
+                    await _commit_step(
+                        step,
+                        joined(table.delete(row.key, expect=row.version), await self._count(schedule, -1)),
+                    )
+                    return
+            raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
+
+    # The following methods serve operators' tools, and do not check ownership.
+
+    async def definition_of(self, id_: str) -> bytes:
+        """Return the encoded definition of a schedule, or empty bytes if there is no such schedule."""
+        row = await self._table().get(_record_key(id_))
+        return b"" if row is None else row.value.definition
+
+    async def records(self) -> AsyncGenerator[tuple[str, ScheduleRecord], None]:
+        """Yield the id and the record of every schedule, regardless of its owner."""
+        table = self._table()
+        async for page in pages(bound().store, table.prefix):
+            for row in (table.row(entry) for entry in page if entry.key.endswith("/record")):
+                yield unquoted(row.key.removesuffix("/record")), row.value
+
+    async def failing(self, limit: int) -> Sequence[StoredSchedule]:
+        """Return up to `limit` schedules with a parked tick or a failed last run, the parked ones first."""
+        found: list[tuple[StoredSchedule, ScheduleRecord]] = []
+        async for id_, stored in self.records():
+            if stored.failed or any(run.is_open for run in stored.runs):
+                schedule = StoredSchedule(self.workflow, id_, stored.definition)
+                if (record := await schedule.refreshed(stored)).parked or record.failed:
+                    found.append((schedule, record))
+        return [schedule for schedule, _ in sorted(found, key=lambda each: not each[1].parked)[:limit]]
+
+    async def _insert(self, schedule: StoredSchedule, record: ScheduleRecord, step: Step) -> None:
+        put = self._table().put(_record_key(schedule.id), record, expect=ABSENT)
+        async for _ in Attempts(bound().entropy):
+            is_full = sum((await self._counts().all()).values()) >= self._limit
+            if definition := await self.definition_of(schedule.id):
+                if _identity(StoredSchedule(self.workflow, schedule.id, definition)) != _identity(schedule):
+                    raise AlreadyExists(
+                        f"the {self.workflow.kind} {self.name} has another schedule {schedule.id!r}",
+                        hint="remove that one first",
+                    )
+                await step.record_read(b"")
+                return
+            if is_full:
+                raise TooLarge(
+                    f"the {self.workflow.kind} {self.name} may have at most {self._limit:,} schedules",
+                    hint="remove some, or let one schedule serve many. Or raise app.schedules(..., limit=): "
+                    "each takes some kilobytes of memory on every node",
+                )
+            with suppress(Conflict):
+                await _commit_step(step, joined(put, await self._count(schedule, 1)))
+                return
+        raise Conflict(
+            f"other schedules changed during each attempt to add {schedule.id!r}", hint="try again"
+        )
+
+    async def _count(self, schedule: StoredSchedule, change: int) -> Commit:
+        """Return a commit that adds `change` to the count of schedules."""
+        counts, key = self._counts(), str(crc32(schedule.id.encode()) % _COUNTER_SHARDS)
+        _, count, version = await counts.get(key) or (key, 0, ABSENT)
+        if count + change > 0:
+            return counts.put(key, count + change, expect=version)
+        return counts.delete(key, expect=version)
+
+    def _counts(self) -> Table[int]:
+        """Return the counters whose sum is the number of schedules."""
+        prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/"
+        return Table(bound().store, prefix, int, "a number of schedules")
+
+    def _may_access(self, schedule: StoredSchedule) -> bool:
+        return self.workflow.runs().may_access(self.workflow.name, schedule.id, schedule.owner)
+
+    def _table(self) -> Table[ScheduleRecord]:
+        return Table(bound().store, _prefix_of(self.workflow, bound().app), ScheduleRecord, "a schedule")
+
+
+class _Running(NamedTuple):
+    definition: bytes
+    runner: ScheduleRunner
+    task: asyncio.Task[None]
+
+
+class StoredRunners:
+    """Runs a `ScheduleRunner` for each stored schedule of a workflow, all fed by a single watch."""
+
+    def __init__(self, workflow: Workflow[..., Any], runtime: Runtime) -> None:
+        self._workflow = workflow
+        self._store = runtime.ports.store
+        self._prefix = _prefix_of(workflow, runtime.app.name)
+        turn = asyncio.Semaphore(_CONCURRENT_TICKS)
+        self._runner = partial(ScheduleRunner, runtime=runtime, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
+        self._running: dict[str, _Running] = {}
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+
+    async def run(self) -> None:
+        """Run the schedules until cancelled."""
+        watch = partial(follow, self._store, self._prefix, self._apply)
+        try:
+            await self._background.run(f"the schedules of {self._workflow.base}", watch)
+        finally:
+            await self._background.stop()
+
+    def _apply(self, batch: ChangeBatch) -> None:
+        by_id: dict[str, list[Change]] = {id_: [] for id_ in self._running} if batch.snapshot else {}
+        for change in batch.changes:
+            id_ = unquoted(change.key[len(self._prefix) :].partition("/")[0])
+            by_id.setdefault(id_, []).append(change)
+        for id_, changes in by_id.items():
+            records = [change.value for change in changes if change.key.endswith("/record")]
+            if records or batch.snapshot:
+                self._define(id_, records[-1] if records else None)
+            if (running := self._running.get(id_)) is not None:
+                running.runner.apply(ChangeBatch(batch.revision, tuple(changes), batch.snapshot))
+
+    def _define(self, id_: str, record: bytes | None) -> None:
+        """Start, replace or stop the runner of a schedule."""
+        running = self._running.pop(id_, None)
+        try:
+            definition = b"" if record is None else read_record(record).definition
+            if definition and running is not None and running.definition == definition:
+                self._running[id_], running = running, None
+            elif definition:
+                schedule = StoredSchedule(self._workflow, id_, definition)
+                schedule.arguments  # noqa: B018 - it raises if they are for another version of the program
+                runner = self._runner(schedule)
+                task = self._background.run(f"the schedule of {schedule.name!r}", runner.compete)
+                self._running[id_] = _Running(definition, runner, task)
+        except CoterieError as error:
+            _log.error("this node cannot run the schedule %r of %s: %s", id_, self._workflow.base, error)
+        if running is not None:
+            running.task.cancel()
+
+
+async def _commit_step(step: Step, commit: Commit) -> int:
+    """Send `commit` as the effect of `step`, and record that the running code has had an effect."""
+    return await acting(step.commit(commit, bound().store.commit))
+
+
+def _timing(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
+    try:
+        if isinstance(cron, str) and every_s is None:
+            return Cron(cron, tz)
+        if cron is None and every_s is not None:
+            return Every(every_s)
+    except InvalidConfiguration as error:  # The value may be an end user's input.
+        raise InvalidArgument(error.message, hint=error.hint) from None
+    raise InvalidArgument("a schedule takes either cron, such as '0 8 * * mon', or every_s")
+
+
+def _identity(schedule: StoredSchedule) -> tuple[object, ...]:
+    return schedule.timing, schedule.policy, schedule.arguments, schedule.owner and schedule.owner.identity
+
+
+def _prefix_of(workflow: Workflow[..., Any], app: str) -> str:
+    return f"{app}/schedules/{quoted(workflow.base)}/"
+
+
+def _check_id(id_: str) -> None:
+    if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
+        raise InvalidArgument(f"a schedule id must be 1 to {_MAX_ID} printable bytes, not {id_!r:.60}")
+
+
+def _record_key(id_: str) -> str:
+    return f"{quoted(id_)}/record"

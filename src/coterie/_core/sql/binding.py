@@ -1,0 +1,185 @@
+"""Access to the application's SQL database from one node or one `app.connect()`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Literal, NamedTuple, TypeVar
+
+from ..concurrency.threads import Threads
+from ..effects.error_registry import ErrorRegistry
+from ..errors import Unavailable
+from ..kernel.runtime import Runtime
+from ..ports import mask_url
+from .connector import Connector, Dialect, Sql, SqlResult
+from .engine_record import EngineIdentity, EngineRecord, engine_id
+from .outbox import apply_row, is_plain_start, lane_of
+from .schema import listed
+
+__all__ = ["HELD_LANES", "KEPT_S", "StuckRow", "TablesBinding"]
+
+T = TypeVar("T")
+
+HELD_LANES = "SELECT lane FROM coterie_outbox WHERE retry_at > 0"
+"""The query for the lanes that are blocked by a row that could not be applied."""
+_TIMEOUT_S = 60.0
+_CLOSE_S = 1.0
+_POLLS = 20
+KEPT_S = 86_400
+"""The minimum lifetime of a step's record.
+
+A node that froze just before its transaction must still find the record when it wakes up.
+"""
+
+
+class StuckRow(NamedTuple):
+    """An outbox row that could not be applied."""
+
+    id: int
+    subject: str
+    error: str
+
+
+class TablesBinding:
+    """Runs Coterie's own SQL statements. `source` distinguishes this app's rows from those of other apps."""
+
+    def __init__(self, runtime: Runtime, connector: Connector, source: str) -> None:
+        self.runtime = runtime
+        self.connector = connector
+        self.source = source
+        self.errors: ErrorRegistry = runtime.app.errors
+        self._threads = Threads(4, "coterie-tables")
+        self._engine: EngineIdentity | None = None
+
+    async def call(self, work: Callable[[], T]) -> T:
+        """Run blocking code on threads that user code cannot occupy. Raises `Unavailable` on a timeout."""
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                if self.connector.is_async:
+                    return await self.connector.bridged(work)
+                return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        except TimeoutError:
+            raise Unavailable(f"the database has not answered within {_TIMEOUT_S:g} s") from None
+
+    async def execute(self, *statements: str, **parameters: object) -> SqlResult:
+        """Commit each statement in turn, and return the result of the last. Statements may use `:source`."""
+
+        def execute() -> SqlResult:
+            with self.connector.connected() as sql, self.connector.needing_tables():
+                return [sql.execute(each, source=self.source, **parameters) for each in statements][-1]
+
+        return await self.call(execute)
+
+    async def claim_outbox(self) -> None:
+        """Record that this engine drains the outbox. Raises `InvalidConfiguration` if another one does."""
+        await self._use_record(EngineRecord(self.connector, self.source).claim)
+
+    async def check_engine(self) -> None:
+        """Raise `InvalidConfiguration` if another engine drains the outbox."""
+        await self._use_record(EngineRecord(self.connector, self.source).check)
+
+    async def drain_condition(self) -> str:
+        """Return a SQL condition that holds unless another engine drains the outbox."""
+        if self.runtime.ports.is_for_tests:
+            return "1 = 1"
+        engine = await self._identity()
+        is_other = f"engine_id NOT IN {listed([engine.id])}"
+        return f"NOT EXISTS (SELECT 1 FROM coterie_engine WHERE source = :source AND {is_other})"
+
+    async def _use_record(self, action: Callable[[Sql, EngineIdentity], None]) -> None:
+        if self.runtime.ports.is_for_tests:  # Each test has a new engine, and may reuse its database.
+            return
+        engine = await self._identity()
+
+        def run() -> None:
+            with self.connector.connected() as sql, self.connector.needing_tables():
+                action(sql, engine)
+
+        await self.call(run)
+
+    async def _identity(self) -> EngineIdentity:
+        if self._engine is None:
+            runtime = self.runtime
+            id_ = await engine_id(runtime.ports.store, runtime.app.name, runtime.ports.entropy)
+            url = runtime.config.store or runtime.config.engine_url(runtime.app.name)
+            self._engine = EngineIdentity(id_, mask_url(url))
+        return self._engine
+
+    async def has_pending(self, path: str = "") -> bool:
+        """Return whether the outbox has a row for the run `path` or, without `path`, any unblocked row."""
+        which = "lane = :lane" if path else f"lane NOT IN ({HELD_LANES})"
+        statement = f"SELECT 1 FROM coterie_outbox WHERE source = :source AND {which} LIMIT 1"
+        return bool((await self.execute(statement, lane=lane_of(path))).rows)
+
+    async def apply_start(self, path: str) -> None:
+        """Start the run at `path` now, without waiting for the relay, if an outbox row would start it.
+
+        The row stays in the outbox. The relay later finds that the run exists, and deletes the row. A start
+        with a signal or with `unique` is left to the relay, because it would otherwise take effect twice.
+        """
+        first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
+        for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
+            if is_plain_start(self.runtime.app.payload_hook, bytes(body)):
+                await self.check_engine()
+                await apply_row(self.runtime, bytes(body))
+
+    def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:
+        """Return the beginning of a statement that changes rows by primary key.
+
+        MySQL needs an index hint. It prefers to scan a small table, and the scan would block on every row
+        that an open transaction has locked.
+        """
+        is_mysql = self.connector.dialect is Dialect.MYSQL
+        target, hint = (f" {table}", " FORCE INDEX (PRIMARY)") if is_mysql else ("", "")
+        return f"DELETE{target} FROM {table}{hint}" if verb == "DELETE" else f"UPDATE {table}{hint}"
+
+    async def stuck(self, limit: int = 100) -> list[StuckRow]:
+        """Return the first `limit` outbox rows that could not be applied."""
+        found = await self.execute(
+            "SELECT id, subject, error FROM coterie_outbox WHERE source = :source AND retry_at > 0 "
+            f"ORDER BY id LIMIT {limit:d}"
+        )
+        return [StuckRow(*row) for row in found.rows]
+
+    async def stalled(self, wait_s: float) -> str | None:
+        """Return the subject of the first unblocked row, if that row is still first after `wait_s`."""
+        first = (
+            "SELECT token, subject FROM coterie_outbox WHERE source = :source "
+            f"AND lane NOT IN ({HELD_LANES}) ORDER BY id LIMIT 1"
+        )
+        rows = (await self.execute(first)).rows
+        for _ in range(_POLLS if rows else 0):
+            await asyncio.sleep(wait_s / _POLLS)
+            if (await self.execute(first)).rows != rows:
+                return None
+        return str(rows[0][1]) if rows else None
+
+    def next_check(self, needed_s: float = 0.0) -> int:
+        """Return when to check whether a step's record can be deleted, if it is needed for `needed_s`."""
+        return int(self.runtime.ports.clock.time() + needed_s) + KEPT_S
+
+    async def clean(self) -> None:
+        """Delete the step records whose owner is no longer in the Store.
+
+        Age alone is not enough, because a parked run may be resumed at any time.
+        """
+        store, now = self.runtime.ports.store, int(self.runtime.ports.clock.time())
+        due = "SELECT step_key, owner FROM coterie_step WHERE check_at < :now AND source = :source LIMIT 500"
+        delete, update = self.by_key("DELETE", "coterie_step"), self.by_key("UPDATE", "coterie_step")
+        while rows := (await self.execute(due, now=now)).rows:
+            gone = [key for key, owner in rows if not (await store.scan(owner, limit=1)).entries]
+            await self.execute(
+                f"{delete} WHERE step_key IN {listed(gone)}",
+                f"{update} SET check_at = :at WHERE step_key IN {listed([k for k, _ in rows])}",
+                at=self.next_check(),
+            )
+
+    async def close(self) -> None:
+        """Stop the threads.
+
+        Wait briefly for them to return their connections, because a lifespan may dispose of the pool next.
+        """
+        self._threads.close()
+        for _ in range(_POLLS):
+            if self._threads.busy:
+                await asyncio.sleep(_CLOSE_S / _POLLS)

@@ -1,0 +1,76 @@
+"""The block that connects a node to the application's SQL databases."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from functools import partial
+
+from ..errors import CoterieError
+from ..kernel.declarations import Declarations
+from ..kernel.requirement import Requirement
+from ..kernel.runtime import Block, Runtime
+from ..runs.client import Runs
+from .binding import TablesBinding
+from .schema import check_tables
+from .tables import BaseTables
+
+__all__ = ["TablesBlock"]
+
+_CHECK_S = 2.0
+
+
+class TablesBlock(Block):
+    """Checks Coterie's tables, and gives steps and relays access to each declared database.
+
+    The relays are not started here: each runs as a leader function.
+    """
+
+    name = "tables"
+    order = 60
+    serves_without_a_node = True
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.databases: list[TablesBinding] = []
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        yield Requirement(what=f"the outbox of the app {app.name!r}", several_keys=True)
+
+    async def open(self) -> None:
+        runtime = self.runtime
+        for tables in runtime.app.declared(BaseTables).values():
+            self.databases.append(binding := TablesBinding(runtime, tables.connector, tables.source))
+            runtime.bindings[TablesBinding, tables.connector] = binding
+            if (runs := runtime.bindings.get(Runs)) is not None:
+                runs.outboxes.append(binding)
+            # The connections of an async database may belong to another event loop than a caller's.
+            if not (runtime.serves or runtime.ports.is_for_tests or tables.connector.is_async):
+                await _check_callers_engine(binding)
+
+    async def prepare(self) -> None:
+        for binding in self.databases:
+            await binding.call(partial(check_tables, binding.connector))
+            await self.runtime.with_engine(binding.claim_outbox)
+
+    async def unfinished(self) -> Iterable[str]:
+        return [f"the outbox of {each.source}" for each in self.databases if await each.has_pending()]
+
+    async def close(self) -> None:
+        for binding in self.databases:
+            await binding.close()
+
+
+async def _check_callers_engine(binding: TablesBinding) -> None:
+    """Refuse a caller whose engine is not the recorded one, because no node would see the runs it starts.
+
+    A caller can work without the database, so a record that cannot be read is no error.
+    """
+    try:
+        async with asyncio.timeout(_CHECK_S):
+            recorded = await binding.execute("SELECT 1 FROM coterie_engine WHERE source = :source")
+    except (CoterieError, TimeoutError):
+        return
+    if recorded.rows:
+        await binding.check_engine()

@@ -1,0 +1,223 @@
+"""The interface that Coterie needs from a SQL library, and the classification of that library's errors.
+
+All database access is written once, as blocking code. An asynchronous library runs that code in a greenlet.
+"""
+
+from __future__ import annotations
+
+import enum
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
+
+from ..errors import InvalidConfiguration, Outcome, Unavailable
+
+__all__ = [
+    "Connector",
+    "Dialect",
+    "DriverErrorKind",
+    "Isolation",
+    "OwnSql",
+    "Sql",
+    "SqlResult",
+    "classify_error",
+]
+
+T = TypeVar("T")
+
+Isolation: TypeAlias = Literal["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
+
+
+class Dialect(enum.Enum):
+    """The kind of SQL database. `MYSQL` also covers MariaDB."""
+
+    POSTGRESQL = enum.auto()
+    MYSQL = enum.auto()
+    SQLITE = enum.auto()
+
+    @classmethod
+    def called(cls, name: str) -> Dialect:
+        """Return the dialect that SQLAlchemy or Django calls `name`."""
+        if (found := cls.__members__.get(name.upper().replace("MARIADB", "MYSQL"))) is None:
+            raise InvalidConfiguration(f"own tables can be in PostgreSQL, MySQL or SQLite, and not in {name}")
+        return found
+
+
+class SqlResult(NamedTuple):
+    """The result of a SQL statement."""
+
+    rows: Sequence[Sequence[Any]]
+    changed: int
+    columns: Sequence[str]
+
+
+class Sql(Protocol):
+    """A database connection that can execute statements."""
+
+    def execute(self, statement: str, **parameters: object) -> SqlResult:
+        """Run a statement with parameters such as `:name`. Outside a transaction, it commits immediately."""
+        ...
+
+
+class OwnSql(Sql, Protocol):
+    """A connection that Coterie opened itself, and whose transactions it controls."""
+
+    def atomic(self, isolation: Isolation | None = None) -> AbstractContextManager[object]:
+        """Return a context manager for a transaction, which commits unless the `with` block raises."""
+        ...
+
+    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Call the application's function inside the transaction, then flush its pending changes."""
+        ...
+
+    def discard(self) -> None:
+        """Close the connection, and prevent any pool from handing it out again."""
+        ...
+
+
+class Connector(ABC):
+    """Access to one database through one SQL library."""
+
+    dialect: Dialect
+    is_async: bool = False
+    takes_session: bool = True
+    """Whether a step's function takes the library's session as its first parameter."""
+
+    @property
+    @abstractmethod
+    def remedy(self) -> str:
+        """Instructions for creating Coterie's tables, used as the hint of an error."""
+
+    @abstractmethod
+    def create_tables(self) -> None:
+        """Create Coterie's tables if they are missing. Only the simulator calls this, on its own database."""
+
+    @abstractmethod
+    def connect(self) -> AbstractContextManager[OwnSql]:
+        """Return a connection for the current thread."""
+
+    @abstractmethod
+    def joined(self, session: Any, after_commit: Callable[[], None]) -> Sql:
+        """Return the connection of the application's `session`, and call `after_commit` once it commits.
+
+        Raises `InvalidArgument` if the session belongs to another database.
+        """
+
+    @abstractmethod
+    def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
+        """Open a connection outside any pool.
+
+        Return the connection, the driver's object for it, and a function that closes it.
+        """
+
+    def default_engine(self) -> str:
+        """Return the URL of this database if it is the app's engine by default, or else "". Does no I/O."""
+        return ""
+
+    def bridged(self, work: Callable[[], T]) -> Awaitable[T]:
+        """Run blocking code in a greenlet instead of a thread. Only available if `is_async` is true."""
+        raise NotImplementedError
+
+    def is_in_transaction(self) -> bool:
+        """Return whether the current thread has an open transaction. Most libraries cannot tell."""
+        return False
+
+    @contextmanager
+    def connected(self) -> Generator[OwnSql, None, None]:
+        """Like `connect`, but raise `Unavailable` if the database is unreachable or asks for a retry."""
+        with ExitStack() as stack:
+            try:
+                sql = stack.enter_context(self.connect())
+            except InvalidConfiguration:
+                raise
+            except Exception as error:
+                raise _unavailable(error, Outcome.NOT_APPLIED) from error
+            try:
+                yield sql
+            except Exception as error:
+                if (trouble := classify_error(error)) is DriverErrorKind.AWAY:
+                    # After a failover, the server may still respond, but only as a read-only replica.
+                    sql.discard()
+                if trouble in {DriverErrorKind.AWAY, DriverErrorKind.CONTENTION}:
+                    raise _unavailable(error, Outcome.UNKNOWN) from error
+                raise
+
+    @contextmanager
+    def needing_tables(self) -> Generator[None, None, None]:
+        """Turn a "no such table" error in the `with` block into advice on creating Coterie's tables."""
+        try:
+            yield
+        except Exception as error:
+            if classify_error(error) is DriverErrorKind.NO_TABLE:
+                raise InvalidConfiguration("the database lacks Coterie's tables", hint=self.remedy) from error
+            raise
+
+
+def _unavailable(error: Exception, outcome: Outcome) -> Unavailable:
+    reason = str(error).partition("\n")[0]  # Later lines may quote the statement and its values.
+    return Unavailable(f"the database cannot be used now: {reason}", outcome=outcome)
+
+
+class DriverErrorKind(enum.Enum):
+    """The category of a database driver's error."""
+
+    AWAY = enum.auto()
+    CONTENTION = enum.auto()
+    """A deadlock or a serialization failure. The transaction has been rolled back."""
+    NO_TABLE = enum.auto()
+
+
+_BY_CODE: dict[object, DriverErrorKind] = {
+    **dict.fromkeys(("40001", "40P01", 1205, 1213, 1020, "SQLITE_BUSY"), DriverErrorKind.CONTENTION),
+    **dict.fromkeys(("25006", "25P03", "53300", "57P01", "57P02", "57P03"), DriverErrorKind.AWAY),
+    **dict.fromkeys((1053, 1290, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031), DriverErrorKind.AWAY),
+    **dict.fromkeys(("42P01", 1146), DriverErrorKind.NO_TABLE),
+}
+"""Error categories by PostgreSQL SQLSTATE, MySQL error number and SQLite error name."""
+_DRIVERS = ("psycopg", "asyncpg", "pg8000", "pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "sqlite3")
+
+
+def classify_error(raised: BaseException) -> DriverErrorKind | None:
+    """Classify a driver's error, which the SQL library may have wrapped. Return None for other errors."""
+    for error in _causes(raised):
+        if getattr(error, "connection_invalidated", False):
+            return DriverErrorKind.AWAY
+        if type(error).__module__.startswith(_DRIVERS):
+            return _trouble_of_driver(error)
+    return None
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and, while it is a SQLAlchemy or Django wrapper, its cause.
+
+    The application's own errors are not unwrapped.
+    """
+    while error is not None:
+        yield error
+        is_wrapper = type(error).__module__.startswith(("sqlalchemy.", "django."))
+        error = error.__cause__ if is_wrapper else None
+
+
+def _trouble_of_driver(error: BaseException) -> DriverErrorKind | None:
+    if name := getattr(error, "sqlite_errorname", None):
+        return (
+            DriverErrorKind.NO_TABLE
+            if "no such table" in str(error)
+            else _BY_CODE.get(name[: len("SQLITE_BUSY")])
+        )
+    if error.args and type(error.args[0]) is int and error.args[0]:
+        return _BY_CODE.get(error.args[0])
+    if state := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+        # PostgreSQL uses this code for mistakes in a statement, but PgBouncer uses it for all its own errors.
+        if state == "08P01" and _is_from_postgres_itself(error):
+            return None
+        return DriverErrorKind.AWAY if state.startswith("08") else _BY_CODE.get(state)
+    return DriverErrorKind.AWAY if type(error).__name__ in {"OperationalError", "InterfaceError"} else None
+
+
+def _is_from_postgres_itself(error: BaseException) -> bool:
+    """Return whether an error names a source file of the server, which the errors of a pooler do not."""
+    if hasattr(error, "diag"):  # psycopg and psycopg2
+        return bool(error.diag.source_file)
+    return bool(getattr(error, "server_source_filename", None))

@@ -1,0 +1,131 @@
+"""The record, in the application's database, of the engine that drains its outbox.
+
+Two engines would each take some of the rows, and nobody would notice the tasks that went to the wrong one.
+An engine is known by a random identity in its Store, and not by its URL. So a new host name or password leads
+to the same engine, and a new SQLite file at the old path does not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple, TypeVar
+
+from ..errors import Conflict, InvalidConfiguration
+from ..ports import Entropy
+from ..ports.store import ABSENT, Check, Commit, Put, Store
+from .connector import Connector, Dialect, Sql
+
+__all__ = ["EngineIdentity", "EngineRecord", "engine_id", "engine_id_key", "run_once"]
+
+T = TypeVar("T")
+
+
+class EngineIdentity(NamedTuple):
+    """An engine's random id, and its URL without secrets."""
+
+    id: str
+    url: str
+
+    def __str__(self) -> str:
+        return f"{self.url} (id {self.id[:8]})"
+
+
+def engine_id_key(app: str) -> str:
+    """Return the key of the engine's id in the Store."""
+    return f"{app}/engine-id"
+
+
+async def engine_id(store: Store, app: str, entropy: Entropy) -> str:
+    """Return the engine's id, and create it on first use."""
+    key = engine_id_key(app)
+    while True:
+        entry = await store.get(key)
+        if entry is not None:
+            return entry.value.decode()
+        put = Put(key, entropy.secret(16).hex().encode())
+        with suppress(Conflict):  # Another process was first.
+            await store.commit(Commit((put,), checks=(Check(key, ABSENT),)))
+
+
+class EngineRecord:
+    """The row of one `source` in the table `coterie_engine`. All methods block."""
+
+    def __init__(self, connector: Connector, source: str) -> None:
+        self._dialect = connector.dialect
+        self._source = source
+
+    def read(self, sql: Sql) -> EngineIdentity | None:
+        """Return the recorded engine, if there is one."""
+        select = "SELECT engine_id, url FROM coterie_engine WHERE source = :source"
+        rows = sql.execute(select, source=self._source).rows
+        if not rows:
+            return None
+        return EngineIdentity(*rows[0])
+
+    def check(self, sql: Sql, engine: EngineIdentity) -> None:
+        """Raise `InvalidConfiguration` if another engine is recorded."""
+        recorded = self.read(sql)
+        if recorded is None or recorded.id == engine.id:
+            return
+        message = f"the outbox of {self._source} belongs to the engine {recorded}, and not to {engine}"
+        if recorded.url == engine.url:
+            raise InvalidConfiguration(
+                f"{message}, which has the same address but other data",
+                hint="if the first engine was deleted, run `coterie data reset-engine`; if it is in another "
+                "container, set COTERIE_ENGINE to a server that all containers share",
+            )
+        raise InvalidConfiguration(
+            message,
+            hint="set COTERIE_ENGINE to the first engine, or move its data with `coterie data copy`; "
+            "to abandon it and its unfinished runs, use `coterie data reset-engine`",
+        )
+
+    def claim(self, sql: Sql, engine: EngineIdentity) -> None:
+        """Record `engine` if none is recorded, and then `check` it. The primary key decides a race."""
+        if self.read(sql) is None:
+            insert = "INSERT INTO coterie_engine (source, engine_id, url) VALUES (:source, :id, :url)"
+            if self._dialect is Dialect.MYSQL:
+                insert += " ON DUPLICATE KEY UPDATE source = source"
+            else:
+                insert += " ON CONFLICT DO NOTHING"
+            sql.execute(insert, source=self._source, id=engine.id, url=engine.url)
+        self.check(sql, engine)
+
+    def check_move(self, sql: Sql, old: EngineIdentity, new: EngineIdentity) -> None:
+        """Raise if a third engine is recorded. An interrupted copy may already have recorded `new`."""
+        recorded = self.read(sql)
+        if recorded is not None and recorded.id != new.id:
+            self.check(sql, old)
+
+    def move(self, sql: Sql, old: EngineIdentity, new: EngineIdentity) -> None:
+        """Record `new` in place of `old`. Raises `InvalidConfiguration` if a third engine is recorded."""
+        sql.execute(
+            "UPDATE coterie_engine SET engine_id = :id, url = :url "
+            "WHERE source = :source AND engine_id = :old",
+            source=self._source,
+            id=new.id,
+            url=new.url,
+            old=old.id,
+        )
+        self.claim(sql, new)
+
+    def delete(self, sql: Sql) -> None:
+        """Delete the record, so that the next node records its own engine."""
+        sql.execute("DELETE FROM coterie_engine WHERE source = :source", source=self._source)
+
+
+async def run_once(connector: Connector, work: Callable[[Sql], T]) -> T:
+    """Run `work` for a command, and close its connection, because no lifespan will dispose of the pool."""
+
+    def run() -> T:
+        with connector.connected() as sql, connector.needing_tables():
+            try:
+                return work(sql)
+            finally:
+                sql.discard()
+
+    if connector.is_async:
+        return await connector.bridged(run)
+    return await asyncio.to_thread(run)

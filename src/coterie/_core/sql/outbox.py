@@ -1,0 +1,200 @@
+"""Outbox rows: how a sender builds one without contacting the engine, and how the relay applies it."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import asdict
+
+from ..codec import PayloadHook
+from ..effects import PLAIN
+from ..errors import NotFound
+from ..kernel.authorization import Authorize
+from ..kernel.runtime import Runtime
+from ..maps.draft import Draft
+from ..maps.staged import Destinations, Serialized
+from ..ports import Entropy
+from ..ports.context import CURRENT, Call, Carrier, Metadata
+from ..runs.client import Runs
+from ..runs.options import RunOptions
+from ..runs.payloads import check_size
+from ..system import SystemClock, SystemEntropy
+from ..tasks.signals import SignalMessage
+from ..tasks.workflow import Handle, Starter, Workflow, defer_as_caller
+from ..telemetry.tracing import forwarded_metadata, resumed
+
+__all__ = [
+    "OutboxRow",
+    "apply_row",
+    "arguments_in",
+    "is_plain_start",
+    "lane_of",
+    "of_message",
+    "of_signal",
+    "of_start",
+    "stage",
+]
+
+D = TypeVar("D")
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class OutboxRow(NamedTuple):
+    """The columns of an outbox row that the sender fills in."""
+
+    token: str
+    lane: str
+    subject: str
+    body: bytes
+
+
+class _Start(msgspec.Struct, frozen=True, tag="start"):
+    arguments: bytes
+    message: SignalMessage | None
+    id: str
+    at: datetime | None
+    queue: str
+    key: str
+    priority: int
+    attributes: Mapping[str, str]
+    timeout_s: float | None
+    expires: datetime | None
+    unique: bool = False
+
+
+class _Signal(msgspec.Struct, frozen=True, tag="signal"):
+    id: str
+    message: SignalMessage
+
+
+class _Message(msgspec.Struct, frozen=True, tag="message"):
+    payload: bytes
+
+
+class _RowBody(msgspec.Struct, frozen=True):
+    """The contents of an outbox row's `body` column."""
+
+    name: str
+    """The name of the workflow, or the address of the `Destination`."""
+    content: bytes
+    """A `_Start`, `_Signal` or `_Message`, encoded by the payload codec."""
+    context: Carrier | None
+    """The sender's trace context and principal."""
+
+
+_read_body = msgspec.msgpack.Decoder(_RowBody).decode
+_read_content = msgspec.msgpack.Decoder(_Start | _Signal | _Message).decode
+
+
+def lane_of(name: str) -> str:
+    """Return the lane for a run's path or a destination's key. Rows in the same lane keep their order."""
+    return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+
+
+def of_start(
+    authorize: Authorize, starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[OutboxRow, Handle[Any]]:
+    """Return the row that starts a run, and the run's handle. Raises the same errors as a direct start."""
+    workflow, options = starter.workflow, starter.chosen
+    workflow.authorize_start(authorize, options.id, args, kwargs)
+    starter.check_staged()
+    check_size(arguments := workflow.encode_call(args, kwargs))
+    now = datetime.fromtimestamp(SystemClock().time(), UTC)
+    options.due(now.timestamp())
+    at = now + timedelta(seconds=options.after_s) if options.after_s else options.at
+    expires = options.expires
+    if isinstance(expires, int | float):
+        expires = max(now, at or now) + timedelta(seconds=expires)
+    handle, queue = Handle(workflow, options.id or _entropy().identifier()), options.queue
+    start = _Start(
+        arguments, starter.message, handle.id, at, "" if queue is None else queue.name,
+        options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
+    )  # fmt: skip
+    return _row(workflow.payload_hook, workflow.name, start, handle.path, f"start {handle.path}"), handle
+
+
+def of_signal(run: Handle[Any], message: SignalMessage) -> OutboxRow:
+    """Return the row that sends a signal."""
+    return _row(
+        run.workflow.payload_hook,
+        run.workflow.name,
+        _Signal(run.id, message),
+        run.path,
+        f"signal {message.name} to {run.path}",
+    )
+
+
+def of_message(hook: PayloadHook, message: Serialized) -> OutboxRow:
+    """Return the row that sends a `Staged` message."""
+    address = message.destination.address
+    lane = message.key and f"{address} {message.key}"
+    return _row(hook, address, _Message(message.payload), lane, f"send to {address}")
+
+
+def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> OutboxRow:
+    token = _entropy().secret(16).hex()
+    letter = _RowBody(name, hook.encode(_encode(content)), forwarded_metadata().context)
+    return OutboxRow(token, lane_of(ordered_by or token), subject, _encode(letter))
+
+
+def _entropy() -> Entropy:
+    here = CURRENT.get(None)
+    return (here and here.bindings.get(Entropy)) or SystemEntropy()
+
+
+def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
+    """Return the encoded arguments in a row that starts a run."""
+    return msgspec.msgpack.decode(hook.decode(_read_body(body).content), type=_Start).arguments
+
+
+def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
+    """Return whether a row is idempotent, which holds for a start without `unique` or a signal."""
+    content = _read_content(hook.decode(_read_body(body).content))
+    return isinstance(content, _Start) and content.message is None and not content.unique
+
+
+def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
+    """Add a row's action to `draft`, on behalf of the sender. Return the path of the row's run, if any."""
+    letter = _read_body(body)
+    content = _read_content(runtime.app.payload_hook.decode(letter.content))
+    before = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(letter.context)))
+    try:
+        with resumed(letter.context):
+            if isinstance(content, _Message):
+                if (destination := runtime.app.state(Destinations).get(letter.name)) is None:
+                    raise NotFound(f"this version of the program declares no {letter.name}")
+                destination.restore(content.payload).stage(draft)
+                return ""
+            if (workflow := runtime.app.declared(Workflow).get(letter.name)) is None:
+                raise NotFound(f"this version of the program declares no workflow {letter.name!r}")
+            if isinstance(content, _Start):
+                return _stage_start(draft, workflow, content).path
+            (run := Handle(workflow, content.id)).staged(draft, content.message)
+            return run.path
+    finally:
+        CURRENT.reset(before)
+
+
+async def apply_row(runtime: Runtime, body: bytes) -> None:
+    """Commit a row's action. Does nothing if the row's run was changed concurrently."""
+    stage(runtime, draft := Draft(runtime.ports.store), body)
+    await draft.prepare()
+    await runtime.bindings[Runs].commit(draft, PLAIN)
+
+
+def _stage_start(draft: Draft, workflow: Workflow[..., Any], start: _Start) -> Handle[Any]:
+    if (queue := workflow.runs().queues.get(start.queue)) is None and start.queue:
+        raise NotFound(f"this version of the program declares no queue {start.queue!r}")
+    chosen = asdict(start) | {"queue": queue}
+    workflow.check(arguments := chosen.pop("arguments"))
+    message = chosen.pop("message")
+    given = asdict(workflow.arguments.decode(arguments))
+    run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)
+    defer_as_caller(draft, partial(workflow.runs().draft_start, start=run))
+    return Handle(workflow, start.id)

@@ -1,0 +1,401 @@
+"""Functions whose SQL transaction commits exactly once, because it includes a row that records the step.
+
+The transaction starts by inserting the step's key. A competing attempt, such as one on a node that was
+frozen, blocks on that key and then finds the stored result. To abandon a step, Coterie inserts the key with a
+failure. Either that insert finds the result, or it prevents every attempt from committing from then on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import inspect
+import math
+import threading
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from types import MethodType
+from typing import Any, Generic, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+
+import msgspec
+
+from ..codec import UNENCODABLE, Codec, PayloadHook, codec_for
+from ..codec.annotations import signature_of, type_of
+from ..concurrency.background import backoff_s
+from ..concurrency.synchronous import Synchronous, counts_as_async, has_loop, in_thread, is_plain, sync_types
+from ..effects import (
+    Ask,
+    Execution,
+    Intent,
+    NoEffects,
+    RecordKind,
+    current_scope,
+    deserialize_error,
+    digest_of,
+    is_outage,
+    recording,
+    serialize_error,
+    within_scope,
+)
+from ..errors import Diverged, InvalidArgument, InvalidConfiguration, Unavailable
+from ..kernel.declarations import Declarations
+from ..ports.context import CURRENT, acting, bound
+from ..replay.commands import Arguments, Coro, RunningStep, StepKind
+from ..runs.keys import RunKeys
+from ..runs.state import UNDO, Cause, encode
+from ..storage.contention import Attempts
+from ..system import SystemClock
+from .binding import KEPT_S, TablesBinding
+from .connector import Connector, Dialect, DriverErrorKind, Isolation, OwnSql, Sql, classify_error
+
+__all__ = ["Once", "SqlStep"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_ROW = (
+    "coterie_step (step_key, source, owner, failure, check_at) VALUES (:key, :source, :owner, :failure, :at)"
+)
+_LIMIT_IDLING = "set_config('idle_in_transaction_session_timeout', :idle_ms, true)"
+_INSERT = {
+    Dialect.POSTGRESQL: f"INSERT INTO {_ROW} ON CONFLICT DO NOTHING RETURNING {_LIMIT_IDLING}",
+    Dialect.MYSQL: f"INSERT IGNORE INTO {_ROW}",
+    Dialect.SQLITE: f"INSERT OR IGNORE INTO {_ROW}",
+}
+_ATTEMPTS = 15
+"""How many times a blocking call is tried. The attempts span about a minute."""
+_read_cause = msgspec.msgpack.Decoder(Cause).decode
+
+
+class _Record(NamedTuple):
+    """A step's row in `coterie_step`, without the result."""
+
+    key: str
+    source: str
+    owner: str
+    at: int
+
+
+class ResultFormat(Protocol):
+    """Encodes the result of a blocking call, so that a later attempt can read it from the step's record."""
+
+    def encode(self, result: Any, /) -> bytes: ...
+
+    def decode(self, encoded: bytes, /) -> Any: ...
+
+
+@dataclass
+class Once:
+    """The state of a blocking call that must commit only once. See `SqlStep.once`."""
+
+    step: object
+    record: _Record
+    results: ResultFormat
+    has_committed: bool = False
+    """Whether the call has returned, either with its own result or with that of an earlier attempt."""
+
+
+_ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
+
+
+class SqlStep(StepKind, Synchronous, Generic[P, R]):
+    """A transaction on the application's SQL tables. See `Tables.transaction`."""
+
+    commits_elsewhere = True
+
+    def __init__(
+        self,
+        app: Declarations,
+        source: str,
+        connector: Connector,
+        function: Callable[..., Any],
+        *,
+        isolation: Isolation | None,
+        idle_s: float,
+    ) -> None:
+        self.__name__: str = function.__name__
+        self.__qualname__: str = function.__qualname__
+        self.__module__, self.__doc__ = function.__module__, function.__doc__
+        self.is_plain: bool = is_plain(function)
+        if self.is_plain == connector.is_async:
+            wanted = "`async def`" if connector.is_async else "a plain `def`"
+            raise InvalidConfiguration(f"on this database's engine, {self.__name__} must be {wanted}")
+        signature = signature_of(function)
+        parameters = [*signature.parameters.values()][connector.takes_session :]
+        if len(parameters) == len(signature.parameters) and connector.takes_session:
+            raise InvalidConfiguration(f"{self.__name__} must take the session as its first argument")
+        self.__signature__: inspect.Signature = signature.replace(parameters=parameters)
+        typed = [each.name for each in parameters if each.annotation is not each.empty]
+        self.__annotations__: dict[str, Any] = {name: type_of(function, name) for name in (*typed, "return")}
+        try:
+            for name in typed:
+                codec_for(self.__annotations__[name])
+            self._result: Codec[R] = codec_for(self.__annotations__["return"])
+        except InvalidConfiguration as error:
+            hint = "in place of an object of an ORM, pass or return its primary key"
+            raise InvalidConfiguration(f"{self.__name__}: {error.message}", hint=hint) from error
+        self._app, self._source, self._connector, self._function = app, source, connector, function
+        self._isolation, self._idle_s, self._idle_ms = isolation, idle_s, str(math.ceil(idle_s * 1000))
+
+        def call(*args: Any, **kwargs: Any) -> object:
+            return self(*args, **kwargs)
+
+        # Celery inspects `__call__` for the parameters of a task that is not a function.
+        vars(call)["__signature__"] = self.__signature__
+        vars(self)["__call__"] = call
+
+    def __repr__(self) -> str:
+        return f"<transaction {self.__name__}>"
+
+    def __get__(self, instance: object, _owner: type | None = None) -> Any:
+        """Bind to an instance like a function does, which a Celery task with `bind=True` needs."""
+        return self if instance is None else MethodType(self, instance)
+
+    @property
+    def sync(self) -> sync_types.BlockingSqlStep[P, R]:
+        """The blocking form of this transaction, for synchronous code that has no open transaction."""
+        if self._connector.is_in_transaction():
+            raise InvalidArgument(
+                "a transaction of Coterie commits by itself, so it cannot run within an open one",
+                hint="call it outside of atomic(); or make it a task, and start that with db.start",
+            )
+        return cast("sync_types.BlockingSqlStep[P, R]", super().sync)
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
+        """Run the transaction. In a step, a handler or other code that is retried, it commits only once.
+
+        Outside an event loop, for example under Celery, a plain function blocks and returns its result.
+        """
+        if has_loop():
+            return self._call(Arguments(args, kwargs))
+        if not self.is_plain:
+            raise InvalidArgument(
+                f"{self.__name__}(...) is for async code, and would do nothing here",
+                hint=f"go through .sync: write {self.__name__}.sync(...)",
+            )
+        return cast("Coro[R]", self._call_blocking(*args, **kwargs))
+
+    @contextmanager
+    def once(self, key: str, run: str, results: ResultFormat) -> Generator[Once, None, None]:
+        """Make a blocking call inside the `with` block commit only once for `key`.
+
+        The record is retained for as long as the run with the path `run` exists, and holds the call's result
+        as encoded by `results`. No node is needed, so this also works in a worker process.
+        """
+        record_key = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
+        check_at = int(SystemClock().time()) + KEPT_S
+        record = _Record(record_key, self._source, RunKeys(self._app.name).head(run), check_at)
+        token = _ONCE.set(once := Once(self, record, results))
+        try:
+            yield once
+        finally:
+            _ONCE.reset(token)
+
+    def _call_blocking(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        if self._connector.is_in_transaction():  # Join the transaction that is already open.
+            with self._connector.connect() as sql:
+                return cast("R", sql.call(self._function, args, kwargs))
+        execution = None if (here := CURRENT.get(None)) is None else here.execution
+        # The call must be recorded in the execution's journal.
+        if isinstance(execution, Execution) and not execution.repeatable:
+            return self.sync(*args, **kwargs)
+        once = _ONCE.get()
+        if once is None or once.step is not self or once.has_committed:
+            return self._commit_here(None, Arguments(args, kwargs))
+        result = self._commit_here(once, Arguments(args, kwargs))
+        once.has_committed = True
+        return result
+
+    def _commit_here(self, once: Once | None, given: Arguments) -> R:
+        """Commit on the current thread. With a record (`once`), retrying is safe even after an outage."""
+        retried = (
+            {DriverErrorKind.CONTENTION}
+            if once is None
+            else {DriverErrorKind.CONTENTION, DriverErrorKind.AWAY}
+        )
+        clock, hook, failures, outcome = SystemClock(), self._app.payload_hook, 0, None
+        returned: list[R] = []
+
+        def encode_result(result: R) -> bytes:
+            returned.append(result)
+            return b"" if once is None else once.results.encode(result)
+
+        while outcome is None:
+            returned.clear()
+            try:
+                outcome = self._transaction(
+                    once.record if once else None, given, clock.monotonic, hook, encode_result
+                )
+            except Unavailable as error:
+                failures += 1
+                if failures >= _ATTEMPTS or classify_error(error.__cause__ or error) not in retried:
+                    raise
+                threading.Event().wait(backoff_s(failures, first_s=0.01, longest_s=10.0))
+        if isinstance(outcome, Cause):
+            raise self._app.errors.from_failure(outcome.failure)
+        return returned[0] if returned or once is None else cast("R", once.results.decode(outcome))
+
+    async def _call(self, given: Arguments) -> R:
+        if isinstance(scope := current_scope(), NoEffects):
+            raise scope.refusal()
+        if (execution := recording()) is None:
+            return self._decoded(await acting(self._run(None, given)))
+        ask = Ask(f"transaction {self.__qualname__}", digest_of((given.positional, given.keywords)))
+        async with Intent(execution, ask, is_effect=True) as intent:
+            if intent.record is None:
+                try:
+                    record = self._record(intent.key, execution.pages.prefix, 0)
+                    encoded = await acting(self._run(record, given))
+                except Exception as error:
+                    # The transaction has been rolled back.
+                    if not is_outage(error) and not isinstance(error, Diverged):
+                        await intent.record_read(serialize_error(error))
+                    raise
+                await intent.replied(encoded)
+                return self._decoded(encoded)
+        if intent.record.kind is RecordKind.READ:
+            raise deserialize_error(intent.answer, execution)
+        return self._decoded(intent.answer)
+
+    async def attempt(self, step: RunningStep, given: Arguments) -> R:
+        return self._decoded(await self._run(self._record_of(step), given))
+
+    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+        record = self._record_of(step)
+
+        def give_up() -> bool:
+            with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic():
+                found = self._claim(sql, record, encode(cause))
+                return found is not None and found[1] is None
+
+        return await self._binding.call(give_up)
+
+    @property
+    def _binding(self) -> TablesBinding:
+        return bound(TablesBinding, self._connector)
+
+    def _record_of(self, step: RunningStep) -> _Record:
+        runtime = self._binding.runtime
+        key = step.step_key + ("undo" if step.key.endswith(UNDO) else "")
+        return self._record(key, RunKeys(runtime.app.name).head(step.run.head.path), runtime.config.runs_s)
+
+    def _record(self, key: str, owner: str, needed_s: float) -> _Record:
+        return _Record(key, self._binding.source, owner, self._binding.next_check(needed_s))
+
+    async def _run(self, record: _Record | None, given: Arguments) -> bytes:
+        """Run the transaction unless it has already committed, and return its encoded result."""
+        binding, time = self._binding, asyncio.get_running_loop().time
+        hook = binding.runtime.app.payload_hook
+        run: Callable[[Callable[[], bytes | Cause]], Awaitable[bytes | Cause]]
+        run = in_thread if self.is_plain else self._connector.bridged
+        only_sql = NoEffects(
+            f"{self.__name__} can only change its own database: nothing else would be rolled back with it",
+            "start runs, publish events and send signals through the outbox, with db.start and its siblings",
+        )
+        async for _ in Attempts(binding.runtime.ports.entropy):
+            try:
+                with within_scope(only_sql):
+                    outcome = await run(partial(self._transaction, record, given, time, hook, self._encoded))
+            except Unavailable as error:
+                if (
+                    error.__cause__ is None
+                    or classify_error(error.__cause__) is not DriverErrorKind.CONTENTION
+                ):
+                    raise
+            else:
+                if isinstance(outcome, Cause):
+                    raise binding.errors.from_failure(outcome.failure)
+                return outcome
+        raise Unavailable(f"{self.__name__} hit a deadlock or a conflict on every attempt")
+
+    def _transaction(
+        self,
+        record: _Record | None,
+        given: Arguments,
+        time: Callable[[], float],
+        hook: PayloadHook,
+        encode_result: Callable[[R], bytes],
+    ) -> bytes | Cause:
+        """Make one attempt. Return the encoded result, or the error with which the step was abandoned."""
+        with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic(self._isolation):
+            if record is not None and (found := self._claim(sql, record, None)) is not None:
+                if found == (None, None):
+                    raise Diverged(f"{self.__name__} has committed by itself, and was then interrupted")
+                return _read_cause(found[1]) if found[0] is None else hook.decode_result(found[0])
+            if record is None and self._connector.dialect is Dialect.POSTGRESQL:
+                sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
+            with self._detect_idle_abort(time):
+                encoded = encode_result(sql.call(self._function, given.positional, given.keywords))
+                update = "UPDATE coterie_step SET result = :result WHERE step_key = :key AND failure IS NULL"
+                if (
+                    record is not None
+                    and sql.execute(update, result=hook.encode(encoded), key=record.key).changed != 1
+                ):
+                    raise InvalidArgument(f"{self.__name__} has rolled back", hint="raise an error instead")
+            return encoded
+
+    def _claim(self, sql: Sql, record: _Record, failure: bytes | None) -> tuple[Any, Any] | None:
+        """Insert `record` and return None. If the row already exists, return its result and its failure."""
+        insert = _INSERT[self._connector.dialect]
+        with self._connector.needing_tables():
+            inserted = sql.execute(insert, **record._asdict(), failure=failure, idle_ms=self._idle_ms)
+        if inserted.changed == 1 or inserted.rows:
+            return None
+        found = sql.execute("SELECT result, failure FROM coterie_step WHERE step_key = :key", key=record.key)
+        result, failure = (each and bytes(each) for each in found.rows[0])
+        return result, failure
+
+    @contextmanager
+    def _idle_limit(self, sql: OwnSql) -> Generator[None, None, None]:
+        """Make MySQL abort the transaction if this node freezes.
+
+        On PostgreSQL, the timeout is set inside the transaction instead.
+        """
+        if self._connector.dialect is not Dialect.MYSQL:
+            yield
+            return
+        sql.execute(f"SET @coterie_wait = @@wait_timeout, wait_timeout = {math.ceil(self._idle_s)}")
+        try:
+            yield
+        finally:
+            with suppress(Exception):  # If this fails, the connection is lost, and the setting with it.
+                sql.execute("SET wait_timeout = @coterie_wait")
+
+    @contextmanager
+    def _detect_idle_abort(self, time: Callable[[], float]) -> Generator[None, None, None]:
+        """Report a transaction that the server aborted for idling as a failure, not an outage to wait out."""
+        began = time()
+        try:
+            yield
+        except Exception as error:
+            if classify_error(error) is DriverErrorKind.AWAY and time() - began >= self._idle_s:
+                raise TimeoutError(
+                    f"{self.__name__} has lost its connection, probably after {self._idle_s:g} s without a "
+                    "statement. Do slow work outside of the transaction, or raise idle_s"
+                ) from error
+            raise
+
+    def _encoded(self, result: Any) -> bytes:
+        try:
+            copy = self._result.decode(encoded := self._result.encode(result))
+            if self._result.type is Any and copy != result:
+                raise TypeError(f"its {type(result).__name__} would come back changed")
+        except (*UNENCODABLE, InvalidArgument) as error:
+            raise InvalidArgument(
+                f"{self.__name__} was rolled back, since its result cannot be stored: {error}",
+                hint="annotate what it returns; in place of an object of an ORM, return its primary key",
+            ) from error
+        return encoded
+
+    def _decoded(self, encoded: bytes) -> R:
+        try:
+            return self._result.decode(encoded)
+        except InvalidArgument as error:
+            raise Diverged(f"{self.__name__} has committed with a result of another type: {error}") from error
+
+
+# Must follow the class definition, or `Synchronous` would reject the blocking calls.
+counts_as_async(SqlStep.__call__)

@@ -1,0 +1,62 @@
+"""The retry loop for optimistic concurrency: repeat a read and a write until there is no conflict."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import ClassVar, Self
+
+from ..concurrency.background import backoff_s
+from ..errors import Conflict, DeadlineExceeded, Outcome
+from ..ports.context import CURRENT
+from ..ports.entropy import Entropy
+
+__all__ = ["Attempts", "Overtaken"]
+
+
+class Overtaken(Conflict):
+    """A `Conflict` known to come from a concurrent write, so there is no need to check who owns the work."""
+
+
+class Attempts:
+    """Iterates over the attempts of a read-modify-write operation that uses optimistic concurrency.
+
+        async for _ in Attempts(entropy):
+            ...  # Read, and commit with a check; return if that succeeds.
+        raise Conflict(...)
+
+    The second attempt starts immediately, since most conflicts are over by then. Each later attempt follows a
+    random backoff, so that competing writers do not collide again (Brooker, "Exponential Backoff and Jitter",
+    2015). Raises `DeadlineExceeded` with the outcome "not applied" if the backoff would pass the deadline of
+    the current call.
+    """
+
+    MAX: ClassVar[int] = 100
+
+    __slots__ = ("_entropy", "_made")
+
+    def __init__(self, entropy: Entropy) -> None:
+        self._entropy = entropy
+        self._made = 0
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> int:
+        """Return how many attempts have failed."""
+        failed = self._made
+        if failed == self.MAX:
+            raise StopAsyncIteration
+        self._made += 1
+        if failed == 1:
+            await _pause(0.0)
+        elif failed:
+            await _pause(backoff_s(failed - 2, first_s=0.002, longest_s=0.064) * self._entropy.random())
+        return failed
+
+
+async def _pause(seconds: float) -> None:
+    call = CURRENT.get(None)
+    deadline = None if call is None else call.deadline
+    if deadline is not None and asyncio.get_running_loop().time() + seconds >= deadline:
+        raise DeadlineExceeded("the deadline came before an attempt succeeded", outcome=Outcome.NOT_APPLIED)
+    await asyncio.sleep(seconds)

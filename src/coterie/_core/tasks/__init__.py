@@ -1,0 +1,1 @@
+"""The API with which applications declare, start and control tasks and workflows."""

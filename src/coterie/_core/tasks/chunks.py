@@ -1,0 +1,164 @@
+"""How a node processes one chunk of the inputs of `Task.map`. No I/O except through steps.
+
+A chunk is a run of its task, so it is claimed, taken over, cancelled and retained like any other run. Each
+input is a step. That is too costly for a quick function, so a worker process gets a *slice* of inputs as one
+step: it works through the inputs until a second has passed or an input raises. An input that raises, and the
+inputs of a slice whose worker crashed or hung, are run again as separate steps, so that only the input at
+fault fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Generic, Protocol, TypeVar
+
+import msgspec
+
+from ..codec import UNENCODABLE, Codec, codec_for
+from ..effects.error_registry import ErrorRegistry
+from ..effects.retry import Retry
+from ..errors import InvalidArgument, TooLarge
+from ..ports.context import current
+from ..processes import SLICE_S, Job, Workers
+from ..replay.body import body_here
+from ..replay.commands import Arguments, Coro, StepCall, salted
+from ..replay.definition import WorkflowDefinition
+from ..runs.state import Cause, RunHead
+from .steps import encode_result, step_here, worker_step
+
+__all__ = ["Chunks", "Outcomes"]
+
+R = TypeVar("R")
+
+_RETRY = Retry(attempts=3)
+"""The default for a task without `retry`.
+
+With ten attempts, each bad input would delay its chunk a minute.
+"""
+_ONCE = Retry(attempts=1)
+_MAX_BYTES = 32 * 1024 * 1024
+"""The size limit for all results of one chunk."""
+_MAX_TRACEBACKS = 10
+"""How many failures in a chunk's result keep their traceback. The step records keep every traceback."""
+_BYTES = codec_for(bytes)
+
+
+class Outcomes(msgspec.Struct, Generic[R]):
+    """The results and failures for the inputs of one chunk."""
+
+    results: list[R]
+    """The results of the inputs that did not fail, in order."""
+    failures: dict[int, Cause]
+    """The errors, by the input's index in the chunk."""
+
+
+class _Task(Protocol):
+    base: str
+    pool: str
+    job: Job | None
+    retry: Retry | None
+    timeout_s: float | None
+    errors: ErrorRegistry
+    result: Codec[Any]
+
+    @property
+    def inputs(self) -> Codec[list[Any]]: ...
+    def call(self, arguments: dict[str, Any], key: str = "") -> Coro[Any]: ...
+    def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall: ...
+
+
+class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
+    """The workflow that runs a chunk: it calls `task` with each input in a list as its `parameter`."""
+
+    kind = "task"
+
+    def __init__(self, task: _Task, version: int, parameter: str) -> None:
+        async def chunk(inputs: list[Any]) -> Outcomes[Any]:
+            return await self._work(inputs)
+
+        result: Any = task.result.type
+        chunk.__annotations__ = {"inputs": task.inputs.type, "return": Outcomes[result]}
+        super().__init__(task.base, chunk, version)
+        self.pool: str = task.pool
+        self._task, self._parameter = task, parameter
+        self._read_slice = codec_for(tuple[list[result], bool]).decode
+
+    def ending(self, head: RunHead, value: Outcomes[Any]) -> dict[str, Any]:
+        chunk = head.chunk and msgspec.structs.replace(head.chunk, failed=len(value.failures))
+        return super().ending(head, value) | {"chunk": chunk}
+
+    async def _work(self, inputs: list[Any]) -> Outcomes[Any]:
+        task, done, size = self._task, Outcomes[Any]([], {}), 0
+        in_slices = task.job is not None
+        while (at := len(done.results) + len(done.failures)) < len(inputs):
+            if size > _MAX_BYTES:
+                done.failures[at] = Cause.of(task.errors.to_failure(_no_room(task.base)))
+            elif in_slices:
+                encoded = await self._try_slice(inputs, at)
+                results, in_slices = self._read_slice(encoded) if encoded else ([], False)
+                done.results += results
+                size += len(encoded)
+            else:
+                one, given = partial(self._call, at), Arguments((inputs[at],), {})
+                try:
+                    done.results.append(
+                        await self._step(f"input {at}", one, given, retry=task.retry or _RETRY)
+                    )
+                    size += len(task.result.encode(done.results[-1]))
+                except Exception as error:  # noqa: BLE001 - it is the outcome of this input
+                    cause = Cause.of(task.errors.to_failure_with_traceback(error))
+                    is_early = len(done.failures) < _MAX_TRACEBACKS
+                    done.failures[at] = cause if is_early else msgspec.structs.replace(cause, traceback="")
+                    in_slices = task.job is not None
+        return done
+
+    def _step(self, key: str, function: Callable[..., Any], given: Arguments, **changes: Any) -> Coro[Any]:
+        """Return a step that has the options of the task, with `changes` to them."""
+        call = msgspec.structs.replace(
+            self._task.as_step(function, given), digests=(key.encode(),), **changes
+        )
+        return body_here("a chunk").perform(call)
+
+    async def _try_slice(self, inputs: list[Any], first: int) -> bytes:
+        """Run the inputs from index `first` on as a slice. Return the worker's reply, or `b""` on failure."""
+        task = self._task
+        given, timeout_s = Arguments((task.inputs.encode(inputs[first:]), first), {}), task.timeout_s
+        try:
+            encoded: bytes = await self._step(
+                f"slice {first}",
+                self._slice,
+                given,
+                name=f"slice of {task.base}",
+                result=_BYTES,
+                retry=_ONCE,
+                timeout_s=timeout_s and timeout_s + SLICE_S,
+            )
+        except Exception:  # noqa: BLE001 - steps of their own show which input is to blame
+            return b""
+        return encoded
+
+    async def _slice(self, inputs: bytes, first: int) -> bytes:
+        workers, job = current().bindings[Workers], self._task.job
+        return await workers.run(job, inputs, worker_step(_key()), first) if job and workers.size else b""
+
+    async def _call(self, at: int, value: Any) -> Any:
+        result = await self._task.call({self._parameter: value}, f"{_key()}-{at}")
+        try:
+            encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.
+        except (*UNENCODABLE, InvalidArgument) as error:
+            raise InvalidArgument(f"the result of the task {self.name} cannot be stored: {error}") from error
+        return result
+
+
+def _key() -> str:
+    """Return the prefix of `step_key()` for this chunk, so an input has one key in or out of a slice."""
+    head = step_here("a chunk").run.head
+    return salted(f"{head.path}/{head.turn}", head)
+
+
+def _no_room(task: str) -> TooLarge:
+    return TooLarge(
+        f"{task} was not called with this input: the results of its chunk have {_MAX_BYTES >> 20} MiB",
+        hint="map it again with a smaller chunk=, or write large results to files",
+    )

@@ -1,0 +1,246 @@
+"""The methods with which an app declares workflows, tasks, signals, queries, outputs and queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import update_wrapper
+from typing import Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+
+from ..concurrency.synchronous import as_async
+from ..effects.retry import Retry
+from ..errors import InvalidConfiguration
+from ..kernel.declarations import Declarations
+from ..ports.context import RunInfo
+from ..replay.commands import Coro
+from ..runs.queues import Queue
+from ..worker.reporting import FailureHooks
+from .outputs import Output
+from .queries import Query
+from .signals import Signal
+from .task import Task
+from .updates import Update
+from .workflow import Workflow
+
+__all__ = ["TaskOptions", "WorkflowDeclarations"]
+
+A = TypeVar("A")
+P = ParamSpec("P")
+R = TypeVar("R")
+Hook = TypeVar("Hook", bound=Callable[[BaseException, RunInfo], object])
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task`."""
+
+    retry: Retry | None
+    """How a failed attempt is retried: by default, 10 attempts in about a minute.
+
+    Declared errors are not retried, and outages do not count as attempts.
+    """
+    timeout_s: float | None
+    """The time limit for each attempt, in seconds."""
+    expires: float | None
+    """The number of seconds after which a run is dropped if no node has begun it."""
+    queue: Queue | None
+    """The queue that limits the task's concurrency and rate. See `App.queue`."""
+    process: bool
+    """Whether the task runs in a worker process, which is killed on timeout, cancellation or node death."""
+    memory_mb: int | None
+    """The worker process's total memory limit in MiB, including the application's imports."""
+    repeatable: bool
+    """Whether the task is safe to run again from the top, and so needs no journal. See `step`."""
+    crashed: Literal["again", "fail"]
+    """Whether a run whose node has died runs `"again"`, which is the default, or fails with `NodeLost`."""
+    keep_s: float | None
+    """How many seconds a run is retained after it has succeeded. The default is the setting `runs_s`.
+
+    With 0, the run leaves no result, and its id is free immediately. A run that has failed is retained for at
+    least `runs_s`.
+    """
+
+
+class TaskDecorator(Protocol):
+    """The decorator that `app.task(...)` returns."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coro[R]], /) -> Task[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+class WorkflowDeclarations(Declarations):
+    """The methods of an app that declare workflows."""
+
+    @overload
+    def workflow(self, function: Callable[P, Coro[R]], /) -> Workflow[P, R]: ...
+    @overload
+    def workflow(
+        self,
+        *,
+        name: str = "",
+        version: int = 1,
+        patches: tuple[str, ...] = (),
+        queue: Queue | None = None,
+    ) -> Callable[[Callable[P, Coro[R]]], Workflow[P, R]]: ...
+    def workflow(
+        self,
+        function: Any = None,
+        *,
+        name: str = "",
+        version: int = 1,
+        patches: tuple[str, ...] = (),
+        queue: Queue | None = None,
+    ) -> Any:
+        """Declare an `async def` function as a workflow: its runs continue even if their node dies.
+
+        The body is ordinary asyncio code without I/O: it has effects and reads data only through `step`. A
+        node that takes over a run replays the body from its journal, so the body must always call the same
+        steps.
+
+        A run keeps the `version` that it started with, and only nodes that declare that version work on it.
+        So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
+
+        `queue` is the default queue for the workflow's runs.
+        """
+
+        def declare(function: Any) -> Workflow[..., Any]:
+            called = name or getattr(function, "__name__", "")
+            workflow = Workflow(
+                called, function, version, patches, payload_hook=self.payload_hook, queue=queue
+            )
+            return self._declare_workflow(workflow, function)
+
+        return declare if function is None else declare(function)
+
+    @overload
+    def task(self, function: Callable[P, Coro[R]], /) -> Task[P, R]: ...
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
+    @overload
+    def task(
+        self,
+        *,
+        name: str = "",
+        version: int = 1,
+        former_names: tuple[str, ...] = (),
+        **options: Unpack[TaskOptions],
+    ) -> TaskDecorator: ...
+    def task(
+        self,
+        function: Any = None,
+        *,
+        name: str = "",
+        version: int = 1,
+        former_names: tuple[str, ...] = (),
+        **options: Unpack[TaskOptions],
+    ) -> Any:
+        """Declare a durable job: once it is started, some node runs it, even if nodes die.
+
+            run = await send_invoice.start(order.id)     # or send_invoice.sync.start(order.id)
+
+        An `async def` runs on the event loop, and a plain `def` on a thread. A node claims a run only if it
+        has a thread or a worker process free for it, and runs at most 100 `async` tasks that have no queue.
+        The function runs at least once, but the changes that it makes through handles happen once. A task has
+        all the methods of a workflow. See `TaskOptions`, and `workflow` for the other parameters.
+
+        After renaming a task, list its `former_names`. Runs that were started under those names then call the
+        renamed function too.
+        """
+        if isinstance(former_names, str):
+            raise InvalidConfiguration(f"former_names must be a tuple of names: ({former_names!r},)")
+        if unknown := options.keys() - TaskOptions.__annotations__.keys():
+            raise InvalidConfiguration(
+                f"a task has no option {min(unknown)!r}",
+                hint=f"there are: {', '.join(TaskOptions.__annotations__)}",
+            )
+
+        def declare(function: Any) -> Workflow[..., Any]:
+            if not (called := name or getattr(function, "__name__", "")):
+                raise InvalidConfiguration(
+                    f"{function!r} has no name for a task",
+                    hint="pass name=...; @app.every and @app.cron belong above @app.task",
+                )
+            task = declare_as(called, function)
+            for former in former_names:
+                declare_as(former, function)
+            return task
+
+        def declare_as(called: str, function: Any) -> Workflow[..., Any]:
+            task: Task[..., Any] = Task(called, function, version, payload_hook=self.payload_hook, **options)
+            task.errors = self.errors
+            if task.job is not None:
+                task.job.register(self.name)
+            return self._declare_workflow(task, function)
+
+        return declare if function is None else declare(function)
+
+    def on_failure(self, hook: Hook, /) -> Hook:
+        """Call `hook(error, run)` when a task or a workflow fails or is parked, as for an error tracker.
+
+            app.on_failure(lambda error, run: sentry_sdk.capture_exception(error))
+
+        The hook is also called for each input of a batch that fails, and for a step that has used up its
+        attempts, even if the body catches the error. It is not called for attempts that are retried, for
+        cancellations, or for errors that the app declares. An error from a worker process arrives as a
+        `RemoteError` that has the original type and traceback as strings.
+
+        A plain `def` runs on a thread, and an `async def` or a lambda on the event loop. The run waits up to
+        ten seconds for the hook. Errors that the hook raises are logged. If the node dies, the hook may be
+        called again.
+        """
+        self.state(FailureHooks).append(as_async(hook))
+        return hook
+
+    def _declare_workflow(self, workflow: Workflow[..., Any], function: Any) -> Workflow[..., Any]:
+        update_wrapper(workflow, function, updated=() if isinstance(workflow, Task) else ("__dict__",))
+        if (first := self.declared(Workflow).get(workflow.name)) is not None:
+            raise InvalidConfiguration(
+                f"the app {self.name!r} declares the {workflow.kind} {workflow.name!r} twice: "
+                f"in {first.__module__} and in {workflow.__module__}",
+                hint="give one of them another name, with name=... in its decorator",
+            )
+        return self.declare(workflow.kind, workflow, Workflow)
+
+    def signal(self, name: str, tp: type[R], *, validate: Callable[[R], object] | None = None) -> Signal[R]:
+        """Declare a signal: a message of type `tp` that other code can send to a run.
+
+        `validate` is called with each value before anything is stored. To reject a value, it can raise an
+        error, which the sender gets, or return a falsy value. None counts as a rejection only if `validate`
+        is a lambda.
+        """
+        return self.declare("signal", Signal(name, tp, validate))
+
+    def update(
+        self, name: str, tp: type[A], *, answer: type[R], validate: Callable[[A], object] | None = None
+    ) -> Update[A, R]:
+        """Declare an update: a signal of type `tp` whose sender waits until the run gives an `answer`.
+
+        `validate` works in the same way as for `signal`.
+        """
+        return self.declare("signal", Update(name, tp, answer, validate), Signal)
+
+    def query(self, name: str, tp: type[R]) -> Query[R]:
+        """Declare a query: a value of type `tp`, such as progress, that a run publishes for others."""
+        return self.declare("query", Query(name, tp))
+
+    def output(self, name: str, tp: type[R]) -> Output[R]:
+        """Declare an output: a stream of values of type `tp`, such as tokens, that a run's steps write."""
+        return self.declare("output", Output(name, tp))
+
+    def queue(
+        self,
+        name: str,
+        *,
+        concurrency: int = 1000,
+        per_key: int | None = None,
+        per_node: int | None = None,
+        per_s: float | None = None,
+    ) -> Queue:
+        """Declare a queue for the runs of tasks and workflows.
+
+        At most `concurrency` runs are active in the whole cluster, at most `per_key` of them share a key, and
+        one node works on at most `per_node` of them. At most `per_s` runs start per second (`1 / 60` is one
+        per minute), in bursts of up to `per_s`. `coterie run --queues NAME` starts a node that works only on
+        this queue.
+        """
+        return self.declare("queue", Queue(name, concurrency, per_key, per_s, per_node))

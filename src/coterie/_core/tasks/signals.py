@@ -1,0 +1,81 @@
+"""Signals, declared with `app.signal`: messages to runs that are in progress."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+import msgspec
+
+from ..codec import UNENCODABLE, Codec, canonical_digest, codec_for
+from ..errors import InvalidArgument, InvalidConfiguration, TooLarge
+from ..kernel.declarations import checked_name
+from ..runs.payloads import INLINE_BYTES
+from ..runs.state import checked_id
+
+__all__ = ["Signal", "SignalMessage", "checked_validator"]
+
+R = TypeVar("R")
+
+
+class SignalMessage(msgspec.Struct, frozen=True):
+    """An encoded signal that is being sent to a run."""
+
+    name: str
+    value: bytes
+    digest: bytes
+    """The digest of the value."""
+    id: str
+    """An optional id. The run receives a signal with an id once, however often it is sent."""
+
+
+def checked_validator(name: str, validate: Callable[[R], object] | None) -> Callable[[R], object] | None:
+    """Return the validator of a signal; raise `InvalidConfiguration` if the validator is async."""
+    if inspect.iscoroutinefunction(validate):
+        raise InvalidConfiguration(
+            f"the validator of {name!r} cannot be async",
+            hint="let it look only at the value, and check the rest in the workflow",
+        )
+    return validate
+
+
+class Signal(Generic[R]):
+    """A kind of message to runs of workflows: `await handle.signal(approved, True)`."""
+
+    def __init__(self, name: str, tp: type[R], validate: Callable[[R], object] | None = None) -> None:
+        self.name: str = checked_name("a signal", name)
+        self.codec: Codec[R] = codec_for(tp)
+        self._validate = checked_validator(name, validate)
+
+    def __repr__(self) -> str:
+        return f"<signal {self.name}>"
+
+    def message(self, value: R, id_: str = "") -> SignalMessage:
+        """Validate and encode `value`.
+
+        Raises `InvalidArgument` for a wrong type, or the validator's error.
+        """
+        try:
+            value = self.codec.validate(value)
+            encoded = self.codec.encode(value)
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"the signal {self.name!r}: {error}") from error
+        if len(encoded) > INLINE_BYTES:
+            raise TooLarge(
+                f"the signal {self.name!r} has {len(encoded)} bytes; the limit is {INLINE_BYTES}",
+                hint="put it into a map, and send its key",
+            )
+        if self._validate is not None and _refuses(self._validate, value):
+            raise InvalidArgument(f"the validator of {self.name!r} refuses this value")
+        digest = canonical_digest(value)
+        return SignalMessage(self.name, encoded, digest, id_ if id_ == "" else checked_id("a signal", id_))
+
+
+def _refuses(validate: Callable[[R], object], value: R) -> bool:
+    """Return whether a validator rejects `value`.
+
+    None is a rejection only from a lambda, which may return the result of a call such as `re.match`.
+    """
+    verdict = validate(value)
+    return not verdict and (verdict is not None or getattr(validate, "__name__", "") == "<lambda>")

@@ -1,0 +1,446 @@
+"""The functions that the body of a workflow calls: `step`, `sleep`, `receive`, `patched` and `now`."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import sys
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from types import CoroutineType, MethodType, ModuleType
+from typing import Any, NamedTuple, ParamSpec, TypeVar, TypeVarTuple, overload
+
+from ..codec import (
+    ENCODER,
+    UNENCODABLE,
+    Codec,
+    canonical,
+    canonical_digest,
+    codec_for,
+    result_codec,
+    with_explicit_defaults,
+)
+from ..codec.annotations import signature_of
+from ..effects import SelfRecording
+from ..effects.retry import Retry
+from ..errors import InvalidArgument, InvalidConfiguration
+from ..kernel.remote_methods import remote_method
+from ..ports.context import CURRENT, RunInfo
+from ..processes import WorkerStep
+from ..replay.body import body_here
+from ..replay.commands import Arguments, Coro, RunningStep, StepCall, StepKind
+from ..runs.state import FOREVER_S
+from .signals import Signal
+
+__all__ = [
+    "current_run",
+    "digest",
+    "encode_result",
+    "now",
+    "patched",
+    "receive",
+    "running_step_key",
+    "sleep",
+    "step",
+    "step_here",
+    "step_key",
+    "worker_step",
+]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
+
+_OPTIONS = ("key", "undo", "retry", "timeout_s", "interruptible", "pivot", "repeatable", "name")
+_SCALARS = frozenset({int, str, bool, float, bytes, type(None)})
+_KEY_HINT = "for a key elsewhere, take the id of the event, or `await remember(item_id, uuid4)`"
+_OPTION_CLASH_HINT = "give the function its argument by position, or with functools.partial"
+
+
+@overload
+def step(
+    fn: Callable[[*Ts], Awaitable[R]],
+    /,
+    *args: *Ts,
+    key: object = None,
+    undo: Callable[[*Ts], object] | None = None,
+    retry: Retry | None = None,
+    timeout_s: float | None = None,
+    interruptible: bool | None = None,
+    pivot: bool = False,
+    repeatable: bool = False,
+    name: str = "",
+) -> Coro[R]: ...
+@overload
+def step(fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
+@overload
+def step(
+    fn: Callable[[*Ts], R],
+    /,
+    *args: *Ts,
+    key: object = None,
+    undo: Callable[[*Ts], object] | None = None,
+    retry: Retry | None = None,
+    timeout_s: float | None = None,
+    interruptible: bool | None = None,
+    pivot: bool = False,
+    repeatable: bool = False,
+    name: str = "",
+) -> Coro[R]: ...
+@overload
+def step(fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
+def step(  # type: ignore[misc] # it takes them all
+    fn: Any,
+    /,
+    *args: Any,
+    key: object = None,
+    undo: Any = None,
+    retry: Retry | None = None,
+    timeout_s: float | None = None,
+    interruptible: bool | None = None,
+    pivot: bool = False,
+    repeatable: bool = False,
+    name: str = "",
+    **kwargs: Any,
+) -> Coro[Any]:
+    """Call `fn(*args, **kwargs)` and record the result. A replay of the body returns the recorded result.
+
+    A step is identified by its name, its arguments, its `key`, and how often the body has made that same
+    call. A lambda, a closure or a bound method holds data that Coterie cannot see, so it needs a `key`: any
+    plain value that names the item it works on. `name` replaces the name of the function.
+
+    A transaction takes effect exactly once. Any other function runs at least once, because its node may die
+    before the result is recorded. The changes that the function makes through handles still happen once, and
+    `step_key()` is the same on every attempt. `fn` and `undo` get copies of the arguments. A plain `def` runs
+    on a thread, and no retry or undo begins before that call has finished. A lambda is called on the event
+    loop.
+
+    Once awaited, a step runs to completion, including its retries. A cancellation waits for the step, and is
+    then raised instead of the result. With `interruptible=True`, a cancellation interrupts the step. That is
+    the default if `fn` is a workflow or a task.
+
+    `undo` is called with the same arguments as `fn`. It is called immediately if a cancellation is raised
+    instead of the result, and otherwise if the run later fails or is cancelled. A transaction is undone only
+    if it committed. Any other step is undone if it may have had an effect, so its `undo` must also be correct
+    if the step had none.
+
+    `retry` says how a failed step is retried: by default 10 attempts in about a minute. `timeout_s` limits
+    each attempt. Errors that the app declares are raised immediately, without retries. An outage does not
+    count as an attempt. `repeatable=True` says that the step is safe to run again from the top, so it gets no
+    journal and never diverges. If `fn` is a workflow, it runs once, as a child run, and `timeout_s` limits
+    that whole run.
+
+    A `pivot` is a point of no return. Once it has started, the run cannot be cancelled and nothing is undone,
+    unless the pivot itself raises a declared error or certainly had no effect.
+
+    `fn` and `undo` may be a `functools.partial`. Use a partial to pass keyword arguments alongside options,
+    so that type checkers see both; to pass a parameter that has the same name as an option; or, together with
+    a `key`, to pass a client object.
+    """
+    body = body_here("step(...)")
+    if type(fn) is CoroutineType:
+        fn.close()
+        raise InvalidArgument(
+            f"step got the call {fn.__name__}(...), and not the function",
+            hint=f"write step({fn.__name__}, ...), with the arguments after it",
+        )
+    fn, given = _unwrapped(fn, args, kwargs)
+    undo, for_undo = (None, given) if undo is None else _unwrapped(undo, args, kwargs)
+    described = _describe(fn, len(given.positional), tuple(given.keywords))
+    for option in described.clashes:
+        value = (key, undo, retry, timeout_s, interruptible, pivot, repeatable, name)[_OPTIONS.index(option)]
+        if value or (option == "key" and value is not None):
+            why = f"{option!r} is both an option of step and a parameter of {described.name}"
+            raise InvalidArgument(why, hint=_OPTION_CLASH_HINT)
+    if undo is not None:
+        _check_signature(undo, len(for_undo.positional), tuple(for_undo.keywords))
+    name = name or described.name
+    if not name:
+        if not callable(fn):
+            raise InvalidArgument(
+                f"step got {fn!r:.60}, not a function", hint="write step(f, x), not step(f(x))"
+            )
+        raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
+    if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
+        raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
+    if pivot and (undo is not None or interruptible):
+        raise InvalidArgument(
+            f"the step {name!r} cannot be a pivot: it has an undo, or is interruptible",
+            hint="after a pivot, nothing is undone: make it a step of its own",
+        )
+    if key is None and (hidden := "holds a client" if given.clients else described.hidden_state):
+        return body.refuse(
+            f"the step {name!r} {hidden}, so a replay cannot tell which item it is for. Give it a key that "
+            "names the item, as in step(..., key=order.id). Or pass plain values to a module-level function"
+        )
+    call = StepCall(
+        name=name,
+        function=fn,
+        arguments=given.isolated(),  # The body may mutate them before the step or its undo runs.
+        digests=_digests(name, key, described.target, given),
+        result=described.result,
+        undo=undo,
+        undo_arguments=given if undo is None else for_undo.isolated(),
+        retry=retry,
+        timeout_s=timeout_s,
+        pivot=pivot,
+        repeatable=repeatable,
+        interruptible=described.is_run and not pivot if interruptible is None else interruptible,
+    )
+    return body.expect_await(name, body.perform(call))
+
+
+def sleep(seconds: float) -> Coro[None]:
+    """Pause the run. It wakes on time even if its node dies, and a long sleep uses no memory.
+
+    In the body of a workflow, `asyncio.sleep` does the same, except that it sets no timer for 0 s. So prefer
+    this function if a replay may compute 0 for a delay that was originally longer.
+    """
+    body = body_here("sleep(...) of a workflow")
+    if not 0 <= seconds <= FOREVER_S:
+        raise InvalidArgument(f"a workflow sleeps for 0 s to 100 years, not for {seconds!r} s")
+    return body.expect_await("sleep", asyncio.sleep(max(seconds, sys.float_info.min)))
+
+
+@overload
+def receive(signal: Signal[R]) -> Coro[R]: ...
+@overload
+def receive(signal: Signal[R], *, timeout_s: float) -> Coro[R | None]: ...
+def receive(signal: Signal[Any], *, timeout_s: float | None = None) -> Coro[Any]:
+    """Wait until the run receives `signal`, and return its value, or None after `timeout_s`.
+
+    Signals that arrived earlier are returned first, in order. A long wait uses no memory. A wait that is
+    cancelled consumes no signal.
+    """
+    body = body_here("receive(...)")
+    if timeout_s is not None and not 0 <= timeout_s <= FOREVER_S:
+        raise InvalidArgument(f"a workflow waits for 0 s to 100 years, not for {timeout_s!r} s")
+    return body.expect_await(f"signal {signal.name}", body.receive(signal, timeout_s))
+
+
+def patched(name: str) -> bool:
+    """Return whether the patch `name` was declared when the run started. Replays get the same answer.
+
+    For example:
+
+        @app.workflow(patches=("fraud",))
+        async def checkout(order: Order) -> str:
+            if patched("fraud"):
+                await step(check_fraud, order)
+    """
+    patches = body_here("patched(...)").patches
+    if name not in patches:
+        raise InvalidArgument(
+            f"the workflow has no patch {name!r}", hint=f"declare it: @app.workflow(patches=({name!r},))"
+        )
+    return patches[name]
+
+
+def now() -> datetime:
+    """Return when the last step, sleep or wait of the body ended, in UTC. Replays get the same answer."""
+    return datetime.fromtimestamp(body_here("now() of a workflow").loop.time(), UTC)
+
+
+def step_key() -> str:
+    """Return the idempotency key of the running step. It is the same in every attempt and in the undo."""
+    return running_step_key() or step_here("step_key()").step_key
+
+
+def current_run() -> RunInfo:
+    """Return the name, the id and the attempt of the run that the calling task or step belongs to.
+
+    `task.handle(current_run().id)` finds or cancels the run later. Raises `InvalidArgument` in other code,
+    including the body of a workflow.
+    """
+    if (step := worker_step()) is None:
+        raise InvalidArgument(
+            "current_run() is for a task, or for a step of a workflow",
+            hint="task.function(...) and task.local(...) start no run",
+        )
+    return step.run_info
+
+
+def worker_step(key: str = "") -> WorkerStep | None:
+    """Describe the running step for a worker process, or return None outside a step.
+
+    `key`, if given, replaces the step's `step_key`.
+    """
+    work = None if (here := CURRENT.get(None)) is None else here.work
+    if isinstance(work, RunningStep | WorkerStep):
+        return WorkerStep(key or work.step_key, work.run_info)
+    return None
+
+
+def running_step_key() -> str:
+    """Return the idempotency key of the running step, or an empty string outside a step."""
+    return "" if (step := worker_step()) is None else step.step_key
+
+
+def step_here(what: str) -> RunningStep:
+    """Return the running step; raise `InvalidArgument`, naming `what`, outside a step."""
+    here = CURRENT.get(None)
+    running = None if here is None else here.work
+    if not isinstance(running, RunningStep):
+        raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow", hint=_KEY_HINT)
+    return running
+
+
+def encode_result(codec: Codec[Any], result: object) -> bytes:
+    """Encode a step's result. Raises `InvalidArgument` if the body would decode a different value."""
+    copy = codec.decode(encoded := codec.encode(result))
+    if codec.type is Any and _with_lists(result) != copy:
+        kind = type(result).__name__
+        raise InvalidArgument(f"its {kind} would come back changed. Annotate what the function returns")
+    return encoded
+
+
+def _with_lists(value: Any) -> Any:
+    if type(value) in {list, tuple}:
+        return [*map(_with_lists, value)]
+    return {key: _with_lists(each) for key, each in value.items()} if type(value) is dict else value
+
+
+def _name_of(function: Any) -> str:
+    return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
+
+
+def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
+    """Unwrap a `functools.partial`. Return the function and all its arguments, bound and given."""
+    if type(function) is not functools.partial:
+        return _as_method(function), Arguments(args, kwargs)
+    clients = tuple(each for each in (*function.args, *function.keywords.values()) if not _is_value(each))
+    return _as_method(function.func), Arguments((*function.args, *args), function.keywords | kwargs, clients)
+
+
+def _is_value(argument: object) -> bool:
+    try:
+        canonical(argument)
+    except UNENCODABLE:
+        return False
+    return True
+
+
+def _as_method(function: Any) -> Any:
+    """Replace a callable object with its `__call__` method, which has a name, annotations and a hash."""
+    if hasattr(function, "__qualname__") or hasattr(function, "__wrapped__") or _is_mock(function):
+        return function
+    return function.__call__ if callable(function) and type(function.__call__) is MethodType else function
+
+
+def _is_mock(function: object) -> bool:
+    return type(function).__module__ == "unittest.mock"
+
+
+@functools.lru_cache(maxsize=4096)
+def _check_signature(function: Any, count: int, keywords: tuple[str, ...]) -> frozenset[str]:
+    """Check that a function accepts these arguments. Return its unfilled parameters named like options."""
+    called: Any = function
+    if isinstance(function, SelfRecording):
+        called, count = called.__wrapped__, count + 1  # The function also receives its transaction.
+    elif _is_workflow(function):
+        called = called.__wrapped__
+    if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
+        raise InvalidArgument(
+            f"{_name_of(function)} yields, so calling it would do nothing", hint="return a list"
+        )
+    if not inspect.isroutine(called) and not issubclass(type(called), StepKind):
+        return frozenset()
+    try:
+        signature = signature_of(called, follow_wrapped=False)
+        bound = signature.bind(*range(count), **dict.fromkeys(keywords))
+    except ValueError:  # A C function may have no signature.
+        return frozenset()
+    except TypeError as error:
+        raise InvalidArgument(
+            f"{_name_of(function)} does not take the arguments of the step: {error}",
+            hint=_OPTION_CLASH_HINT if any(repr(option) in str(error) for option in _OPTIONS) else None,
+        ) from None
+    return frozenset(_OPTIONS) & (signature.parameters.keys() - bound.arguments.keys())
+
+
+def _is_workflow(function: object) -> bool:
+    # No `isinstance`, because `Workflow` imports this module.
+    return hasattr(type(function), "continue_as_new")
+
+
+class _Description(NamedTuple):
+    """What `step` needs to know about a function."""
+
+    name: str
+    result: Codec[Any]
+    clashes: frozenset[str]
+    """The function's parameters that got no argument and have the same name as an option of `step`."""
+    target: tuple[object, ...] = ()
+    """For a method of a handle, the identity of the handle, such as the name of a map."""
+    hidden_state: str = ""
+    """Why the step needs a `key`, worded to follow "the step". Empty if it needs none."""
+    is_run: bool = False
+    """Whether the function is a workflow or a task."""
+
+
+@functools.lru_cache(maxsize=4096)
+def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Description:
+    """Describe a function that gets `count` positional arguments and these keywords."""
+    if _is_mock(function):  # A mock has no name and no annotations, but has every other attribute.
+        return _Description("mock", codec_for(Any), frozenset())
+    clashes, name = _check_signature(function, count, keywords), _name_of(function)
+    if (method := remote_method(function)) is not None:
+        return _Description(method.name, method.result, clashes, method.leading)
+    owner = getattr(function, "__self__", None)
+    if _is_workflow(owner) and function.__name__ == "local":  # `task.local`
+        return _describe(owner, count, keywords)
+    try:
+        result = result_codec(function)
+    except InvalidConfiguration as error:
+        raise InvalidConfiguration(
+            f"the result of the step {name!r}: {error.message}", hint=error.hint
+        ) from error
+    if type(owner).__module__.startswith("coterie."):
+        target = str(getattr(owner, "id", "")), str(getattr(owner, "name", ""))
+        return _Description(name, result, clashes, target)
+    # A class method's name gives the class that defines it, not the class it is called on, so add that.
+    if isinstance(owner, type):
+        return _Description(name, result, clashes, (owner.__name__,))
+    return _Description(name, result, clashes, (), _hidden_state(function), _is_workflow(function))
+
+
+def _hidden_state(function: Any) -> str:
+    """Return why a function may depend on data that is not among its arguments, or an empty string."""
+    if not isinstance(getattr(function, "__self__", None), ModuleType | None):
+        return "is a bound method"
+    if not inspect.isfunction(function):
+        return ""
+    if function.__name__ == "<lambda>":
+        return "is a lambda"
+    has_captured = function.__closure__ or function.__defaults__ or function.__kwdefaults__
+    return "is a closure" if has_captured and "<locals>" in function.__qualname__ else ""
+
+
+def _digests(name: str, key: object, target: tuple[object, ...], given: Arguments) -> tuple[bytes, ...]:
+    """Return the digests that identify a step. Raises `InvalidArgument` if an argument is not plain data.
+
+    The first digest still matches after a field with a default has been added. The last digest still matches
+    after a default has changed.
+    """
+    positional, keywords = given.positional, given.keywords
+    if given.clients:  # Clients cannot be digested. The step's key stands in for them.
+        clients = {*map(id, given.clients)}
+        positional = tuple(each for each in positional if id(each) not in clients)
+        keywords = {each: value for each, value in keywords.items() if id(value) not in clients}
+    identity = name, key, target or None, keywords or None, *positional  # A flat tuple is quicker to digest.
+    first = digest(name, identity)
+    if _SCALARS.issuperset(map(type, (key, *positional, *keywords.values()))):
+        return (first,)
+    return first, canonical_digest(ENCODER.encode(with_explicit_defaults(identity)))
+
+
+def digest(what: str, arguments: Any) -> bytes:
+    """Return a digest of arguments; raise `InvalidArgument` if they cannot be encoded."""
+    try:
+        return canonical_digest(arguments)
+    except UNENCODABLE as error:
+        raise InvalidArgument(
+            f"an argument of {what} cannot be compared when the body is replayed: {error}",
+            hint="pass plain values, and open files, connections and the like in the function itself",
+        ) from error

@@ -1,0 +1,251 @@
+"""Tasks, declared with `@app.task`.
+
+A task has the methods of a workflow, and its function is the only step.
+
+An option is declared and documented in `declarations.TaskOptions`, and checked in `Task.__init__`. If it
+concerns an attempt, `Task.as_step` copies it into a `StepCall`, which `run.py` executes. Two other paths call
+the function without a run of its own: `Task.local`, and the chunks of `Task.map` (`chunks.py`).
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, get_args
+
+from ..codec import PLAIN_PAYLOADS, Codec, PayloadHook, codec_for
+from ..codec.annotations import type_of
+from ..concurrency.stepping import within
+from ..concurrency.synchronous import as_async, is_plain, sync_types
+from ..concurrency.threads import ProgramThreads
+from ..effects.error_registry import ErrorRegistry
+from ..effects.retry import Retry
+from ..errors import InvalidArgument, InvalidConfiguration, TimedOut
+from ..ports.context import current
+from ..processes import Job, Workers
+from ..ranges import Range
+from ..replay.commands import Arguments, Coro, StepCall, StepKind
+from ..replay.definition import WorkflowDefinition
+from ..runs.queues import Queue
+from ..runs.state import FOREVER_S, TASK_STEP, RunHead, checked_id
+from ..worker.capacity import ASYNC, THREADS, WORKERS
+from .batch import MAX_CHUNK, Batch
+from .chunks import Chunks
+from .steps import worker_step
+from .workflow import Workflow, in_several_commits
+
+__all__ = ["Task"]
+
+A = TypeVar("A")
+B = TypeVar("B")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Task(Workflow[P, R]):
+    """A function that runs on some node, until it succeeds or has used up its attempts. See `App.task`."""
+
+    kind = "task"
+
+    def __init__(
+        self,
+        name: str,
+        function: Callable[P, Any],
+        version: int = 1,
+        *,
+        retry: Retry | None = None,
+        timeout_s: float | None = None,
+        expires: float | None = None,
+        repeatable: bool = False,
+        process: bool = False,
+        memory_mb: int | None = None,
+        keep_s: float | None = None,
+        crashed: Literal["again", "fail"] = "again",
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
+        queue: Queue | None = None,
+    ) -> None:
+        super().__init__(name, function, version, payload_hook=payload_hook, queue=queue)
+        self.expires: float | None = expires
+        if not isinstance(retry, Retry | None):
+            raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
+        if timeout_s is not None:
+            Range(above=0, most=FOREVER_S).number(f"timeout_s of the task {name}", timeout_s)
+        if expires is not None:
+            Range(0, FOREVER_S).number(f"expires of the task {name}", expires)
+        if memory_mb is not None:
+            Range(16, 1 << 24, unit="MiB").whole(f"memory_mb of the task {name}", memory_mb)
+            if not process:
+                raise InvalidConfiguration("memory_mb limits a worker process", hint="add process=True")
+        if keep_s is not None:
+            Range(0, FOREVER_S).number(f"keep_s of the task {name}", keep_s)
+        if crashed not in ("again", "fail"):
+            raise InvalidConfiguration(
+                f'crashed of the task {name} is "again" or "fail", not {crashed!r:.60}'
+            )
+        if process and not (is_plain(function) and inspect.isfunction(function)):
+            raise InvalidConfiguration(
+                f"with process=True, the task {self.name} must be a plain `def` function",
+                hint="for `async def`, or for a transaction, leave out process=True",
+            )
+        self.keep_s: float | None = keep_s
+        self.crashed: Literal["again", "fail"] = crashed
+        self.retry: Retry | None = retry
+        self.errors: ErrorRegistry = ErrorRegistry()
+        """The errors that the task's app declares. The app sets this when it declares the task."""
+        self._version = version
+        self.timeout_s: float | None = timeout_s
+        self.repeatable: bool = repeatable
+        self.job: Job | None = Job(self, function, memory_mb or 0) if process else None
+        """The description of the task for worker processes. None unless the task has `process=True`."""
+        if isinstance(function, StepKind):
+            self.pool = THREADS if function.is_plain else ASYNC
+        else:
+            self.pool = WORKERS if process else THREADS if is_plain(function) else ASYNC
+        self._async_function: Callable[..., Any] = as_async(function)
+
+    @property
+    def function(self) -> Callable[P, Any]:
+        """The undecorated function. Calling it involves no node, which suits unit tests."""
+        return self._function
+
+    @property
+    def delay(self) -> NoReturn:
+        """Celery's name for `start`. Accessing it raises an `AttributeError` that says what to write."""
+        raise AttributeError(
+            f"write {self.base}.sync.start(...), or in async code, await {self.base}.start(...). "
+            "Within a SQL transaction, use db.start, which waits for the commit"
+        )
+
+    apply_async = delay
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingTask[P, R]: ...
+
+    def _check_function(self) -> None:
+        function = self._function
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidConfiguration(f"the task {self.name} is a generator", hint="let it return a list")
+        if isinstance(function, Workflow):
+            raise InvalidConfiguration(f"{function!r} cannot be a task as well", hint="keep one decorator")
+
+    def of(self, head: RunHead) -> WorkflowDefinition[..., Any]:
+        return self if head.chunk is None else self._chunks
+
+    def step_of(self, arguments: bytes) -> StepCall:
+        """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""
+        function = self._async_function if self.job is None else self._with_keywords
+        return self.as_step(function, Arguments((), self._decode(arguments)))
+
+    def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall:
+        """Return a step that has the options of the task."""
+        return StepCall(
+            position=TASK_STEP,
+            name=self.base,
+            function=function,
+            arguments=given,
+            digests=(b"",),  # The step's arguments are the run's, so a replay has nothing to compare.
+            result=self.result,
+            undo_arguments=given,
+            retry=self.retry,
+            timeout_s=self.timeout_s,
+            repeatable=self.repeatable,
+            interruptible=True,
+            is_of_a_task=True,
+        )
+
+    async def local(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function once on this node, on the loop, a thread or a worker process. Store nothing.
+
+        Raises the function's own errors, or `TimedOut` after `timeout_s`. `step(task.local, ...)` makes a
+        step that runs on the workflow's own node, whereas `step(task, ...)` starts a run that any node may
+        claim.
+        """
+        working = self.call(self._bind(args, kwargs))
+        if self.timeout_s is not None:
+            late = partial(TimedOut, f"the task {self.name} took longer than {self.timeout_s:g} s")
+            working = within(working, current().bindings[ProgramThreads].loop.time() + self.timeout_s, late)
+        result: R = await working
+        return result
+
+    async def _with_keywords(self, /, **arguments: Any) -> R:
+        return await self.call(arguments)
+
+    async def call(self, arguments: dict[str, Any], key: str = "") -> R:
+        """Call the function in this process, or in a worker process, where `key` replaces the step key."""
+        if self.job is None or not (workers := current().bindings[Workers]).size:
+            result: R = await self._async_function(**arguments)
+            return result
+        return self.result.decode(await workers.run(self.job, self._encode(arguments), worker_step(key)))
+
+    # Batches.
+
+    async def map(
+        self: Callable[[A], Coro[B]],
+        inputs: Iterable[A],
+        *,
+        id: str | None = None,  # noqa: A002
+        chunk: int | None = None,
+    ) -> Batch[B]:
+        """Call the task with each input, on all nodes. Return the batch once the inputs are stored.
+
+            batch = await count_words.map(urls, id="december")
+            total = await batch.reduce(operator.add, 0)
+
+        There is one batch for each `id`. Mapping the same inputs again repeats no work, and completes a batch
+        whose sender has died. Different inputs raise `KeyReused`. `inputs` may be a generator of any length.
+
+        A node claims a `chunk` of 1 to 5,000 inputs at a time, and processes it in order. By default there
+        are a few hundred chunks. A failing input does not affect the others. It is retried according to the
+        task's `retry`, or by default gets three attempts.
+        """
+        task = cast("Task[..., B]", self)
+        return await task._map(inputs, id if id is None else checked_id("a batch", id), chunk)  # noqa: SLF001
+
+    async def _map(self, inputs: Iterable[Any], id_: str | None, size: int | None) -> Batch[R]:
+        if isinstance(inputs, str | bytes) or not isinstance(cast("object", inputs), Iterable):
+            raise InvalidArgument(f"map takes a list or a generator of inputs, not {inputs!r:.60}")
+        if size is not None and (type(size) is not int or not 1 <= size <= MAX_CHUNK):
+            raise InvalidArgument(f"a chunk has 1 to {MAX_CHUNK:,} inputs, not {size!r}")
+        if self.crashed == "fail":
+            raise InvalidArgument(
+                f'the task {self.name} has crashed="fail", but a batch repeats inputs after a crash',
+                hint="use start_many",
+            )
+        if self.queue is not None and self.queue.rate is not None:  # The rate limit counts runs, not inputs.
+            size = 1
+        chunks, codec = self._chunks, codec_for(get_args(self.inputs.type)[0])
+        is_sent = False
+
+        async def send(key: str, _resent: bool) -> None:
+            nonlocal is_sent
+            is_sent = True
+            await self.batch(id_ or key).submit(chunks, codec, inputs, size, is_replay=False)
+
+        key = await in_several_commits(f"map {self.name} as {id_!r}", send)
+        if not is_sent:  # An earlier attempt has sent inputs, so check that they were the same.
+            await self.batch(id_ or key).submit(chunks, codec, inputs, size, is_replay=True)
+        return self.batch(id_ or key)
+
+    def batch(self, id: str) -> Batch[R]:  # noqa: A002
+        """Return the batch that `map` has started with this id, in any process."""
+        return Batch(self, id)
+
+    @cached_property
+    def inputs(self) -> Codec[list[Any]]:
+        """The codec for a list of inputs. Raises `InvalidArgument` if one argument cannot call the task."""
+        if isinstance(self._function, StepKind):
+            raise InvalidArgument(f"the task {self.name} is a SQL transaction", hint="use start_many")
+        try:
+            (first,) = self._bind((None,), {})
+        except InvalidArgument as error:
+            error.hint = "map passes one argument: give the others defaults, or take a dataclass"
+            raise
+        each: Any = type_of(self._function, first)
+        return codec_for(list[each])
+
+    @cached_property
+    def _chunks(self) -> Chunks:
+        return Chunks(self, self._version, next(iter(self._defaults), ""))

@@ -1,0 +1,75 @@
+"""Updates, declared with `app.update`: signals that the run answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar, Generic, TypeVar
+
+import msgspec
+
+from ..codec import UNENCODABLE, Codec, codec_for, decodable
+from ..errors import InvalidArgument
+from ..ports.context import current
+from ..replay.commands import Coro
+from ..runs.client import Runs
+from .signals import Signal, SignalMessage, checked_validator
+from .steps import step, step_here
+
+__all__ = ["Request", "Update", "message_of"]
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+
+class Request(msgspec.Struct, Generic[A, R], frozen=True):
+    """An update as `receive` returns it: the `value` that was sent, and a method to answer it."""
+
+    update: ClassVar[Update[Any, Any]]
+
+    value: A
+    id: str = ""
+    """The id of the signal. Empty if no sender is waiting for the answer."""
+
+    def answer(self, result: R) -> Coro[None]:
+        """Give the sender its answer, as a step of the workflow. Only the first answer counts."""
+        name, codec = self.update.name, self.update.answers
+        try:
+            encoded = codec.encode(codec.validate(result))
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"the answer to the update {name!r}: {error}") from error
+        return step(answer, name, self.id, encoded)
+
+
+class Update(Signal[Request[A, R]]):
+    """A signal whose sender waits for an answer: `left = await handle.update(withdraw, 5)`."""
+
+    def __init__(
+        self, name: str, tp: type[A], answer: type[R], validate: Callable[[A], object] | None = None
+    ) -> None:
+        self.answers: Codec[R] = codec_for(answer)
+        self.request: type[Request[A, R]] = msgspec.defstruct(  # type: ignore[assignment]
+            "Request", [("value", decodable(tp))], bases=(Request,), namespace={"update": self}
+        )
+        """The subclass of `Request` that `receive` returns for this update."""
+        check = checked_validator(name, validate)
+        super().__init__(name, self.request, check and (lambda request: check(request.value)))
+
+    def __repr__(self) -> str:
+        return f"<update {self.name}>"
+
+
+def message_of(signal: Signal[A], value: A, id_: str) -> SignalMessage:
+    """Encode an ordinary signal. Raises `InvalidArgument` if `signal` is an update, or not a signal."""
+    given: object = signal
+    if isinstance(given, Update):
+        raise InvalidArgument(f"{signal!r} has an answer", hint="send it with `await run.update(...)`")
+    if not isinstance(given, Signal):
+        raise InvalidArgument(f"{given!r:.60} is no signal", hint="pass what app.signal() has returned")
+    return signal.message(value, id_)
+
+
+async def answer(update: str, id_: str, result: bytes) -> None:
+    """Store the answer to an update."""
+    if id_:
+        path = step_here("answer(...)").run.head.path
+        await current().bindings[Runs].answer(path, update, id_, result)

@@ -1,0 +1,257 @@
+"""Coterie's additions to `logging`: context on each record, error grouping, redaction and level parsing."""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+import traceback
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ..errors import CoterieError, InvalidConfiguration, RemoteError
+from ..ports import mask_url
+from ..ports.context import CURRENT, request_id_in
+from .tracing import trace_ids
+
+__all__ = [
+    "ErrorGroup",
+    "ErrorGroups",
+    "add_context",
+    "conceal",
+    "describe_error",
+    "exception_of",
+    "logged_as",
+    "mark_logged",
+    "origin",
+    "parse_levels",
+    "redact",
+    "request_id",
+    "traceback_of",
+    "unexpected",
+]
+
+MAX_GROUPS = 200
+MAX_EXAMPLES = 10
+"""How many trace ids, and how many request ids, a group keeps."""
+
+_LEVELS = ("debug", "info", "warning", "error", "critical")
+_MIN_SECRET = 6
+"""Shorter secrets are not masked: they occur in logs by chance, so masking them would reveal them."""
+_secrets: set[str] = set()
+"""The strings to mask. Global, like `logging` itself, because any thread may log a secret."""
+
+
+def parse_levels(text: str) -> dict[str, int]:
+    """Parse a string like `info,coterie.workflows=debug` into levels by logger name.
+
+    The root's name is "".
+    """
+    levels = {}
+    for part in filter(None, text.replace(" ", "").split(",")):
+        name, _, level = part.rpartition("=")
+        if level.lower() not in _LEVELS or not re.fullmatch(r"[\w.-]{0,100}", name):
+            raise InvalidConfiguration(
+                f"log_level must be LEVEL or LOGGER=LEVEL, separated by commas, not {part[:120]!r}",
+                hint=f"for instance info,coterie.workflows=debug; the levels are {', '.join(_LEVELS)}",
+            )
+        levels["" if name == "root" else name] = logging.getLevelNamesMapping()[level.upper()]
+    return levels
+
+
+def conceal(*values: str) -> None:
+    """Have `redact` mask these values from now on."""
+    _secrets.update(
+        {form for each in values if len(each) >= _MIN_SECRET for form in (each, repr(each)[1:-1])}
+    )
+
+
+def redact(text: str, limit: int = 100_000) -> str:
+    """Mask secrets, URL passwords and bearer tokens in `text`, and cut it to about `limit` characters."""
+    # Longest first, as one may contain another.
+    for secret in sorted(_secrets.copy(), key=len, reverse=True):
+        text = text.replace(secret, "(secret)")
+    if len(text) > limit:
+        text = f"{text[: limit // 2]} [{len(text) - limit} characters omitted] {text[-limit // 2 :]}"
+    text = re.sub(r"\w{1,20}://\S+", _masked, text)
+    text = re.sub(r"(?i)(password=)(?:'(?:\\.|[^'\\])*+'|\S+)", r"\1(secret)", text)  # As in a libpq string.
+    text = re.sub(r"Bearer [\w.~+/=-]{8,}", "Bearer (secret)", text)
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _masked(url: re.Match[str]) -> str:
+    """Mask the credentials and options of a URL that was found in a string. Trailing punctuation is kept."""
+    bare = url[0].rstrip("'\"`),.:;>")
+    return mask_url(bare) + url[0][len(bare) :] if "@" in bare or "=" in bare else url[0]
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an exception as `Type: message`, shortened and without secrets."""
+    try:
+        message = redact(str(error), 1000)[:256]
+    except Exception:  # noqa: BLE001 - a broken `__str__` must not hide the error itself
+        message = ""
+    return f"{type(error).__name__}: {message}".removesuffix(": ")
+
+
+def request_id() -> str:
+    """Return the id of the HTTP request that the running code serves, or an empty string."""
+    call = CURRENT.get(None)
+    return (request_id_in(call.metadata.context) or "")[:128] if call and call.metadata else ""
+
+
+def unexpected(error: BaseException) -> BaseException | None:
+    """Return `error` for use as the `exc_info` of a log line, or None if no traceback is needed.
+
+    None is returned for Coterie's own errors, and for errors that were already logged where they occurred.
+    """
+    return None if isinstance(error, CoterieError) or logged_as(error) is not None else error
+
+
+def mark_logged(error: BaseException) -> None:
+    """Mark `error` as logged, so that the layers between here and the caller do not log it again."""
+    vars(error)["_coterie_logged"] = request_id()
+
+
+def logged_as(error: BaseException) -> str | None:
+    """Return the request id (possibly empty) under which this process logged `error`. None if it has not."""
+    return getattr(error.__cause__ if isinstance(error, RemoteError) else error, "_coterie_logged", None)
+
+
+def exception_of(record: logging.LogRecord) -> BaseException | None:
+    """Return the exception that was logged with `record`, if any."""
+    return record.exc_info[1] if record.exc_info else None
+
+
+def traceback_of(error: BaseException) -> str:
+    """Return the traceback of `error`, bounded and without secrets."""
+    return redact("".join(traceback.format_exception(error)).rstrip(), 8000)
+
+
+def origin(record: logging.LogRecord) -> tuple[str, str, str]:
+    """Return the id of a record's error group, the type of its exception, and where that was raised.
+
+    The location is the innermost frame of user code, because many different bugs end in the same line of a
+    library. It names a module rather than a path, so that all hosts compute the same id.
+    """
+    error = exception_of(record)
+    where, found_own = f"{record.name}:{record.lineno} in {record.funcName}", False
+    for frame, line in traceback.walk_tb(None if error is None else error.__traceback__):
+        code, module = frame.f_code, str(frame.f_globals.get("__name__"))
+        own = "/lib/python" not in code.co_filename and not module.startswith("coterie.")
+        if own or not found_own:
+            where, found_own = f"{module}:{line} in {code.co_name}", own
+    kind = "" if error is None else type(error).__qualname__
+    if isinstance(error, RemoteError):  # Otherwise all errors of worker processes would form one group.
+        kind = error.type_name or kind
+    return f"{zlib.crc32(f'{kind} {where}'.encode()):08x}", kind, where
+
+
+class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
+    """Errors of one type from one line of code. Times are in seconds since 1970."""
+
+    id: str
+    type: str
+    """The exception's class; empty for errors that were logged without an exception."""
+    where: str
+    logger: str
+    message: str
+    """The message of a recent occurrence. `traceback` is from the same occurrence."""
+    traceback: str
+    count: int
+    nodes: dict[str, int]
+    first: float
+    last: float
+    traces: tuple[str, ...] = ()
+    """The ids of the latest traces, newest first."""
+    requests: tuple[str, ...] = ()
+    """The ids of the latest requests, newest first."""
+
+
+class ErrorGroups:
+    """The errors that one node has logged. Only the `MAX_GROUPS` most recent groups are retained."""
+
+    def __init__(self, node: str, time: Callable[[], float]) -> None:
+        self.total: int = 0
+        self.dropped: int = 0
+        """How many groups were evicted to make room."""
+        self._node = node
+        self._time = time
+        self._groups: dict[str, ErrorGroup] = {}
+        self._lock = threading.RLock()
+
+    def add(self, record: logging.LogRecord, trace: str, request: str) -> None:
+        """Count `record`. Any thread may call this."""
+        (id_, kind, where), error, now = origin(record), exception_of(record), self._time()
+        with self._lock:
+            old = self._groups.get(id_)
+            recent = old if old and int(old.last) == int(now) else None  # Formatting a traceback is slow.
+            count = old.count + 1 if old else 1
+            group = ErrorGroup(
+                id=id_,
+                type=kind,
+                where=where,
+                logger=record.name,
+                message=recent.message if recent else redact(record.getMessage(), 500),
+                traceback=recent.traceback if recent else "" if error is None else traceback_of(error),
+                count=count,
+                nodes={self._node: count},
+                first=old.first if old else now,
+                last=now,
+                traces=_latest(trace, old.traces if old else ()),
+                requests=_latest(request, old.requests if old else ()),
+            )
+            self.total += 1
+            self._groups.pop(id_, None)
+            self._groups[id_] = group
+            if len(self._groups) > MAX_GROUPS:
+                del self._groups[next(iter(self._groups))]
+                self.dropped += 1
+
+    def since(self, time: float) -> list[ErrorGroup]:
+        """Return the groups that have occurred since `time`."""
+        with self._lock:
+            return [group for group in self._groups.values() if group.last >= time]
+
+
+def _latest(new: str, known: tuple[str, ...]) -> tuple[str, ...]:
+    return (new, *known)[:MAX_EXAMPLES] if new and new not in known else known
+
+
+class _RecordFactory:
+    def __init__(self, inner: Callable[..., logging.LogRecord]) -> None:
+        self._inner = inner
+
+    def __call__(self, *arguments: Any, **options: Any) -> logging.LogRecord:
+        record = self._inner(*arguments, **options)
+        # The application's own factory sits between two of these factories.
+        if hasattr(record, "coterie_node"):
+            return record
+        call = CURRENT.get(None)
+        ids, request = trace_ids(), request_id()
+        # The names have a prefix because `extra=` refuses names that a record already has.
+        vars(record).update(
+            coterie_node=call.node if call else "",
+            coterie_trace_id=ids.trace_id,
+            coterie_span_id=ids.span_id,
+            coterie_request_id=request,
+            coterie_principal=str(call.principal or "") if call else "",
+        )
+        least = logging.WARNING if record.exc_info else logging.ERROR
+        if call and (record.levelno or 0) >= least and (groups := call.bindings.get(ErrorGroups)):
+            with suppress(Exception):  # Logging never raises. The handler reports a malformed record.
+                groups.add(record, ids.trace_id, request)
+        return record
+
+
+def add_context() -> None:
+    """Give every log record of this process the context of the running call, and count its errors.
+
+    This wraps the record factory, and adds no handler: `logging.basicConfig` does nothing once there is one.
+    """
+    if not isinstance(factory := logging.getLogRecordFactory(), _RecordFactory):
+        logging.setLogRecordFactory(_RecordFactory(factory))

@@ -1,0 +1,49 @@
+"""The kinds of step in the core: a function, a transaction on maps, and a child run."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+from ..concurrency.synchronous import in_thread, is_plain
+from ..effects import SelfRecording
+from ..replay.commands import Arguments, Coro, RunningStep, StepKind
+from ..tasks.workflow import Workflow
+from .children import ChildStep
+
+__all__ = ["kind_of"]
+
+
+class _Function(StepKind):
+    """An ordinary function as a step. It runs at least once, and its calls through handles are journaled."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self.is_plain: bool = is_plain(function)
+
+    def attempt(self, step: RunningStep, given: Arguments) -> Coro[Any]:
+        if self.is_plain:
+            return in_thread(self._function, *given.positional, **given.keywords)
+        working = self._function(*given.positional, **given.keywords)
+        return working if asyncio.iscoroutine(working) else _awaited(working)
+
+
+class _Transaction(_Function):
+    records_itself = True
+
+
+@lru_cache(maxsize=4096)
+def kind_of(function: Any) -> StepKind:
+    """Return the `StepKind` that executes `function` as a step."""
+    if isinstance(function, StepKind):
+        return function
+    if isinstance(function, Workflow):
+        return ChildStep(function)
+    return (_Transaction if isinstance(function, SelfRecording) else _Function)(function)
+
+
+async def _awaited(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,1 @@
+"""The operator's tools: the command line, the console, the doctor and the HTTP listener."""

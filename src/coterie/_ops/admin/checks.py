@@ -1,0 +1,288 @@
+"""The checks of `coterie doctor`, with the urgency, consequence and remedy of each kind of finding."""
+
+from __future__ import annotations
+
+from shlex import quote
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from coterie._core.telemetry.logs import redact
+
+__all__ = ["CAUSES", "CHECKS", "ENGINE_DOWN", "DoctorCheck", "DoctorChecks", "Finding", "Urgency"]
+
+Urgency = Literal["critical", "warning", "healing"]
+"""`critical`: act now. `warning`: act soon. `healing`: no action is needed."""
+
+
+class DoctorCheck(NamedTuple):
+    """The properties that all findings of one kind share."""
+
+    urgency: Urgency
+    area: str
+    """The console page that shows more detail."""
+    command: str
+    """The suggested command. `{0}` is replaced by the finding's first subject."""
+    consequence: str
+    causes: tuple[str, ...] = ()
+    """The checks that may be this check's root cause. An explained finding is shown as a symptom."""
+    failures: tuple[str, str] | None = None
+    """For a check on `runtime.failures`: the kind of failure, and a phrase for it such as `runs of`."""
+    is_noisy: bool = False
+    """Whether a few `failures` are normal and should not be reported."""
+    logger: str = ""
+    """The logger whose exceptions this check covers, so that they are not reported twice."""
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True):
+    """One problem that the doctor has found."""
+
+    check: str
+    urgency: Urgency
+    area: str
+    summary: str
+    consequence: str
+    command: str
+    """The suggested command. Its first `TARGET` is a placeholder for the application."""
+    subjects: tuple[str, ...]
+    """The nodes, runs, lock, schedule or error groups that the finding is about."""
+    symptoms: tuple[Finding, ...] = ()
+    """The other findings that this finding explains."""
+
+
+class DoctorChecks(dict[str, DoctorCheck]):
+    """A mapping from names to checks, the most urgent check first."""
+
+    def finding(self, check: str, summary: str, *subjects: str, **words: object) -> Finding:
+        """Return a finding of `check`. `subjects` and `words` fill in its command, quoted for a shell."""
+        known = self[check]
+        return Finding(
+            check=check,
+            urgency=known.urgency,
+            area=known.area,
+            summary=redact(summary, 600).rstrip(".") + ".",
+            consequence=known.consequence,
+            command=known.command.format(
+                *_arguments(subjects), **{k: quote(str(v)) for k, v in words.items()}
+            ),
+            subjects=subjects,
+        )
+
+
+def _arguments(names: tuple[str, ...]) -> list[str]:
+    """Shell-quote a command's final arguments, so that an untrusted name cannot become an option."""
+    first = next((place for place, name in enumerate(names) if name.startswith("-")), None)
+    return [f"-- {quote(name)}" if place == first else quote(name) for place, name in enumerate(names)]
+
+
+ENGINE_DOWN = ("engine_full", "engine_locked", "engine_unreachable")
+"""The checks that can explain the failure of anything that needs the engine."""
+_WAITING = (*ENGINE_DOWN, "no_nodes")
+
+CHECKS = DoctorChecks({
+    "engine_full": DoctorCheck(
+        "critical", "engine", "coterie logs errors TARGET",
+        "Writes fail until it has room again. Nothing that it has acknowledged is lost. Free some, or raise "
+        "the server's limit.",
+    ),
+    "engine_locked": DoctorCheck(
+        "critical", "engine", "coterie logs errors TARGET",
+        "Whatever needs that table fails until the lock is gone. Wait for the VACUUM FULL or the migration "
+        "that holds it, or end that with pg_terminate_backend.",
+    ),
+    "engine_unreachable": DoctorCheck(
+        "critical", "engine", "coterie config TARGET",
+        "Reads and writes fail, and nodes lose their locks when their leases expire. Check the engine's "
+        "servers and the URL.",
+        causes=("engine_full", "engine_locked"),
+    ),
+    "no_nodes": DoctorCheck(
+        "critical", "nodes", "coterie run TARGET",
+        "Calls fail, and runs and schedules wait. If nodes should be running, check that "
+        "--engine names their engine.",
+        causes=ENGINE_DOWN,
+    ),
+    "all_silent": DoctorCheck(
+        "critical", "nodes", "coterie status TARGET",
+        "Either all nodes hang or have just died, or this machine may not query them. Check that your "
+        "login may write to the engine and, for peers, your cluster key or certificate.",
+    ),
+    "crash_loop": DoctorCheck(
+        "critical", "nodes", "coterie status TARGET",
+        "Each crash interrupts the calls that the node is answering. Read the end of its log, and check its"
+        " memory limit.",
+    ),
+    "deadlock": DoctorCheck(
+        "critical", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
+        "These tasks wait until one of them times out. Releasing one lock frees the others; its holder's "
+        "fenced writes are then refused.",
+    ),
+    "runs_failing": DoctorCheck(
+        "warning", "workflows", "coterie workflows list TARGET --status=failed --workflow={name}",
+        "The app does not declare this error. These runs are undone, and stay failed until you correct the "
+        "cause and retry them.",
+        causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
+        failures=("workflow", "runs of"), logger="coterie.workflows",
+    ),
+    "inputs_failing": DoctorCheck(
+        "warning", "workflows", "coterie workflows batches TARGET",
+        "Inputs in those chunks have failed with an error that the app does not declare. The batch continues "
+        "without them: correct the cause, and map them again.",
+        causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
+        failures=("batch", "chunks of a batch of"), logger="coterie.workflows",
+    ),
+    "engine_was_away": DoctorCheck(
+        "warning", "engine", "coterie logs errors TARGET",
+        "Reads and writes waited or failed meanwhile. Unless it was planned, look at the log of the engine's "
+        "servers, and at the network.",
+        causes=ENGINE_DOWN,
+    ),
+    "node_flapping": DoctorCheck(
+        "warning", "nodes", "coterie status TARGET",
+        "Each time, its work waits or moves to other nodes. Look for a blocked event loop, a machine that "
+        "pauses, or a bad network.",
+        causes=(*ENGINE_DOWN, "engine_was_away"),
+    ),
+    "link_flapping": DoctorCheck(
+        "warning", "nodes", "coterie status TARGET",
+        "Each time, the calls between them fail. No majority can tell which side is at fault: look at the "
+        "network between them.",
+    ),
+    "engine_slow": DoctorCheck(
+        "warning", "engine", "coterie status TARGET",
+        "Each read and write takes that long. Look at the load of the engine's servers, and at the network.",
+    ),
+    "node_slow": DoctorCheck(
+        "warning", "nodes", "coterie status TARGET",
+        "Each call takes that long. If the console shows loop lag, code blocks the node's event loop. "
+        "Otherwise look at the network.",
+    ),
+    "unchecked": DoctorCheck(
+        "warning", "engine", "coterie doctor TARGET",
+        "Problems there would not show in this list.",
+        causes=ENGINE_DOWN,
+    ),
+    "partition": DoctorCheck(
+        "warning", "nodes", "coterie status TARGET",
+        "Calls between them fail or go to other nodes. Check the firewall, --listen and --advertise.",
+    ),
+    "node_silent": DoctorCheck(
+        "warning", "nodes", "coterie status TARGET",
+        "Calls go to the other nodes. If it is dead or paused, they take over its work, by default "
+        "within 30 s.",
+    ),
+    "node_not_ready": DoctorCheck(
+        "warning", "nodes", "coterie status TARGET",
+        "Load balancers send it no requests.",
+        causes=ENGINE_DOWN,
+    ),
+    "node_dead": DoctorCheck(
+        "warning", "nodes", "coterie run TARGET --name {name}",
+        "The other nodes take over its work, with less capacity to spare. Start it again unless it was "
+        "replaced.",
+    ),
+    "certificate": DoctorCheck(
+        "warning", "security", "coterie status TARGET",
+        "Once it expires, the other nodes refuse this one. Put a new certificate into the node's "
+        "certificate directory, and check whatever should renew it.",
+    ),
+    "parked_workflows": DoctorCheck(
+        "warning", "workflows", "coterie workflows resume TARGET {0}",
+        "A parked run neither continues nor undoes its steps until you resume it.",
+    ),
+    "queue_unserved": DoctorCheck(
+        "warning", "workflows", "coterie run TARGET --queues={queue}",
+        "They wait until a node serves their queue. Each running node was started with --queues for others.",
+    ),
+    "runs_not_taken": DoctorCheck(
+        "warning", "workflows", "coterie workflows show TARGET {0}",
+        "They wait until a node has this version of the task or workflow, accepts their arguments and has "
+        "room. Start one that does, or cancel them.",
+        causes=_WAITING,
+    ),
+    "queue_stalled": DoctorCheck(
+        "warning", "workflows", "coterie workflows queues TARGET",
+        "The runs that hold its slots hang, sleep or are very long. Cancel them, or give it more slots.",
+        causes=_WAITING,
+    ),
+    "backlog": DoctorCheck(
+        "warning", "workflows", "coterie workflows queues TARGET",
+        "Tasks arrive faster than they end. Add nodes, raise `threads` or `workers`, or move bulk work into "
+        "a queue of its own.",
+        causes=_WAITING,
+    ),
+    "backlog_growing": DoctorCheck(
+        "warning", "workflows", "coterie workflows queues TARGET",
+        "Each new run waits longer than the one before. Raise the limits of the queue, add nodes, or start "
+        "fewer runs.",
+        causes=_WAITING,
+    ),
+    "outbox_stalled": DoctorCheck(
+        "warning", "workflows", "coterie logs errors TARGET",
+        "Starts and other messages wait in your database, and none is lost. One node moves them: make sure "
+        "that nodes run and reach it, and that no open transaction has locked coterie_outbox.",
+        causes=ENGINE_DOWN,
+    ),
+    "outbox_stuck": DoctorCheck(
+        "warning", "workflows", "DELETE FROM coterie_outbox WHERE id = {0};",
+        "It holds up the later rows for the same run or key, and is retried repeatedly. Remove the cause, "
+        "or discard the row with this SQL in your database.",
+    ),
+    "parked_ticks": DoctorCheck(
+        "warning", "schedules", "coterie schedules unpark TARGET {0} {tick}",
+        "A parked tick has had some of its effects, and stays half done until you resume, restart or end it.",
+    ),
+    "schedule_failed": DoctorCheck(
+        "warning", "schedules", "coterie schedules TARGET {0}",
+        "That run is not repeated. The schedule continues with its next tick.",
+        logger="coterie.schedules",
+    ),
+    "lock_held": DoctorCheck(
+        "warning", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
+        "Its holder may hang. If you release the lock, the holder's fenced writes are refused, but it may "
+        "keep running.",
+    ),
+    "errors": DoctorCheck(
+        "warning", "errors", "coterie logs errors TARGET {0}",
+        "The calls or tasks that ran into them have probably failed.",
+    ),
+    "clocks_apart": DoctorCheck(
+        "warning", "nodes", "timedatectl status",
+        "Valid tokens or certificates may be refused. Except on PostgreSQL, timers may fire late. Check "
+        "time synchronization on both hosts.",
+    ),
+    "engine_without_sync": DoctorCheck(
+        "warning", "engine", "coterie config TARGET",
+        "Acknowledged writes may vanish, and effects may then happen twice. docs/engines.md names the "
+        "setting that turns syncing on.",
+    ),
+    "store_outgrown": DoctorCheck(
+        "warning", "engine", "coterie data copy TARGET postgresql://HOST/DATABASE",
+        "Scans, watches and lease expiry get slower with each key. Move to PostgreSQL: stop the nodes, "
+        "and copy the data.",
+    ),
+    "mixed_versions": DoctorCheck(
+        "warning", "nodes", "coterie status TARGET --json",
+        "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
+    ),
+    "logs_dropped": DoctorCheck(
+        "warning", "errors", "coterie logs level TARGET",
+        "The log has gaps, because whatever reads standard error is too slow. Calls are not delayed, and "
+        "errors are still counted.",
+    ),
+    "node_suspected": DoctorCheck(
+        "healing", "nodes", "coterie status TARGET",
+        "It gets fewer calls until it answers heartbeats in time. A blocked event loop is a common cause.",
+    ),
+    "node_restarted": DoctorCheck(
+        "healing", "nodes", "coterie status TARGET",
+        "The calls that it was answering were interrupted. Its log may say why.",
+        causes=(*ENGINE_DOWN, "engine_was_away"),
+    ),
+})  # fmt: skip
+
+CAUSES = (
+    *ENGINE_DOWN, "engine_was_away", "no_nodes", "node_silent", "partition", "crash_loop", "node_flapping",
+    "link_flapping", "node_dead", "node_restarted", "engine_slow", "node_slow",
+)  # fmt: skip
+"""The checks whose findings may explain other findings. More fundamental causes come first."""

@@ -1,0 +1,487 @@
+"""The rules of `coterie doctor`: functions from facts to findings. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from statistics import median_high
+from typing import get_args
+
+import msgspec
+
+from coterie._core.cluster.members import MemberState
+from coterie._core.cluster.membership import Member
+from coterie._core.kernel.health import DEATHS_S, Health
+from coterie._core.locks.inspection import LockQueueState, deadlocks
+from coterie._core.ports import Durability, StoreGuarantees
+from coterie._core.runs.queues import served_as
+from coterie._core.runs.state import RunHead
+from coterie._core.schedules.inspection import ScheduleState
+from coterie._core.schedules.policy import MAX_PARKED
+from coterie._core.sql.binding import StuckRow
+from coterie._core.telemetry.failures import RECENT_S, Failing
+from coterie._core.telemetry.logs import ErrorGroup
+from coterie._core.worker.capacity import ASYNC
+
+from .backlogs import Backlog
+from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
+from .facts import NodeFacts
+from .text import counted, listed, span
+
+__all__ = ["LAG_S", "MAX_COUNTED", "Facts", "at_least", "diagnose"]
+
+LAG_S = 60.0
+MAX_COUNTED = 100
+"""The limit on counts, such as that of parked runs. Each item has to be read to be counted."""
+_MAX_CLOCK_SKEW_S = 1.0
+_MIXED_VERSIONS_S = 86400.0
+_LOCK_HELD_S = 3600.0
+_REPEAT_THRESHOLD = 3
+"""This many deaths of a node are a crash loop, and this many absences are flapping."""
+_MAX_ALIKE = 5
+_STALLED_S = 600.0
+_GROWING = 1.25
+"""A backlog is growing if arrivals exceed starts by this factor. Both rates are rough estimates."""
+_FEWEST_CALLS = 3
+"""Fewer failed calls than this are not a pattern. An undeclared error gets its own finding anyway."""
+_AFTERMATH_S = 10.0
+"""How long work may keep failing because of a fault that is already over."""
+_ENGINE_FULL_PATTERNS = {
+    "has no disk space left": "disk of .* is full|no space left|space exceeded|insufficient.* resources|"
+    "maximum bytes exceeded|resource limits exceeded",
+    "has no connection to spare": "too many (clients|connections)|connection slots|max number of clients|"
+    "no more connections|maximum.* connections exceeded",
+    "is out of memory": "out of memory",
+}
+"""Patterns for the error messages with which engine servers report an exhausted resource."""
+
+
+finding = CHECKS.finding
+
+
+@dataclass
+class Facts:
+    """The state that the nodes and the engine reported at about `now`, in seconds since 1970."""
+
+    now: float
+    members: list[Member]
+    engines: dict[str, Durability]
+    unreachable: str = ""
+    """Why the doctor itself cannot connect to the engine."""
+    unwritable: str = ""
+    """Why the doctor cannot write to the engine."""
+    outgrown: StoreGuarantees | None = None
+    """The Store's guarantees, if the Store has more keys than its `max_keys`."""
+    nodes: dict[Member, NodeFacts] = field(default_factory=dict)
+    silent: dict[Member, str] = field(default_factory=dict)
+    health: dict[Member, Health] = field(default_factory=dict)
+    alive: set[str] = field(default_factory=set)
+    """The ids or names of nodes that have lost their lease but still respond."""
+    clocks: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """Lower and upper bounds, in seconds, on how far each node's clock is ahead, as in NTP (RFC 5905)."""
+    errors: list[ErrorGroup] = field(default_factory=list)
+    locks: list[LockQueueState] = field(default_factory=list)
+    schedules: list[ScheduleState] = field(default_factory=list)
+    parked: list[RunHead] = field(default_factory=list)
+    unserved: list[RunHead] = field(default_factory=list)
+    """Runs that are due, in a queue that no node serves."""
+    backlogs: list[Backlog] = field(default_factory=list)
+    outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
+    """For each database: the outbox rows that cannot be applied, and the subject of a stalled row."""
+    checks: DoctorChecks = field(default_factory=lambda: DoctorChecks(CHECKS))
+    """The core's checks, followed by the checks of the app's extensions."""
+    found: list[Finding] = field(default_factory=list)
+    """The findings that the extensions reported."""
+    unread: dict[str, str] = field(default_factory=dict)
+    """The error message for each source of facts that could not be read."""
+
+    @property
+    def failing(self) -> list[tuple[str, Failing]]:
+        """The failing work on serving nodes, as pairs with the node's name, the latest failure first."""
+        serving = ((m.name, health) for m, health in self.health.items() if m.state is MemberState.SERVING)
+        found = [(name, each) for name, health in serving for each in health.failing]
+        return sorted(found, key=lambda row: row[1].ago_s)
+
+
+def diagnose(facts: Facts) -> list[Finding]:
+    """Return the findings, most urgent first, with symptoms nested under their causes.
+
+    Each check gives at most five findings.
+    """
+    found = defaultdict[str, list[Finding]](list)
+    for each in (*(each for rule in _RULES for each in rule(facts)), *facts.found):
+        found[each.check].append(each)
+    for check in dict.fromkeys(
+        (*CAUSES, *(cause for each in facts.checks.values() for cause in each.causes))
+    ):
+        found[check] = [_with_symptoms(cause, found, facts) for cause in found[check]]
+    for check in ("engine_slow", "node_slow"):  # Slowness is reported only if it makes something fail.
+        found[check] = [each for each in found[check] if each.symptoms]
+    return sorted((each for check in facts.checks for each in _capped(found[check])), key=_rank)
+
+
+def _rank(each: Finding) -> int:
+    return get_args(Urgency).index(each.urgency)
+
+
+def _capped(alike: list[Finding]) -> list[Finding]:
+    if not (more := len(alike[_MAX_ALIKE:])):
+        return alike
+    *first, last = alike[:_MAX_ALIKE]
+    return [
+        *first,
+        msgspec.structs.replace(last, summary=f"{last.summary} There are {more:,} more like this."),
+    ]
+
+
+def _with_symptoms(cause: Finding, found: defaultdict[str, list[Finding]], facts: Facts) -> Finding:
+    """Return `cause` with the findings that it explains as symptoms, and remove those from `found`.
+
+    While the cause lasts, it is as urgent as its most urgent symptom.
+    """
+    symptoms: list[Finding] = []
+    for check in (name for name, each in facts.checks.items() if cause.check in each.causes):
+        explained = [each for each in found[check] if _explains(cause, each, facts)]
+        found[check] = [each for each in found[check] if each not in explained]
+        symptoms += _capped(explained)
+    worst = cause if _ended_ago_s(cause, facts) else min((cause, *symptoms), key=_rank)
+    return msgspec.structs.replace(cause, urgency=worst.urgency, symptoms=tuple(symptoms))
+
+
+def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
+    if (
+        cause.check not in CAUSES
+    ):  # An extension's finding explains only findings about its subject or that subject's owner.
+        return f"{cause.subjects[0]}.".startswith(f"{symptom.subjects[0]}.")
+    if symptom.check == "node_flapping":  # The cause must affect the same node at the same time.
+        is_same = not cause.subjects or symptom.subjects[0] in cause.subjects
+        return is_same and _ended_ago_s(symptom, facts) >= _ended_ago_s(cause, facts) - _AFTERMATH_S
+    failures = facts.checks[symptom.check].failures
+    # An outage does not explain an error such as `KeyError`, or a failure long after the outage is over.
+    return all(
+        each.outage and each.ago_s >= _ended_ago_s(cause, facts) - _AFTERMATH_S
+        for _, each in facts.failing
+        if failures is not None and (each.kind, each.name) == (failures[0], *symptom.subjects)
+    )
+
+
+def _ended_ago_s(cause: Finding, facts: Facts) -> float:
+    """Return the seconds since a cause stopped making work fail, or 0 if the cause is ongoing."""
+    health = facts.health.values()
+    if cause.check == "engine_was_away":
+        return min(each.absence.ago_s for each in health if each.absence)
+    if cause.check in {"crash_loop", "node_dead", "node_restarted"}:
+        return min(death.ago_s for each in health for death in each.deaths if death.name in cause.subjects)
+    if cause.check in {"link_flapping", "node_flapping"}:
+        ids = {member.id for member in facts.members if member.name in cause.subjects}
+        noticed = ([*each.silences, *((death.id, death.ago_s) for death in each.deaths)] for each in health)
+        ages = ([ago_s for id_, ago_s in each if id_ in ids] for each in noticed)
+        # Use the median, because an observer that is cut off right now suspects the node again.
+        return median_high(min(each) for each in ages if each)
+    return 0.0
+
+
+def _outcomes(facts: Facts) -> Iterator[Finding]:
+    by_work = defaultdict[tuple[str, str], dict[str, Failing]](dict)
+    for node, each in facts.failing:
+        by_work[each.kind, each.name][node] = each
+    reported = {
+        each.failures[0]: (name, each.failures[1]) for name, each in facts.checks.items() if each.failures
+    }
+    for (kind, name), by_node in sorted(each for each in by_work.items() if each[0][0] in reported):
+        (check, what), parts = reported[kind], list(by_node.values())
+        failed, count = sum(each.failed for each in parts), sum(each.count for each in parts)
+        # In a large cluster a rare failure has always just occurred on some nodes, so scale the threshold.
+        if not facts.checks[check].is_noisy or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
+            summary = f"{failed:,} of the last {count:,} {what} {name} failed on {listed(by_node)}"
+            last = f"The latest, {span(parts[0].ago_s)} ago: {parts[0].error}"
+            found = facts.checks.finding(check, f"{summary}. {last}", name, name=name)
+            is_down = failed >= _FEWEST_CALLS and 2 * failed > count
+            yield msgspec.structs.replace(found, urgency="critical") if is_down else found
+
+
+def _engine_blockers(facts: Facts) -> Iterator[Finding]:
+    said = [facts.unreachable, facts.unwritable, *(health.probe.engine for health in facts.health.values())]
+    said += [each.absence.error for each in facts.health.values() if each.absence and each.probe.engine]
+    said += [each.error for _, each in facts.failing if each.outage]
+    said += [each.refused for each in facts.health.values()]
+    for lack, words in _ENGINE_FULL_PATTERNS.items():
+        if error := next((each for each in said if re.search(words, each, re.IGNORECASE)), ""):
+            yield finding("engine_full", f"The engine {lack}: {error}")
+    if locked := re.search(r"the table \S+ is locked by the process \d+", "\n".join(said)):
+        yield finding("engine_locked", f"The engine waits: {locked[0]}")
+
+
+def _slowness(facts: Facts) -> Iterator[Finding]:
+    took = defaultdict[str, dict[str, float]](dict)
+    for asker, health in facts.health.items():
+        for id_, seconds in health.probe.slow.items():
+            took[id_][asker.name] = seconds
+    names = {"": "The engine"} | {member.id: member.name for member in facts.members}
+    # A node with slow links sees all other nodes as slow. So the node with the most complaints comes first,
+    # and gets the symptoms.
+    for id_ in sorted(filter(took.__contains__, names), key=lambda each: -len(took[each])):
+        summary = f"{names[id_]} takes {span(max(took[id_].values()))} to answer {listed(took[id_])}"
+        yield finding("node_slow", summary, names[id_]) if id_ else finding("engine_slow", summary)
+
+
+def _engine(facts: Facts) -> Iterator[Finding]:
+    cut = {m.name: health.probe.engine for m, health in facts.health.items() if health.probe.engine}
+    if facts.unreachable:
+        yield finding("engine_unreachable", f"This machine cannot reach the engine: {facts.unreachable}")
+    elif cut:
+        summary = f"{listed(cut)} cannot reach the engine: {cut[min(cut)]}"
+        yield finding("engine_unreachable", summary, *sorted(cut))
+    elif facts.unwritable:
+        summary = f"The engine takes no writes: {facts.unwritable.rstrip('.')}"
+        yield finding("engine_unreachable", f"{summary}. Its disk may be full, or a table locked")
+    if away := {m.name: health.absence for m, health in facts.health.items() if health.absence}:
+        longest = max(away.values(), key=lambda each: each.lasted_s)
+        when = f"for at least {span(longest.lasted_s)}, until {span(longest.ago_s)} ago"
+        yield finding(
+            "engine_was_away", f"{listed(away)} had no engine {when}: {longest.error}", *sorted(away)
+        )
+    if facts.unread:
+        yield finding(
+            "unchecked", f"The doctor could not read {listed(facts.unread)}: {min(facts.unread.values())}"
+        )
+    if (small := facts.outgrown) is not None:
+        summary = f"The engine {small.engine} has more than the {small.max_keys:,} keys that it carries well"
+        yield finding("store_outgrown", summary, small.engine)
+    for engine, durability in facts.engines.items():
+        if durability < Durability.POWER_LOSS:
+            loses = "a crash" if durability is Durability.NONE else "a power loss"
+            summary = f"The engine {engine} does not sync writes to disk, so {loses} can lose them"
+            yield finding("engine_without_sync", summary, engine)
+
+
+def _nodes(facts: Facts) -> Iterator[Finding]:
+    silent = {m.name: why for m, why in facts.silent.items() if m.state is not MemberState.DRAINING}
+    if not facts.members and not facts.unreachable:
+        yield finding("no_nodes", "No node is running")
+    elif silent:
+        summary = f"There is no answer from {listed(silent)}: {silent[min(silent)]}"
+        yield finding("node_silent" if facts.nodes else "all_silent", summary, *silent)
+    views = {m.name: view for m, node in facts.nodes.items() if (view := node.detection) is not None}
+    for member, node in facts.nodes.items():
+        name = member.name
+        if reasons := [each for each in node.reasons if "draining" not in each]:
+            yield finding("node_not_ready", f"{name} is not ready: {'; '.join(reasons)}", name)
+        if cut := [other.name for other, health in facts.health.items() if member.id in health.probe.peers]:
+            yield finding("partition", f"{listed(cut)} cannot reach {name} at {member.address}", name)
+        elif member.unreachable:
+            summary = f"Other hosts cannot reach {name} at {member.address}: {member.unreachable}"
+            yield finding("partition", summary, name)
+        elif doubters := [other for other, view in views.items() if member.id in view.suspects]:
+            yield finding("node_suspected", f"{name} answers, but is suspected by {listed(doubters)}", name)
+
+
+def _deaths(facts: Facts) -> Iterator[Finding]:
+    deaths = {death.id: death for health in facts.health.values() for death in health.deaths}.values()
+    running = {member.name for member in facts.members}
+    alive = {death.name for death in deaths if facts.alive & {death.id, death.name}}
+    flapping = {each.subjects[0]: each for each in _flapping(facts)}
+    yield from flapping.values() or _flapping_links(facts)
+    for name, count in sorted(Counter(death.name for death in deaths).items()):
+        ago = span(min(death.ago_s for death in deaths if death.name == name))
+        if count >= _REPEAT_THRESHOLD:
+            yield finding("crash_loop", f"{name} has died {count} times within {span(DEATHS_S)}", name)
+        elif name in flapping:
+            continue
+        elif name in running:
+            yield finding("node_restarted", f"{name} died or lost its lease {ago} ago, and is back", name)
+        elif name in alive:
+            yield finding(
+                "engine_unreachable", f"{name} lost its lease {ago} ago, but is still running", name
+            )
+        else:
+            yield finding(
+                "node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name
+            )
+
+
+def _flapping(facts: Facts) -> Iterator[Finding]:
+    """Find the nodes that repeatedly drop out and return without a restart, and so with the same id."""
+    lost, doubters = Counter[str](), _suspected_by(facts)
+    for health in facts.health.values():
+        # Count only deaths within the period for which engine outages are remembered, since an outage would
+        # explain them.
+        lost |= Counter(death.id for death in health.deaths if death.ago_s < RECENT_S)
+    for member in facts.members:
+        if lost[member.id] >= _REPEAT_THRESHOLD:
+            summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(RECENT_S)}"
+            yield finding("node_flapping", summary, member.name)
+        # Require a majority, because a node that is cut off suspects all other nodes.
+        elif 2 * len(doubters[member.id]) > len(facts.health):
+            summary = f"Repeatedly, {member.name} has not answered {listed(doubters[member.id])}"
+            yield finding("node_flapping", summary, member.name)
+
+
+def _flapping_links(facts: Facts) -> Iterator[Finding]:
+    """Find the nodes that repeatedly lose contact with each other, as two halves of a cluster may."""
+    doubters = _suspected_by(facts)
+    doubts = {(member.name, other) for member in facts.members for other in doubters[member.id]}
+    if names := sorted({name for name, other in doubts if (other, name) in doubts}):
+        yield finding("link_flapping", f"{listed(names)} have repeatedly lost each other", *names)
+
+
+def _suspected_by(facts: Facts) -> defaultdict[str, list[str]]:
+    """Map each node's id to the names of the nodes to which it has repeatedly failed to respond."""
+    doubters = defaultdict[str, list[str]](list)
+    for observer, health in facts.health.items():
+        for id_, count in Counter(id_ for id_, _ in health.silences).items():
+            if count >= _REPEAT_THRESHOLD:
+                doubters[id_].append(observer.name)
+    return doubters
+
+
+def _clocks(facts: Facts) -> Iterator[Finding]:
+    if facts.clocks:
+        lowest, ahead = max((low, name) for name, (low, _) in facts.clocks.items())
+        highest, behind = min((high, name) for name, (_, high) in facts.clocks.items())
+        if lowest - highest > _MAX_CLOCK_SKEW_S:  # A slow response only widens the bounds: no false alarm.
+            summary = f"The clock of {ahead} is {span(lowest - highest)} ahead of that of {behind}"
+            yield finding("clocks_apart", summary, ahead, behind)
+
+
+def _versions(facts: Facts) -> Iterator[Finding]:
+    parts = defaultdict[str, dict[object, list[Member]]](dict)
+    for member in sorted(facts.members, key=lambda each: each.started):
+        versions: dict[str, object] = {"Coterie": member.version}
+        versions |= dict(member.versions)
+        versions |= {each.partition("@")[0]: each for each in sorted(member.workflows)}
+        for part, version in versions.items():
+            parts[part].setdefault(version, []).append(member)
+    for part, by_version in parts.items():
+        oldest, *newer = by_version.values()
+        if newer and (mixed_s := facts.now - newer[0][0].started) >= _MIXED_VERSIONS_S:
+            names = [member.name for member in oldest]
+            summary = f"Nodes have run different versions of {part} for {span(mixed_s)}"
+            yield finding("mixed_versions", f"{summary}; the earlier one is on {listed(names)}", *names)
+            return
+
+
+def _security(facts: Facts) -> Iterator[Finding]:
+    for member, node in facts.nodes.items():
+        if warning := (tls := node.blocks.get("tls", {})).get("warning"):
+            summary = f"The certificate of {member.name} expires at {tls.get('expires')}: {warning}"
+            yield finding("certificate", summary, member.name)
+
+
+def _locks(facts: Facts) -> Iterator[Finding]:
+    for deadlock in deadlocks(facts.locks):
+        queue = deadlock.cycle[0][1]
+        yield finding(
+            "deadlock",
+            f"There is a deadlock: {deadlock}",
+            queue.name,
+            kind=queue.kind,
+            token=queue.holders[0].version,
+        )
+    for queue in facts.locks:
+        # Leaders are meant to hold on for a long time.
+        if queue.kind == "election" or not (holders := queue.holders):
+            continue
+        # A lock request records only when it was made, so this duration includes the time spent waiting.
+        if (held_s := facts.now - holders[0].request.since) >= _LOCK_HELD_S:
+            waiting = counted(len(queue.requests) - len(holders), "task")
+            summary = f"{holders[0]} still holds the {queue} after {span(held_s)}, with {waiting} waiting"
+            yield finding("lock_held", summary, queue.name, kind=queue.kind, token=holders[0].version)
+
+
+def _schedules(facts: Facts) -> Iterator[Finding]:
+    for state in facts.schedules:
+        if parked := state.parked:
+            full = ", and begins no further one" if len(parked) >= MAX_PARKED else ""
+            summary = f"The schedule {state.schedule.name} has {counted(len(parked), 'parked tick')}{full}"
+            yield finding(
+                "parked_ticks", f"{summary}: {parked[0].error}", state.schedule.name, tick=parked[0].tick
+            )
+        if state.record and (last := state.record.failed):
+            why = last.error or "its node died"
+            summary = f"The last run of the schedule {state.schedule.name} failed: {why}"
+            yield finding("schedule_failed", summary, state.schedule.name)
+
+
+def _workflows(facts: Facts) -> Iterator[Finding]:
+    # Parked ticks have their own finding.
+    ticks = {tick.run for state in facts.schedules for tick in state.parked}
+    if parked := [head for head in facts.parked if head.path not in ticks]:
+        first, count = parked[0], len(parked)
+        many = f"{at_least(count, 'run')} are parked, among them {first.path}"
+        summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
+        yield finding("parked_workflows", summary, *(head.path for head in parked))
+    for queue in sorted({served_as(head.queue) for head in facts.unserved}):
+        paths = [head.path for head in facts.unserved if served_as(head.queue) == queue]
+        summary = f"No node serves the queue {queue}, with {at_least(len(paths), 'run')} such as {paths[0]}"
+        yield finding("queue_unserved", summary, *paths, queue=queue)
+
+
+def _backlogs(facts: Facts) -> Iterator[Finding]:
+    stalled = set[str]()
+    for queue, head, count, waited_s, still_s, begun, arrived in sorted(
+        facts.backlogs, key=lambda each: -each.waited_s
+    ):
+        serving = [m for m in facts.members if not m.queues or served_as(head.queue) in m.queues]
+        waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
+        if facts.members and not serving:
+            continue  # The check `queue_unserved` reports this case.
+        if serving and all(head.workflow not in each.workflows for each in serving):
+            yield finding("runs_not_taken", f"No node has the code of {head.title}: {waiting}", head.path)
+        elif waited_s >= LAG_S and not (queue and serving):
+            yield finding("runs_not_taken", f"No node takes the runs of {head.title}: {waiting}", head.path)
+        elif min(waited_s, still_s) >= _STALLED_S and queue not in stalled:
+            stalled.add(queue)
+            name = f"for {queue[1:]}" if queue == head.pool else queue
+            summary = f"The queue {name} has not moved for {span(still_s)}: {waiting}"
+            yield finding("queue_stalled", summary, head.path)
+        # A named queue limits its runs on purpose, and the chunks of a batch are meant to wait their turn.
+        elif waited_s >= LAG_S and queue == head.pool and queue not in stalled and head.chunk is None:
+            lack = "slots for async tasks" if queue == ASYNC else queue[1:]
+            yield finding("backlog", f"The default queue has too few {lack}: {waiting}", head.path)
+        elif waited_s >= LAG_S and arrived > _GROWING * begun and queue not in stalled:
+            stalled.add(queue)
+            rates = f"{arrived * 60:,.0f} runs a minute join the queue {queue}, and {begun * 60:,.0f} begin"
+            yield finding("backlog_growing", f"{rates}: {waiting}", head.path)
+
+
+def _outboxes(facts: Facts) -> Iterator[Finding]:
+    for source, (stuck, stalled) in facts.outboxes.items():
+        if stalled is not None:
+            yield finding(
+                "outbox_stalled", f"The outbox of {source} is not moving. Its next row is: {stalled}"
+            )
+        for row in stuck:
+            summary = f"Row {row.id} in the outbox of {source} cannot {row.subject}: {row.error}"
+            yield finding("outbox_stuck", summary, str(row.id))
+
+
+def _logs(facts: Facts) -> Iterator[Finding]:
+    # Skip errors of work that is retried: such work gets its own finding if the retries do not help.
+    covered = {check.logger for check in facts.checks.values() if check.logger}
+    named = {each.subjects[0] for each in _outcomes(facts)}
+    told = tuple(f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named)
+    groups = [each for each in facts.errors if each.logger not in covered or not each.type]
+    if groups := [each for each in groups if not each.message.startswith(told)]:
+        worst = max(groups, key=lambda each: each.count)
+        summary = f"{counted(len(groups), 'kind')} of error occurred in the last {span(RECENT_S)}"
+        yield finding("errors", f"{summary}. The most frequent: {worst.message}", worst.id)
+    if dropped := {
+        m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines
+    }:
+        summary = f"{listed(dropped)} dropped {counted(sum(dropped.values()), 'log line')}"
+        yield finding("logs_dropped", summary, *sorted(dropped))
+
+
+_RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
+    *(_outcomes, _backlogs, _engine_blockers, _slowness),
+    *(_engine, _nodes, _deaths, _clocks, _versions, _security),
+    *(_locks, _schedules, _workflows, _outboxes, _logs),
+)
+
+
+def at_least(count: int, noun: str) -> str:
+    """Format a count like `counted`, but say "or more" if the count has reached `MAX_COUNTED`."""
+    return f"{count} or more {noun}s" if count == MAX_COUNTED else counted(count, noun)

@@ -1,0 +1,183 @@
+"""Gathers facts for `coterie doctor` from the nodes and the engine. `diagnosis` evaluates the facts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+
+import msgspec
+
+from coterie._core.cluster.members import members_of
+from coterie._core.cluster.membership import Member
+from coterie._core.cluster.node_requests import PING, TIMEOUT_S
+from coterie._core.effects import OUTAGES
+from coterie._core.errors import CoterieError
+from coterie._core.kernel.health import HEALTH
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.locks import Coordination
+from coterie._core.locks.inspection import scan_queues
+from coterie._core.runs.client import Runs
+from coterie._core.runs.queues import DEFAULT, served_as
+from coterie._core.runs.search import Filter, find_runs
+from coterie._core.runs.state import Status
+from coterie._core.schedules import Schedule, Schedules
+from coterie._core.schedules.inspection import schedule_states
+from coterie._core.sql import BaseTables
+from coterie._core.sql.binding import TablesBinding
+from coterie._core.telemetry.failures import RECENT_S
+
+from ..http.extension import Extension, extensions_of
+from .backlogs import backlogs
+from .checks import Finding
+from .diagnosis import MAX_COUNTED, Facts, diagnose
+from .facts import FACTS
+from .logs import errors
+from .registry import query
+
+__all__ = ["Diagnosis", "doctor", "gather"]
+
+_ENGINE_TIMEOUT_S = 5.0
+
+
+class Diagnosis(msgspec.Struct, frozen=True):
+    """The doctor's findings at `time`, in seconds since 1970."""
+
+    time: float
+    nodes: int
+    """How many nodes answered."""
+    findings: list[Finding]
+    """The findings, most urgent first."""
+
+    @classmethod
+    def of(cls, facts: Facts) -> Diagnosis:
+        """Return the diagnosis for `facts`."""
+        return cls(facts.now, len(facts.nodes), diagnose(facts))
+
+
+@query("doctor")
+async def doctor(runtime: Runtime) -> Diagnosis:
+    """Return the cluster's current problems. Anything that cannot be checked is also a finding."""
+    return Diagnosis.of(await gather(runtime))
+
+
+async def gather(runtime: Runtime) -> Facts:
+    """Collect facts from all nodes and from the engine, concurrently and with timeouts."""
+    ports = runtime.ports
+    guarantees = [port.guarantees for port in (ports.store, ports.log) if port is not None]
+    facts = Facts(
+        ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees}
+    )
+
+    async def read(what: str, work: Awaitable[None]) -> None:
+        try:
+            async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
+                await work
+        except (CoterieError, TimeoutError) as error:
+            facts.unread[what] = getattr(error, "message", "the engine did not answer in time")
+
+    async def ask(extension: Extension) -> None:
+        facts.found.extend(await extension.findings(facts))
+
+    async def nodes_and_extensions() -> None:
+        await _gather_from_nodes(runtime, facts)
+        await asyncio.gather(*(read(each.name, ask(each)) for each in extensions))
+
+    extensions = extensions_of(runtime)
+    for extension in extensions:
+        facts.checks |= extension.checks
+    databases = runtime.app.declared(BaseTables).values()
+    await asyncio.gather(
+        nodes_and_extensions(),
+        _try_to_write(runtime, facts),
+        read("the size of the Store", _size(runtime, facts)),
+        read("locks and schedules", _coordination(runtime, facts)),
+        read("workflows", _workflows(runtime, facts)),
+        *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
+    )
+    return facts
+
+
+async def _gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
+    """Add the nodes' own reports to `facts`."""
+    await asyncio.gather(_nodes(runtime, facts), *(_health(runtime, facts, each) for each in facts.members))
+    gone = {death.id: death.address for health in facts.health.values() for death in health.deaths}
+
+    async def look_for(id_: str, address: str) -> None:
+        with suppress(CoterieError):
+            if await PING.ask_at(runtime.ports.wire, address, None, timeout_s=TIMEOUT_S.get() / 2) == id_:
+                facts.alive.add(id_)
+
+    if runtime.has_peers:
+        await asyncio.gather(*(look_for(id_, address) for id_, address in gone.items() if address))
+
+
+async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
+    """Check that the engine accepts writes, because a full engine still serves reads.
+
+    The test write is a lease, since nothing watches it and it expires by itself.
+    """
+    store = runtime.ports.store
+    try:
+        async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
+            await store.revoke(await store.grant(store.guarantees.lease_s))
+    except (*OUTAGES, TimeoutError) as error:
+        facts.unwritable = getattr(error, "message", "it did not answer in time")
+    except CoterieError:  # An operator's database login may be read-only.
+        pass
+
+
+async def _size(runtime: Runtime, facts: Facts) -> None:
+    """Set `facts.outgrown` if all apps together have more keys than the engine's `max_keys`."""
+    store = runtime.ports.store
+    left, after = store.guarantees.max_keys, ""
+    while left > 0:
+        page = await store.scan("", after=after, limit=min(left, 10_000))
+        if not page.more:
+            return
+        left, after = left - len(page.entries), page.entries[-1].key
+    if after:
+        facts.outgrown = store.guarantees
+
+
+async def _nodes(runtime: Runtime, facts: Facts) -> None:
+    answers, recent = await asyncio.gather(
+        FACTS.ask_all(runtime, None, members=facts.members), errors(runtime, since_s=RECENT_S)
+    )
+    facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
+
+
+async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
+    asked = runtime.ports.clock.time()
+    answers = await HEALTH.ask_all(runtime, TIMEOUT_S.get() / 2, members=[member])
+    if (health := answers.answered.get(member)) is not None:
+        facts.health[member] = health
+        facts.clocks[member.name] = health.sent - runtime.ports.clock.time(), health.received - asked
+
+
+async def _coordination(runtime: Runtime, facts: Facts) -> None:
+    here = runtime.bindings[Coordination]
+    facts.locks = await scan_queues(here.store, here.app)
+    facts.schedules = await schedule_states(runtime.app.declared(Schedule).values())
+    for stored in runtime.app.declared(Schedules).values():
+        facts.schedules += await schedule_states(await stored.failing(MAX_COUNTED))
+
+
+async def _workflows(runtime: Runtime, facts: Facts) -> None:
+    if (runs := runtime.bindings.get(Runs)) is not None:
+        facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
+        facts.backlogs = await backlogs(runs, facts.now, MAX_COUNTED)
+        queues = {DEFAULT, *map(served_as, runs.queues)}
+        unserved = queues.difference(*(member.queues or queues for member in facts.members))
+        if unserved and facts.members:
+            facts.unserved = await find_runs(
+                runs,
+                Filter(statuses=(Status.DUE,)),
+                limit=MAX_COUNTED,
+                may=lambda head: served_as(head.queue) in unserved and head.due <= facts.now,
+            )
+
+
+async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
+    binding: TablesBinding = runtime.bindings[TablesBinding, tables.connector]
+    facts.outboxes[tables.source] = await binding.stuck(MAX_COUNTED), await binding.stalled(TIMEOUT_S.get())

@@ -1,0 +1,173 @@
+"""Admin operations on maps: list them, page through their entries, and change an entry."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+
+from coterie._core.codec import codec_for, type_name
+from coterie._core.errors import InvalidArgument
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps import StrongMap
+from coterie._core.maps.binding import binding_of
+from coterie._core.maps.kinds import Map, maps_of
+
+from .registry import Cli, Columns, action, find_declared, query
+from .values import Json, Limit, json_of, shown
+
+__all__ = ["MapSummary", "delete_entry", "find_any_map", "find_map", "maps", "put_entry"]
+
+
+class MapSummary(msgspec.Struct, frozen=True):
+    """A map that the app declares."""
+
+    name: str
+    type: str
+    consistency: str
+
+
+class MapEntry(msgspec.Struct, frozen=True):
+    """A map entry. `value` is JSON, or None if it is too large to show: see `values.shown`."""
+
+    key: str
+    value: str | None
+    version: int
+
+
+class MapPage(msgspec.Struct, frozen=True):
+    """One page of a map, in the order of the keys."""
+
+    entries: list[MapEntry]
+    more: bool
+
+
+def find_any_map(runtime: Runtime, name: str) -> Map:
+    """Return the map called `name`, or raise `InvalidArgument`."""
+    return find_declared("map", name, maps_of(runtime.app))
+
+
+def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
+    """Return the strong map called `name`, or raise `InvalidArgument`."""
+    if not isinstance(found := find_any_map(runtime, name), StrongMap):
+        raise InvalidArgument(
+            f"this needs a strong map, but {name} is {found.description}",
+            hint="only strong maps have versions and expiry",
+        )
+    return found
+
+
+@query(
+    "maps list",
+    table=Columns("name consistency type", empty="The app declares no maps."),
+    json="maps",
+)
+async def maps(runtime: Runtime) -> list[MapSummary]:
+    """List the maps that TARGET declares.
+
+    Examples:
+        coterie maps list examples/shop.py
+    """
+    return [
+        MapSummary(name, type_name(each.type), each.description)
+        for name, each in sorted(maps_of(runtime.app).items())
+    ]
+
+
+@query("maps scan", data=True)
+async def scan_map(
+    runtime: Runtime,
+    name: str,
+    *,
+    prefix: str = "",
+    after: str = "",
+    limit: Limit = 100,
+) -> MapPage:
+    """Return the entries whose keys start with `prefix` and come after the key `after`."""
+    found, entries = find_map(runtime, name), list[MapEntry]()
+    binding = binding_of(found)
+    start = binding.locate_prefix(prefix)
+    last, more = after and binding.prefix + after, True
+    while more and len(entries) <= limit:  # A page may be cut short, or hold unreadable entries.
+        page = await binding.store.scan(start, after=last, limit=limit + 1)
+        for entry, value in found.readable(await binding.all_unexpired(page.entries)):
+            text = shown(runtime, json_of(found.codec, value))
+            entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
+        if more := page.more:
+            last = page.entries[-1].key
+    return MapPage(entries[:limit], len(entries) > limit)
+
+
+@action(
+    "maps put",
+    title="Change {name}[{key!r}]?",
+    consequence="All nodes see the new value at once. The old value is not kept.",
+    done="Saved as version {result}.",
+    json=lambda given: {"key": given.key, "version": given.result},
+)
+async def put_entry(
+    runtime: Runtime,
+    name: str,
+    key: str,
+    value: Json,
+    *,
+    expect: Annotated[int, msgspec.Meta(ge=0)] | None = None,
+    ttl_s: Annotated[float | None, Cli("--ttl")] = None,
+) -> int:
+    """Write VALUE (JSON; `-` reads it from standard input) under KEY in the map NAME, print its version.
+
+    Options:
+        --expect: Write only if the entry is at this version; 0: absent.
+        --ttl SECONDS: Delete the entry after this time.
+
+    Examples:
+        coterie maps put examples/shop.py stock tea 10
+        coterie maps put examples/shop.py stock tea 9 --expect 41    # only if it is at version 41
+        coterie maps put examples/shop.py stock new 1 --expect 0     # only if it is absent
+    """
+    found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
+    try:
+        new = codec_for(found.type).decode_json(value)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name}: {error.message}") from error
+    if not isinstance(found, StrongMap):
+        await found.put(key, new)
+        return 0
+    version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
+    await _run_after_edit_hook(runtime, name, key)
+    return version
+
+
+@action(
+    "maps delete",
+    title="Delete {name}[{key!r}]?",
+    consequence="This cannot be undone.",
+    done="Deleted.",
+    json=lambda given: {"key": given.key, "absent": True},
+)
+async def delete_entry(
+    runtime: Runtime,
+    name: str,
+    key: str,
+    *,
+    expect: Annotated[int, msgspec.Meta(ge=1)] | None = None,
+) -> None:
+    """Remove KEY from the map NAME, if it is there.
+
+    Options:
+        --expect: Delete only if the entry is at this version.
+
+    Examples:
+        coterie maps delete examples/shop.py stock tea
+    """
+    found = find_any_map(runtime, name)
+    if not isinstance(found, StrongMap) and expect is None:
+        await found.delete(key)
+        return
+    await find_map(runtime, name).delete(key, expect=expect)
+    await _run_after_edit_hook(runtime, name, key)
+
+
+async def _run_after_edit_hook(runtime: Runtime, name: str, key: str) -> None:
+    if (found := find_map(runtime, name)).after_edit is not None:
+        await found.after_edit(runtime, binding_of(found).locate(key))

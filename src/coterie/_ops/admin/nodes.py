@@ -1,0 +1,99 @@
+"""Admin queries on a cluster's nodes: their addresses, whether they respond, and their locks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+
+import msgspec
+
+from coterie._core.cluster.members import members_of
+from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.errors import CoterieError
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.locks.inspection import scan_queues
+
+from .facts import FACTS, NodeStatus, status_of
+from .registry import query
+
+__all__ = ["Held", "NodeSummary", "node_statuses", "nodes"]
+
+
+class Held(msgspec.Struct, frozen=True):
+    """A lock, a semaphore or an election that a node holds under its lease."""
+
+    kind: str
+    name: str
+
+
+class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A member of the cluster. `started` is in seconds since 1970."""
+
+    name: str
+    zone: str
+    state: str
+    started: float
+    version: str
+    host: str
+    pid: int
+    address: str
+    http: str
+    answers: bool
+    error: str
+    """Why the node does not respond."""
+    reasons: tuple[str, ...]
+    """Why the node is not ready."""
+    calls: int
+    pending: int
+    suspected_by: list[str]
+    leases: list[Held]
+    """The first 100 locks that the node holds. Empty if the Store does not respond."""
+
+
+@query("status")
+async def nodes(runtime: Runtime) -> list[NodeSummary]:
+    """Return all members. Timeouts keep a hanging node or Store from delaying the result for long."""
+    statuses, held = await asyncio.gather(node_statuses(runtime), _held(runtime))
+    suspecting = defaultdict(list)
+    for status in statuses:
+        if status.facts is not None and (detection := status.facts.detection) is not None:
+            for suspect in detection.suspects:
+                suspecting[suspect].append(status.member.name)
+    copied = ("name", "zone", "state", "started", "version", "host", "pid", "address", "http")
+    return [
+        NodeSummary(
+            **{name: getattr(each.member, name) for name in copied},
+            answers=each.facts is not None,
+            error=each.error,
+            reasons=each.facts.reasons if each.facts else (),
+            calls=each.facts.calls if each.facts else 0,
+            pending=each.facts.pending if each.facts else 0,
+            suspected_by=suspecting[each.member.id],
+            leases=held[each.member.name][:100],
+        )
+        for each in statuses
+    ]
+
+
+async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
+    """Return the held locks, keyed by the name of the holding node."""
+    held, store = defaultdict(list), runtime.ports.store
+    with suppress(CoterieError, TimeoutError):
+        async with asyncio.timeout(TIMEOUT_S.get()):
+            for queue in await scan_queues(store, runtime.app.name):
+                for holder in queue.holders:
+                    held[holder.request.node].append(Held(queue.kind, queue.name))
+    return held
+
+
+async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> list[NodeStatus]:
+    """Return the status that each node reports, or the reason why it reported none."""
+    members = members_of(runtime)
+    answers = await FACTS.ask_all(runtime, None, timeout_s=timeout_s, members=members)
+    return [
+        status_of(member, answers.answered[member])
+        if member in answers.answered
+        else NodeStatus(member=member, facts=None, error=answers.failed[member])
+        for member in members
+    ]

@@ -1,0 +1,210 @@
+"""Admin operations on schedules: list due times and tick outcomes, and pause or trigger a schedule."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+
+import msgspec
+
+from coterie._core.errors import NotFound, most_similar
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.schedules import Schedule, Schedules, StoredSchedule, TickRecord, TickStatus
+from coterie._core.schedules.cron import Cron, Every
+from coterie._core.schedules.description import in_words
+from coterie._core.schedules.inspection import ScheduleState, schedule_states
+from coterie._core.schedules.policy import SchedulePolicy, Unparking
+
+from .registry import action, query
+
+__all__ = ["ScheduleSummary", "TickSummary", "find_schedule", "schedules"]
+
+_MAX_STORED = 100
+"""The most stored schedules to list per workflow. Any other can still be requested by name."""
+
+
+class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A tick and its outcome. Times are in seconds since 1970."""
+
+    tick: float
+    outcome: TickStatus
+    node: str | None
+    node_gone: bool
+    started: float | None
+    took_s: float | None
+    attempt: int
+    tries: int
+    ticks: int
+    """How many ticks this row covers: more than one if several consecutive ticks were missed."""
+    error: str | None
+
+
+class When(msgspec.Struct, omit_defaults=True):
+    """When a schedule is due: in words, and as it was declared."""
+
+    words: str
+    every_s: float | None = None
+    cron: str | None = None
+    tz: str | None = None
+
+
+class ScheduleSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule with its latest ticks, the newest last. `ticks` counts them by outcome."""
+
+    name: str
+    when: When
+    policy: SchedulePolicy
+    next: float | None
+    paused: bool
+    scheduled: bool
+    """Whether the schedule has a stored record. False until a node of the app has run."""
+    running: list[TickSummary]
+    ticks: dict[str, int]
+    history: list[TickSummary]
+
+
+class ScheduleList(msgspec.Struct, frozen=True):
+    """The schedules at the time `now`."""
+
+    now: float
+    schedules: list[ScheduleSummary]
+
+
+async def find_schedule(runtime: Runtime, name: str) -> Schedule:
+    """Return the schedule called `name`, or raise `NotFound`. A stored schedule is called `WORKFLOW:ID`."""
+    known = runtime.app.declared(Schedule)
+    if name in known:
+        return known[name]
+    workflow, _, id_ = name.partition(":")
+    if (stored := runtime.app.declared(Schedules).get(workflow)) is not None:
+        if definition := await stored.definition_of(id_):
+            return StoredSchedule(stored.workflow, id_, definition)
+        raise NotFound(f"the {stored.workflow.kind} {workflow} has no schedule {id_!r}")
+    near = most_similar(name, known)
+    hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
+    if near:
+        hint = f"did you mean {near}?"
+    elif known:
+        hint = f"there are: {', '.join(sorted(known))}"
+    raise NotFound(f"the app {runtime.app.name!r} schedules nothing called {name!r}", hint=hint)
+
+
+@query("schedules list")
+async def schedules(runtime: Runtime, name: str | None = None) -> ScheduleList:
+    """Return all schedules, or the one called `name`."""
+    chosen = await _listed(runtime) if name is None else [await find_schedule(runtime, name)]
+    states = await schedule_states(chosen)
+    return ScheduleList(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
+
+
+async def _listed(runtime: Runtime) -> list[Schedule]:
+    found = list(runtime.app.declared(Schedule).values())
+    for stored in runtime.app.declared(Schedules).values():
+        most = len(found) + _MAX_STORED
+        async with aclosing(stored.records()) as records:
+            while len(found) < most and (each := await anext(records, None)) is not None:
+                found.append(StoredSchedule(stored.workflow, each[0], each[1].definition))
+    return found
+
+
+def _summary(state: ScheduleState) -> ScheduleSummary:
+    declared = state.schedule.timing
+    when = When(in_words(declared))
+    if isinstance(declared, Every):
+        when.every_s = declared.seconds
+    elif isinstance(declared, Cron):
+        when.cron, when.tz = declared.expression, declared.zone
+    return ScheduleSummary(
+        name=state.schedule.name,
+        when=when,
+        policy=state.schedule.policy,
+        next=None if state.paused else state.next_tick,
+        paused=state.paused,
+        scheduled=state.record is not None,
+        running=[_tick(state, run) for run in state.running],
+        ticks=state.counts,
+        history=[_tick(state, run) for run in state.history],
+    )
+
+
+def _tick(state: ScheduleState, run: TickRecord) -> TickSummary:
+    return TickSummary(
+        tick=run.tick,
+        outcome=run.status,
+        node=run.node or None,
+        node_gone=state.orphaned(run),
+        started=None if run.status in {TickStatus.MISSED, TickStatus.SKIPPED} else run.started,
+        took_s=round(run.ended - run.started, 6) if run.ended else None,
+        attempt=run.attempt,
+        tries=run.tries,
+        ticks=run.count,
+        error=run.error or None,
+    )
+
+
+@action(
+    "schedules pause",
+    title="Pause {name}?",
+    consequence="No node begins another tick until you resume it. Runs in progress continue.",
+    done="{name} is paused.",
+    json=lambda given: {"schedule": given.name, "paused": True},
+)
+async def pause_schedule(runtime: Runtime, name: str) -> None:
+    """Start no further ticks of the schedule until it is resumed. Runs in progress continue.
+
+    Examples:
+        coterie schedules pause shop:app close_the_day
+    """
+    await (await find_schedule(runtime, name)).pause()
+
+
+@action(
+    "schedules resume",
+    title="Resume {name}?",
+    consequence="It continues with its next tick. Ticks that were due during the pause do not run.",
+    done="{name} continues with its next tick.",
+    json=lambda given: {"schedule": given.name, "paused": False},
+)
+async def resume_schedule(runtime: Runtime, name: str) -> None:
+    """Resume a paused schedule at its next tick. For missed ticks, see `coterie schedules backfill`.
+
+    Examples:
+        coterie schedules resume shop:app close_the_day
+    """
+    await (await find_schedule(runtime, name)).resume()
+
+
+@action(
+    "schedules run",
+    title="Run {name} now?",
+    consequence="One node begins an extra run. The schedule stays as it is.",
+    done="A node is about to run {name}.",
+    json=lambda given: {"schedule": given.name, "requested": True},
+)
+async def run_schedule(runtime: Runtime, name: str) -> None:
+    """Have a node begin one extra run of the schedule now. The regular ticks stay as they are.
+
+    Examples:
+        coterie schedules run shop:app close_the_day
+    """
+    await (await find_schedule(runtime, name)).trigger()
+
+
+@action(
+    "schedules unpark",
+    title="Let this tick of {name} {how}?",
+    consequence="It has had some of its effects. If it resumes, it has the rest; if it restarts, it has all "
+    "of them again; if it ends, it stays half done.",
+    done="The tick {tick} of {name} is about to {how}.",
+    json=lambda given: {"schedule": given.name, "tick": given.tick, "how": given.how},
+)
+async def unpark_tick(runtime: Runtime, name: str, tick: float, *, how: Unparking = "resume") -> None:
+    """Resume, restart or end a parked tick. TICK is its time in seconds since 1970: see `schedules --json`.
+
+    Options:
+        --how: Continue where it has stopped, run from the top with an empty journal, or stay half done.
+
+    Examples:
+        coterie schedules unpark shop:app close_the_day 1795140000
+        coterie schedules unpark shop:app close_the_day 1795140000 --how end
+    """
+    await (await find_schedule(runtime, name)).unpark(tick, how)

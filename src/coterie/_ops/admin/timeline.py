@@ -1,0 +1,84 @@
+"""The timeline of a run: when each step started, how long it took, and its outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from coterie._core.effects import StepRecord
+from coterie._core.replay.compatibility import Replayed
+from coterie._core.runs.state import CANCEL, UNDO, RunHead, Status, read_detail, step_numbers
+from coterie._core.telemetry.logs import redact
+
+__all__ = ["TimelineStep", "steps_of"]
+
+
+class TimelineStep(msgspec.Struct, kw_only=True):
+    """One row of a run's timeline. Times are in seconds since 1970."""
+
+    number: str
+    """Steps are numbered in the order in which they finished. An undo has the number of its step."""
+    step: str
+    state: str
+    """`done`, `undone`, `failed`, `cancelled`, `waited`, `in progress`, `waits` or `next`."""
+    began: float | None = None
+    took_s: float | None = None
+    attempts: int = 1
+    error: str | None = None
+
+
+def steps_of(
+    head: RunHead, records: Mapping[str, StepRecord], replayed: Replayed, now: float
+) -> list[TimelineStep]:
+    """Return a run's steps and undos in the order in which they finished, followed by the pending ones."""
+    details = {at: read_detail(record.detail) for at, record in records.items()}
+    ended = [at for at in records if not details[at].until]
+    waiting = {} if head.has_ended else dict(replayed.open)
+    # The replay failed, so only the journal shows what the run is waiting for.
+    if replayed.problem and not head.has_ended:
+        waiting |= {at: records[at].name for at, each in details.items() if each.until and not each.is_start}
+    numbers = step_numbers([*ended, *(at for at in waiting if at not in ended)])
+    steps, last = [], head.began
+    for position in ended:
+        if position != CANCEL:
+            steps.append(_recorded(position, records[position], last))
+            steps[-1].number = str(numbers.get(position.removesuffix(UNDO), ""))
+        last = max(last, details[position].at)
+    is_running = head.status is Status.RUNNING
+    if head.cause is not None and not head.has_ended and not waiting:
+        state = "in progress" if is_running else "next"
+        return steps + [
+            TimelineStep(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]
+        ]
+    for position, name in waiting.items():
+        step = TimelineStep(
+            number=str(numbers[position]), step=name, state="in progress" if is_running else "next"
+        )
+        start = details.get(position) if position not in ended else None
+        if (start and not start.is_start) or (name.startswith("signal ") and (is_running or head.signals)):
+            step.state = "waits"
+        if step.state != "next":
+            step.began = start.at if start else last
+            step.took_s = max(0.0, min(start.until if start else now, now) - step.began)
+        steps.append(step)
+    return steps
+
+
+def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
+    """Return the timeline row for a finished call. `before` is the time of the previous record."""
+    detail = read_detail(record.detail)
+    step = TimelineStep(number="", step=record.name, state="done", attempts=detail.attempts)
+    step.began, step.took_s = detail.at - detail.took_s, detail.took_s
+    if detail.interrupted:
+        step.state, step.began, step.took_s = "cancelled", before, max(0.0, detail.at - before)
+    elif record.name == "sleep" and not detail.arguments:
+        step.state = "waited"
+    elif record.name.startswith("signal ") and not detail.arguments:
+        step.state, step.began, step.took_s = "waited", before, max(0.0, detail.at - before)
+        step.error = None if record.result else "no signal came in time"
+    elif detail.cause is not None:
+        step.state, step.error = "failed", redact(str(detail.cause))
+    elif position.endswith(UNDO):
+        step.state = "undone"
+    return step

@@ -1,0 +1,46 @@
+"""`coterie locks`: lists the holders and waiters of locks, and releases a lock by force."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import click
+
+from ..admin.locks import Holder, Locks, locks, release_lock
+from .generator import view
+from .output import echo, pick, print_rows
+
+__all__ = ["list_locks", "release"]
+
+
+@view(locks, empty=lambda found: not found.locks)
+def list_locks(found: Locks, _: SimpleNamespace) -> None:
+    """Print a row for each holder and waiter, and then any deadlocks."""
+    rows = []
+    for lock in found.locks:
+        claims = [*lock.holders, *lock.waiters]
+        for each in claims:
+            ahead = [other for other in claims if other.token in each.waits_for]
+            nearest = [other for other in ahead if other in lock.holders] or ahead
+            claim = {"state": "holds" if each in lock.holders else "waits", "token": str(each.token)}
+            rows.append(
+                pick(lock, "kind name") | claim | pick(each, "node task age_s") | {"waits_for": nearest}
+            )
+    print_rows(rows, "Nothing is held.")
+    for deadlock in found.deadlocks:
+        echo(click.style("deadlock: ", fg="red", bold=True) + deadlock)
+    if found.deadlocks:
+        echo("They end when a wait's time is over; or end one: coterie locks release TARGET NAME --force")
+
+
+@view(release_lock)
+def release(taken: list[Holder], given: SimpleNamespace) -> None:
+    """Print the holders that lost the lock, and warn that they may not have noticed yet."""
+    for each in taken:
+        echo(f"The {given.kind} {given.name!r} was taken from {each} (token {each.token}).")
+    echo(
+        click.style("warning: ", fg="yellow", bold=True)
+        + "it hears of that within a third of its lease, and may be at work until then. What it writes "
+        "with fence=lease is refused from now on; nothing else is.",
+        err=True,
+    )

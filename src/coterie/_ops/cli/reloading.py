@@ -1,0 +1,108 @@
+"""`coterie run --reload`: a parent process that restarts its node whenever the application changes.
+
+The parent does not import the application, so an error in an edited file stops only the node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from coterie._core.errors import InvalidConfiguration
+from coterie._core.kernel.settings.config import OPTIONS
+from coterie._core.node.settings import resolve
+
+from .generator import Terminal
+from .output import echo, json_line
+from .sources import folder_of, forget_bytecode, is_source
+
+__all__ = ["STOP_SIGNALS", "run_reloading"]
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+_TICK_MS = 200
+_GRACE_S = 20.0
+"""How long a node may take to exit after its drain timeout, before it is killed."""
+
+
+def run_reloading(
+    terminal: Terminal, target: str, options: dict[str, object], *, until_eof: bool, console: bool
+) -> None:
+    """Run a node in a child process until a signal arrives, and replace it after each change."""
+    own = {name: value for name, value in options.items() if name in OPTIONS}
+    patience_s, folder = resolve(own, os.environ, strict=False)[0].drain_s + _GRACE_S, folder_of(target)
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value is not None]
+    flags += ["--json"] * terminal.json + ["--console"] * console
+    command = [sys.executable, "-m", "coterie", "run", "--until-eof", *flags, "--", target]
+    node: subprocess.Popen[bytes] | None = None
+    is_stopping = is_waiting = False
+
+    def stop(*_: object) -> None:
+        nonlocal is_stopping
+        if is_stopping and node is not None:
+            node.terminate()  # The node is already draining, so this second signal cuts the drain short.
+        is_stopping = True
+
+    def report(text: str, **facts: object) -> None:
+        echo(json_line(facts) if terminal.json else text)
+
+    for number in STOP_SIGNALS:
+        signal.signal(number, stop)
+    try:
+        for files in _changes(folder):
+            if files and node is not None:
+                report(f"{files[0]} has changed: restarting", event="reloading", files=files)
+                _drain(node, patience_s)
+            if is_stopping or (until_eof and select.select([0], [], [], 0)[0] and not os.read(0, 4096)):
+                break
+            if files or node is None:
+                forget_bytecode(files)
+                # A separate session keeps Ctrl-C from reaching the node. The stdin pipe closes, and so stops
+                # the node, even if the parent is killed.
+                node = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603
+                is_waiting = False
+            elif node.poll() is not None and not is_waiting:
+                report(f"waiting for a change in {folder}", event="waiting")
+                is_waiting = True
+    finally:
+        if node is not None:
+            _drain(node, patience_s)
+
+
+def _changes(folder: str) -> Iterator[list[str]]:
+    """Yield the Python files that have changed, or an empty list, several times a second."""
+    try:
+        import watchfiles
+    except ModuleNotFoundError:
+        raise InvalidConfiguration(
+            "--reload needs the package watchfiles", hint="pip install 'coterie[reload]'"
+        ) from None
+    # watchfiles would otherwise log every write to the database file.
+    logging.getLogger("watchfiles").setLevel(logging.WARNING)
+    # With a filter, watchfiles would yield nothing for as long as other files keep changing.
+    for changes in watchfiles.watch(
+        folder,
+        watch_filter=None,
+        debounce=_TICK_MS,
+        rust_timeout=_TICK_MS,
+        yield_on_timeout=True,
+        ignore_permission_denied=True,
+    ):
+        yield sorted({file for _, file in changes if is_source(Path(os.path.relpath(file, folder)))})
+
+
+def _drain(node: subprocess.Popen[bytes], patience_s: float) -> None:
+    """Close the node's stdin, which makes it drain, and kill the node if it does not exit in time."""
+    with node:
+        if node.stdin is not None:
+            node.stdin.close()
+        with suppress(subprocess.TimeoutExpired):
+            node.wait(patience_s)
+        node.kill()

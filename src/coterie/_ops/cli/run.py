@@ -1,0 +1,198 @@
+"""`coterie run`: runs one node until it is told to stop."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import gc
+import os
+import socket
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import click
+
+from coterie._core.concurrency.forks import keep_signals_from_children
+from coterie._core.errors import InvalidConfiguration
+from coterie._core.node import App, Node, NodeConfig
+from coterie._core.telemetry.log_output import configure
+
+from . import generator
+from .generator import Terminal
+from .options import (
+    as_json,
+    load,
+    masked_engine_url,
+    name_option,
+    node_options,
+    note_exposed,
+    note_unknown_variables,
+    run_async,
+)
+from .output import discard_stdout, echo, json_line
+from .reloading import STOP_SIGNALS, run_reloading
+
+__all__ = ["command", "serve"]
+
+_GC_THRESHOLD = 10_000
+"""With Python's default threshold, the GC scans each run several times and takes 5 % of a busy node."""
+
+
+@generator.command("run", (name_option, node_options, as_json))
+def command(
+    terminal: Terminal,
+    target: str,
+    *,
+    reload: bool = False,
+    until_eof: bool = False,
+    console: bool = False,
+    **options: object,
+) -> None:
+    """Run one node of the app TARGET.
+
+    SIGTERM or Ctrl-C drains the node: it finishes the work that it has accepted, and then exits. A second
+    signal cuts the drain short.
+
+    Options:
+        --reload: Restart the node whenever a Python file of the program changes. For development.
+        --until-eof: Stop when standard input closes, such as when the parent process exits.
+        --console: Serve the console without a login. Never use this behind a proxy.
+
+    Examples:
+        coterie run examples/shop.py
+        coterie run shop.py --reload
+        coterie run shop:app --http 127.0.0.1:8080 --name alpha
+        coterie run shop:app --engine sqlite:////var/lib/shop/shop.db --http off
+    """
+    if reload:
+        run_reloading(terminal, target, options, until_eof=until_eof, console=console)
+        return
+    # Set this before the application is imported, so that the application can override it.
+    gc.set_threshold(_GC_THRESHOLD)
+    app, config, settings = load(target, options)
+    note_exposed(settings)
+    note_unknown_variables(app, only_misspelt=True)
+    if console:
+        config = dataclasses.replace(config, gateway={"console": True, **config.gateway})
+    configure(config.log_level, config.log_format, config.name, own_process=True)
+    gc.freeze()  # The objects that the application's imports have created will never be garbage.
+    run_async(serve(app, config, until_eof=until_eof, as_json=terminal.json))
+
+
+async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool) -> None:
+    """Run a node until a signal stops it, and print its progress."""
+    node = Node(app, config)
+    drain, hurry = asyncio.Event(), asyncio.Event()
+
+    def stop() -> None:
+        (hurry if drain.is_set() else drain).set()
+
+    loop = asyncio.get_running_loop()
+    keep_signals_from_children(STOP_SIGNALS)
+    for number in STOP_SIGNALS:
+        loop.add_signal_handler(number, stop)
+    if until_eof:
+        _watch_input(loop, drain.set)
+    left = 0
+    try:
+        # A drain waits for startup to finish, because the node may already have accepted a call from a client
+        # that knows its address.
+        if not await _run_until_set(hurry, node.start()):
+            return
+        if not drain.is_set():
+            addresses = {
+                "http": node.http_address,
+                "addresses": node.runtime.addresses,
+                "wire": node.wire_address,
+                "console": node.console_address,
+            }
+            _report(node, "ready", as_json=as_json, **addresses, engine=masked_engine_url(app, config))
+            _notify_systemd()
+        await _run_until_set(drain, node.wait_failed())
+        _report(node, "draining", as_json=as_json, pending=node.pending)
+        await _run_until_set(hurry, node.drain(config.drain_s))
+        left = node.pending
+    finally:
+        await node.close()
+    _report(node, "stopped", as_json=as_json, unfinished=left)
+    if node.runtime.left_behind is not None:
+        raise node.runtime.left_behind
+
+
+async def _run_until_set(hurry: asyncio.Event, work: Awaitable[object]) -> bool:
+    """Await `work`, but cancel it as soon as `hurry` is set. Return whether `work` finished."""
+    working = asyncio.ensure_future(work)
+    hurried = asyncio.create_task(hurry.wait())
+    try:
+        await asyncio.wait({working, hurried}, return_when=asyncio.FIRST_COMPLETED)
+        if working.done():
+            await working  # Propagate its exception, if any.
+            return True
+        return False
+    finally:
+        for task in (working, hurried):
+            task.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.gather(working, hurried, return_exceptions=True)
+
+
+def _notify_systemd() -> None:
+    """Tell systemd that the node is ready, if it runs as a service of `Type=notify`; see sd_notify(3)."""
+    if path := os.environ.get("NOTIFY_SOCKET"):
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+            manager.sendto(b"READY=1", "\0" + path[1:] if path.startswith("@") else path)
+
+
+def _watch_input(loop: asyncio.AbstractEventLoop, ended: Callable[[], None]) -> None:
+    """Call `ended` when standard input reaches EOF. A pipe reaches EOF even if its writer is killed."""
+
+    def read() -> None:
+        try:
+            data = os.read(descriptor, 4096)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data:
+            loop.remove_reader(descriptor)
+            ended()
+
+    try:
+        descriptor = sys.stdin.fileno()
+        loop.add_reader(descriptor, read)
+    except (OSError, ValueError, AttributeError) as error:
+        raise InvalidConfiguration(
+            "--until-eof needs a pipe as standard input", hint="start it with one, or leave the option out"
+        ) from error
+
+
+def _report(node: Node, event: str, *, as_json: bool, **facts: Any) -> None:
+    try:
+        if as_json:
+            echo(json_line({"event": event, "node": node.name, "id": node.id, "pid": os.getpid(), **facts}))
+        else:
+            echo(_event_message(node, event, facts))
+    except OSError:
+        # The reader of the output is gone, perhaps killed. The node still finishes the work it accepted.
+        discard_stdout()
+
+
+def _event_message(node: Node, event: str, facts: dict[str, Any]) -> str:
+    if event == "ready":
+        name = click.style(node.name, bold=True)
+        where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"
+        for protocol, address in node.runtime.addresses.items():
+            where += f", {protocol} at {click.style(address, fg='cyan')}"
+        others = f"pid {os.getpid()}"
+        if facts["wire"]:
+            others = f"listens for nodes at {facts['wire']}, {others}"
+        console = facts["console"] and f"\nconsole: {click.style(facts['console'], fg='cyan')}"
+        return f"{name} is ready: {where}  (data: {facts['engine']}, {others}){console}"
+    if event == "draining":
+        pending = f"{facts['pending']} in progress"
+        return f"{node.name} finishes what it accepted ({pending}); press Ctrl-C again to stop now"
+    left = facts["unfinished"]
+    cut_off = f"; {left} call{'' if left == 1 else 's'} cut off" if left else ""
+    return f"{node.name} has left{cut_off}"

@@ -1,0 +1,106 @@
+"""Finds a command's TARGET: either its first argument, or a setting in a file in the current folder."""
+
+from __future__ import annotations
+
+import sys
+import tomllib
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import click
+
+from coterie._core.errors import InvalidArgument, InvalidConfiguration, most_similar
+from coterie._core.kernel.settings.config import CONFIG_FILE
+from coterie._core.ranges import check_known
+
+__all__ = ["is_surely_target", "is_target", "named_program", "omitted_target"]
+
+
+def named_program() -> str | None:
+    """Return the `program` setting from coterie.toml, or else from [tool.coterie] in pyproject.toml.
+
+    Parent folders are not searched, because the settings and the data also come from the current folder.
+    """
+    file, table = CONFIG_FILE, _read(CONFIG_FILE)
+    if "program" not in table:
+        file, table = "pyproject.toml", _read("pyproject.toml", "tool", "coterie")
+        for key in table:
+            check_known(key, ["program"], f"[tool.coterie] in {file} has an unknown key {key!r}")
+    program = table.get("program")
+    if program is None or (isinstance(program, str) and program and not program.startswith("-")):
+        return program
+    raise InvalidConfiguration(f"{file}: {program!r} names no program", hint='program = "shop.py"')
+
+
+def _read(file: str, *tables: str) -> dict[str, Any]:
+    try:
+        found = tomllib.loads(Path(file).read_text("utf-8-sig"))
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError) as error:
+        raise InvalidConfiguration(f"{file} cannot be read: {error}") from error
+    for name in tables:
+        if not isinstance(found := found.get(name, {}), dict):
+            raise InvalidConfiguration(f"{file}: {name} must be a table, not {found!r}")
+    return found
+
+
+def is_target(word: str) -> bool:
+    """Return whether `word` could name a program. Nothing is imported."""
+    if is_surely_target(word):
+        return True
+    module, _, attribute = word.partition(":")
+    top, *below = module.split(".")
+    if not all(each.isidentifier() for each in (top, *below, *(attribute or "app").split("."))):
+        return False  # Such as `redis://host`, or `shop.orders=debug`.
+    if PathFinder.find_spec(top, [str(Path.cwd())]):
+        return True
+    return top not in {"__main__", *sys.stdlib_module_names} and bool(find_spec(top))
+
+
+def is_surely_target(word: str) -> bool:
+    """Return whether `word` can only be the name of a program."""
+    return word.partition(":")[0].endswith(".py") or word.endswith(":app")
+
+
+def omitted_target(context: click.Context, arguments: list[click.Argument], words: list[str]) -> str | None:
+    """Return the configured program if `words`, the values given for a command's `arguments`, omit TARGET.
+
+    Raises `InvalidArgument` if the first word is ambiguous: it could be a program or another argument.
+    """
+    target, *others = arguments
+    too_many = len(words) > len(others) and all(each.nargs == 1 for each in others)
+    too_few = len(words) <= sum(each.required for each in others)
+    first = words[0] if words else ""
+    if too_many or is_surely_target(first):
+        return None
+    program = named_program()
+    if not is_target(first):
+        if program is None and too_few:
+            _explain_misplaced_program()
+            raise click.MissingParameter(ctx=context, param=target)
+        return program
+    # The word is probably another argument: a map may have the same name as a module.
+    if too_few and ":" not in first:
+        return program
+    if program is None or first in {program, program.removesuffix(".py").removesuffix(":app")}:
+        return None
+    if ":" in first and not too_few:
+        return None
+    raise InvalidArgument(
+        f"{first!r} could be a module, so it is not clear which program you mean",
+        hint=f"name the program first, as FILE.py or MODULE:app: {context.command_path} {program} ...",
+    )
+
+
+def _explain_misplaced_program() -> None:
+    """Raise `InvalidConfiguration` if `program` in coterie.toml is misspelled or inside a table."""
+    for key, value in _read(CONFIG_FILE).items():
+        if isinstance(value, dict) and "program" in value:
+            raise InvalidConfiguration(
+                f"{CONFIG_FILE} has program under [{key}]", hint="move it above all tables"
+            )
+        if most_similar(key, ["program"]):
+            check_known(key, ["program"], f"{CONFIG_FILE} has an unknown key {key!r} above all tables")

@@ -1,0 +1,70 @@
+"""Draws the steps of a run as a timeline, for a terminal."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+import click
+
+from ..admin.timeline import TimelineStep
+from .output import moment, prints_unicode, span, visible
+
+__all__ = ["lines"]
+
+_MAX_LINES = 100
+"""The maximum number of steps shown. JSON output has all steps."""
+_MIN_BAR, _MAX_BAR = 12, 40
+_OTHER_COLUMNS = 33
+"""The columns that a line needs in addition to the name, the time and the bar."""
+_MIN_S = 0.0005
+"""Shorter durations are not shown. A transaction has no duration, because its record commits with it."""
+_STYLES = {
+    "done": ("█", "#", "green"),
+    "undone": ("▓", "<", "yellow"),
+    "failed": ("▒", "x", "red"),
+    "cancelled": ("▒", "x", "yellow"),
+    "waited": ("░", ".", "blue"),
+    "in progress": ("█", ">", "cyan"),
+    "waits": ("░", ".", "cyan"),
+    "next": ("", "", "yellow"),
+}
+"""For each step state: the bar character, its fallback for consoles without Unicode, and the colour."""
+
+
+def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
+    """Yield the timeline as lines for a terminal with `width` columns. Names are never cut off."""
+    if len(steps) > _MAX_LINES:
+        yield f"(the last {_MAX_LINES} of {len(steps)} steps; --json prints all)"
+        steps = steps[-_MAX_LINES:]
+    timed = [(step.began, step.began + (step.took_s or 0.0)) for step in steps if step.began is not None]
+    first = min((began for began, _ in timed), default=0.0)
+    last = max((end for _, end in timed), default=0.0)
+    numbers = max(len(step.number) for step in steps)
+    names = [f"{step.number:{numbers}}  {visible(step.step)}" for step in steps]
+    longest = max(map(len, names))
+    times = len("00:00:00") if moment(first)[:10] == moment(last)[:10] else len(moment(first))
+    bar = min(_MAX_BAR, max(_MIN_BAR, width - longest - times - _OTHER_COLUMNS))
+    title = f"{'step':{longest}}  {'began':{times}}  {'took':>7}  {span(last - first)} in all"
+    yield click.style(title, dim=True)
+    for name, step in zip(names, steps, strict=True):
+        colour = _STYLES[step.state][2]
+        began = "" if step.began is None else moment(step.began)[-times:]
+        took = span(step.took_s) if step.took_s and step.took_s >= _MIN_S else ""
+        told = [] if step.state == "done" else [step.state]
+        if step.attempts > 1:
+            told.append(f"{step.attempts} tries")
+        drawn = f"{_bar(step, first, (last - first) / bar):{bar if told else 0}}"
+        times_told = f"{name:{longest}}  {began:{times}}  {took:>7}"
+        yield f"{times_told}  {click.style(drawn, fg=colour)}  {', '.join(told)}".rstrip()
+        if step.error:
+            yield click.style(f"{'':{numbers}}  {visible(step.error)}", fg=colour)
+
+
+def _bar(step: TimelineStep, first: float, scale_s: float) -> str:
+    """Return a step's bar: one character per `scale_s` seconds, offset from `first`, and at least one."""
+    if step.began is None:
+        return ""
+    start, end = ((at - first) / (scale_s or 1.0) for at in (step.began, step.began + (step.took_s or 0.0)))
+    before = math.floor(start)
+    return " " * before + _STYLES[step.state][0 if prints_unicode() else 1] * max(1, round(end) - before)

@@ -1,0 +1,293 @@
+"""Serves the console: its files, and the queries and actions of `coterie._ops.admin`.
+
+GET  /console/FILE              needs no login, since the files hold no data
+POST /console/api/NAME          a query or an action, with its arguments as a JSON object
+POST /console/api/NAME/preview  what the action would do, and its command
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import gzip
+import hashlib
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.concurrency.background import ignore_error
+from coterie._core.effects import OUTAGES
+from coterie._core.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    NotFound,
+    Outcome,
+    Overloaded,
+    PermissionDenied,
+)
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.telemetry.audit import outcome_of
+
+from ..admin.about import about
+from ..admin.registry import Endpoint, endpoints
+from .access import Access, is_from_loopback
+from .config import LOOPBACK_HOSTS, GatewayConfig
+from .exchange import JSON, Exchange
+from .problems import HttpError
+from .request import read_body
+
+__all__ = ["Console", "ConsoleParts"]
+
+_HEADERS = [
+    (
+        b"content-security-policy",
+        (
+            b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+            b"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+        ),
+    ),
+    (b"x-content-type-options", b"nosniff"),
+    (b"referrer-policy", b"same-origin"),
+    (b"cross-origin-resource-policy", b"same-origin"),
+]
+_TYPES = {".html": b"text/html", ".css": b"text/css", ".js": b"text/javascript", ".svg": b"image/svg+xml"}
+_FROM_PROXIES = (b"forwarded", b"x-forwarded-", b"x-real-ip", b"via")
+_VALUES = ("value", "arguments")
+"""The arguments that may contain secrets, and so are masked in the audit log."""
+_NODE_TIMEOUT_S = 0.6
+_QUERY_TIMEOUT_S = 15.0
+_FRESH_S = 1.0
+"""How long a query's result is cached and shared between browser tabs."""
+_MAX_QUERIES = 64
+"""How many distinct queries may be running or cached."""
+_AUDIT_READS_S = 3600.0
+_MAX_READS = 1024
+
+
+class ConsoleParts(NamedTuple):
+    """The queries, actions and pages that an app's extensions add to the console."""
+
+    modules: tuple[str, ...]
+    """The modules with the extensions' queries and actions."""
+    folders: tuple[Path, ...]
+    """The folders with the extensions' scripts. Each script called `*.page.js` adds a page."""
+
+
+class Console:
+    """Answers all requests under `/console`. It has no per-tab state and does no background work."""
+
+    def __init__(self, runtime: Runtime, config: GatewayConfig, access: Access, parts: ConsoleParts) -> None:
+        self._parts = parts
+        self._runtime = runtime
+        self._config = config
+        self._access = access
+        self._running: set[asyncio.Task[Any]] = set()
+        self._shared: dict[bytes, asyncio.Task[Any]] = {}
+        self._reads: dict[tuple[str, bytes], float] = {}
+        """When each read of app data may next be audited, so that polling does not flood the audit log."""
+
+    def close(self) -> None:
+        """Cancel the running queries and actions."""
+        for task in self._running:
+            task.cancel()
+
+    async def answer(self, exchange: Exchange) -> None:
+        """Answer a request, or raise the error that the client should receive."""
+        exchange.extra += _HEADERS
+        if not self._config.has_principals:
+            _require_local(exchange, self._access)
+        if not exchange.path.startswith("/console/api/"):
+            await _send_file(exchange, _files(self._parts.folders))
+            return
+        exchange.extra.append((b"cache-control", b"no-store"))
+        if exchange.method != "POST":
+            await exchange.answer_other_method(b"POST, OPTIONS")
+            return
+        name = exchange.path.removeprefix("/console/api/").removesuffix("/preview")
+        previews = exchange.path.endswith("/preview")
+        endpoint = await self._admit(exchange, name, previews=previews)
+        body = await read_body(exchange.receive, exchange.headers, self._config.max_body_bytes)
+        exchange.guard.called(self._config.max_timeout_s)
+        arguments, reason = _decode(endpoint, body)
+        if arguments.get(endpoint.data_if):
+            self._access.authorize(exchange, "manage", "the cluster")
+        who = "console:localhost" if exchange.principal is None else str(exchange.principal)
+        result: object
+        if previews:
+            result = endpoint.preview(self._runtime.app.presence.target, arguments)
+        elif endpoint.acts:
+            result = await self._act(endpoint, arguments, who, reason)
+        elif endpoint.function is about:
+            result = msgspec.structs.replace(
+                await about(self._runtime),
+                pages=[name for name in _files(self._parts.folders) if name.endswith(".page.js")],
+                principal="" if exchange.principal is None else who,
+                may_act=self._access.admits(exchange, "manage", "the cluster"),
+            )
+        else:
+            result = await self._query(endpoint, arguments, who)
+        exchange.guard.answered()
+        await exchange.respond(200, JSON, msgspec.json.encode(result))
+
+    async def _admit(self, exchange: Exchange, name: str, *, previews: bool) -> Endpoint:
+        """Return the query or action called `name` if the caller may use it."""
+        # Even the allowed CORS origins may not use this API. Requiring JSON also rules out HTML forms, which
+        # cannot send that content type.
+        self._access.require_same_site(exchange, "only the console's own page may use its API")
+        if exchange.headers.get(b"content-type", b"").partition(b";")[0].strip() != b"application/json":
+            raise HttpError(415, "the body must be JSON", hint="send `Content-Type: application/json`")
+        await self._access.check(exchange)
+        self._access.authorize(exchange, "view", "console")
+        who = exchange.principal
+        if self._config.has_principals and who is None:
+            self._access.denied("view", "console", "the http_token does not open the console")
+            raise PermissionDenied(
+                "the http_token does not open the console", hint="use `coterie security login`"
+            )
+        exchange.operator = True
+        endpoint = endpoints(self._parts.modules).get(name)
+        if endpoint is None or (previews and not endpoint.acts):
+            raise NotFound(f"the console has no such query or action: {name[:100]!r}")
+        if endpoint.data or (endpoint.acts and not previews):
+            self._access.authorize(exchange, "manage", "the cluster")
+        return endpoint
+
+    async def _act(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> object:
+        """Run an action, and audit it with its outcome. The action continues if the browser disconnects."""
+        action = self._start(endpoint, arguments, self._config.max_timeout_s)
+
+        def log(_: object) -> None:
+            error = asyncio.CancelledError() if action.cancelled() else action.exception()
+            outcome = "unknown" if isinstance(error, OUTAGES) else outcome_of(error)
+            self._log(endpoint, arguments, who, outcome, reason)
+
+        action.add_done_callback(log)
+        try:
+            result = await asyncio.shield(action)
+        except OUTAGES as error:
+            # Only the failed operation is known to have had no effect, not the action as a whole.
+            error.outcome = Outcome.UNKNOWN
+            raise
+        finally:
+            self._shared.clear()
+        return {"message": endpoint.report(arguments, result), "result": result}
+
+    async def _query(self, endpoint: Endpoint, arguments: dict[str, Any], who: str) -> object:
+        """Run a query, sharing one execution among all callers that ask at about the same time."""
+        loop = asyncio.get_running_loop()
+        key = hashlib.sha256(msgspec.json.encode((endpoint.function.__name__, arguments))).digest()
+        is_data = endpoint.data or arguments.get(endpoint.data_if)
+        if is_data and self._config.has_principals and self._reads.get((who, key), 0) <= loop.time():
+            self._log(endpoint, arguments, who, "allowed")
+            if len(self._reads) >= _MAX_READS:
+                self._reads.clear()
+            self._reads[who, key] = loop.time() + _AUDIT_READS_S
+        if key not in self._shared:
+            if len(self._shared) >= _MAX_QUERIES:
+                raise Overloaded("the console gets too many different queries", hint="try again in a second")
+            self._shared[key] = self._start(endpoint, arguments, _QUERY_TIMEOUT_S)
+            self._shared[key].add_done_callback(
+                lambda _: loop.call_later(_FRESH_S, self._shared.pop, key, None)
+            )
+        return await asyncio.shield(self._shared[key])
+
+    def _start(self, endpoint: Endpoint, arguments: dict[str, Any], timeout_s: float) -> asyncio.Task[Any]:
+        """Run the endpoint's function as the app itself, in a task that is independent of the request."""
+
+        async def run() -> object:
+            CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
+            if not endpoint.acts:
+                TIMEOUT_S.set(_NODE_TIMEOUT_S)
+            try:
+                async with asyncio.timeout(timeout_s):
+                    return await endpoint.function(self._runtime, **arguments)
+            except TimeoutError as error:
+                raise DeadlineExceeded(f"`coterie {endpoint.command}` did not finish in time") from error
+
+        if len(self._running) >= 2 * _MAX_QUERIES:
+            raise Overloaded("too many actions of the console are running", hint="try again later")
+        task = asyncio.create_task(run(), name="coterie-console", context=contextvars.Context())
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        task.add_done_callback(ignore_error)  # The browser may have disconnected.
+        return task
+
+    def _log(
+        self, endpoint: Endpoint, arguments: dict[str, Any], who: str, outcome: str, reason: str = ""
+    ) -> None:
+        shown = {name: "..." if name in _VALUES else value for name, value in arguments.items()}
+        command = endpoint.preview(self._runtime.app.name, shown).command
+        target = command.removeprefix(f"coterie {endpoint.words} ")
+        self._access.audit.action(who, endpoint.words, target, outcome, reason)
+
+
+def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
+    """Return the arguments in a request body, and the reason that the operator gave for an action."""
+    try:
+        given = msgspec.json.decode(body or b"{}", type=dict[str, Any])
+        reason = msgspec.convert(given.pop("reason", ""), str)
+        return msgspec.structs.asdict(msgspec.convert(given, endpoint.arguments)), reason
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise InvalidArgument(f"the arguments of {endpoint.function.__name__} are wrong: {error}") from None
+
+
+def _require_local(exchange: Exchange, access: Access) -> None:
+    """Raise `PermissionDenied` unless the request appears to come from this machine, with no proxy."""
+    scope, headers = exchange.scope, exchange.headers
+    host = re.sub(r":\d+$", "", headers.get(b"host", b"").decode("latin-1").lower())
+    proxied = scope.get("http_version") == "1.0" or any(name.startswith(_FROM_PROXIES) for name in headers)
+    if host not in LOOPBACK_HOSTS or not is_from_loopback(exchange) or proxied:
+        access.denied("view", "console", "the request does not come straight from this machine")
+        raise PermissionDenied(
+            "without a login, the console answers only a browser on this machine, and no proxy",
+            hint="open it at 127.0.0.1; or set login = true in [gateway], and use `coterie security login`",
+        )
+
+
+@functools.cache
+def _files(folders: tuple[Path, ...]) -> dict[str, tuple[bytes, bytes, bytes, bytes]]:
+    """Return the content type, ETag, content and gzipped content of each console file, by name.
+
+    All files are loaded up front, so a request never names a path on disk.
+    """
+    found = {}
+    for path in (
+        path
+        for each in (*folders, Path(__file__).parent.with_name("console"))
+        for path in sorted(each.glob("*"))
+    ):
+        if path.suffix in _TYPES:
+            body = path.read_bytes()
+            tag = f'W/"{hashlib.sha256(body).hexdigest()[:20]}"'.encode()
+            found[path.name] = _TYPES[path.suffix] + b"; charset=utf-8", tag, body, gzip.compress(body, 6)
+    return found
+
+
+async def _send_file(exchange: Exchange, files: Mapping[str, tuple[bytes, bytes, bytes, bytes]]) -> None:
+    name = exchange.path.removeprefix("/console/") or "index.html"
+    if exchange.method not in {"GET", "HEAD"}:
+        await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
+    elif exchange.path == "/console":
+        await exchange.respond(307, [(b"location", b"console/")], b"")
+    elif name not in files:
+        raise NotFound(f"the console has no file {name[:100]!r}")
+    else:
+        kind, tag, body, compressed = files[name]
+        headers = [
+            (b"content-type", kind),
+            (b"etag", tag),
+            (b"cache-control", b"no-cache"),
+            (b"vary", b"accept-encoding"),
+        ]
+        if exchange.headers.get(b"if-none-match") == tag:
+            await exchange.respond(304, headers, b"")
+        elif b"gzip" in exchange.headers.get(b"accept-encoding", b""):
+            await exchange.respond(200, [*headers, (b"content-encoding", b"gzip")], compressed)
+        else:
+            await exchange.respond(200, headers, body)
