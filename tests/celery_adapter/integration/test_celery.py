@@ -16,9 +16,9 @@ import sqlalchemy as sa
 from celery import chord, group
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
+from coterie import Workflow
 from coterie.celery import CeleryTaskError
 from coterie.errors import Unsupported
-from coterie.lowlevel import Runs, current
 
 pytestmark = pytest.mark.slow
 
@@ -188,7 +188,7 @@ def test_only_a_task_with_acks_late_runs_again_after_its_node_has_died(shop: Any
     assert len(shop.lines("once")) == 1
 
     async def retry(id_: str) -> None:
-        await current().bindings[Runs].retry(f"nap/{id_}")
+        await shop.app.declared(Workflow)["nap"].handle(id_).retry()
 
     until(lambda: any(once.id in each.id for each in runs_of(shop, "nap", "failed")))
     shop.app.sync(retry)(next(each.id for each in runs_of(shop, "nap", "failed") if once.id in each.id))

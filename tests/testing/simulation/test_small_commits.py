@@ -27,8 +27,6 @@ from coterie._core.locks.inspection import force_release
 from coterie._core.ports.log import Record
 from coterie._core.ports.queue import QueueMessage
 from coterie._core.ports.store import ChangeBatch, Commit, Put, StoreGuarantees, validate_commit
-from coterie._core.runs.client import Runs
-from coterie._core.runs.search import fork
 from coterie._core.system import SystemClock
 from coterie.actors import Actor, actor
 from coterie.errors import Overloaded, TooLarge
@@ -143,10 +141,10 @@ async def test_long_calls_ticks_and_workflows_fit_into_small_commits() -> None:
         return sum([await step(one) for _ in range(steps)]) + await step(last)
 
     job = app.every(10)(mark)
-    async with FaultyCluster(app) as cluster:
+    async with FaultyCluster(app):
         assert await client(app, Desk).work() == MANY
         assert await (await count.options(id="long").start(MANY)).result() == MANY
-        await fork(cluster.nodes[0].runtime.bindings[Runs], "count/long", "last", "again")
+        await count.handle("long").fork("last", id="again")
         assert await (await count.options(id="again").start(MANY)).result() == MANY
         runs = await asyncio.gather(*(count.options(queue=queue, after_s=1).start(1) for _ in range(30)))
         assert [await run.result() for run in runs] == [1] * 30

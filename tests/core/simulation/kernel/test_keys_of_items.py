@@ -17,8 +17,7 @@ import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
 from coterie import App, Transaction, first, gather, remember, sleep, step, step_key
-from coterie._core.runs.client import Runs
-from coterie._core.runs.search import restart
+from coterie._ops.admin.workflow_changes import restart_runs
 from coterie.errors import Cancelled, Parked
 
 pytestmark = pytest.mark.exhaustive
@@ -267,7 +266,7 @@ async def test_a_parked_run_continues_with_the_old_order_or_after_a_restart(reme
             customers[0] = "a"
             await run.resume()
         else:
-            await restart(cluster.nodes[0].runtime.bindings[Runs], "workflow/it")
+            await restart_runs(cluster.nodes[0].runtime, (run.path,))
         await run.result()
         # After a restart, the step with the other argument is a new one, with a key of its own.
         assert "".join(bank.charged.values()) == ("abc" if remedy == "resume" else "aAbc")
@@ -286,7 +285,7 @@ async def test_a_restart_gives_no_child_to_another_item() -> None:
             with pytest.raises(Parked, match="only begun"):
                 await run.result()
             customers[:] = order
-            await restart(cluster.nodes[0].runtime.bindings[Runs], "workflow/it")
+            await restart_runs(cluster.nodes[0].runtime, (run.path,))
         await run.result()
     assert [*bank.charged.values()] == ["a", "b", "c"]
 
@@ -307,7 +306,7 @@ async def test_a_restart_drops_only_the_step_that_was_named() -> None:
         for _ in "ab":
             with pytest.raises(Parked, match="only begun"):
                 await run.result()
-            await restart(cluster.nodes[0].runtime.bindings[Runs], "with_all_at_once/it")
+            await restart_runs(cluster.nodes[0].runtime, (run.path,))
         await run.result()
     assert (sorted(bank.charged.values()), bank.dropped) == (["a", "b", "c"], [])
 
@@ -331,7 +330,7 @@ async def test_a_restart_for_another_reason_still_compares_the_item() -> None:
         with pytest.raises(Parked, match="no way back"):
             await run.result()
         customers[:] = "bac"
-        await restart(cluster.nodes[0].runtime.bindings[Runs], "past_a_pivot/it")
+        await restart_runs(cluster.nodes[0].runtime, (run.path,))
         with pytest.raises(Parked, match="other arguments"):
             await run.result()
     assert not bank.dropped

@@ -22,7 +22,7 @@ from virtual import FaultyCluster, entries, increment, virtual
 from coterie import App, Retry, Transaction, remember, step
 from coterie._core.effects import execution
 from coterie._core.maps import Transactional
-from coterie._core.runs.search import restart
+from coterie._ops.admin.workflow_changes import restart_runs
 from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError
 from coterie.testing import Cluster
 
@@ -421,17 +421,18 @@ async def test_an_operator_can_restart_a_step_that_has_diverged() -> None:
         await step(prepare, key="only")
         await step(wander, key="only")
 
-    async with Cluster(app, nodes=1):
-        run, runs = await work.start(), work.runs()
+    async with Cluster(app, nodes=1) as cluster:
+        runtime = cluster.nodes[0].runtime
+        run = await work.start()
         for _ in range(2):
             with pytest.raises(Parked, match="wander"):
                 await run.result()
             await run.resume()
         with pytest.raises(Parked):
             await run.result()
-        assert await restart(runs, run.path)
+        assert (await restart_runs(runtime, (run.path,))).changed == [run.path]
         await run.result()
-        assert not await restart(runs, run.path)
+        assert (await restart_runs(runtime, (run.path,))).left == [run.path]
         assert [(each.key, each.value) async for each in done.scan()] == [
             ("attempt 0", 1),
             ("attempt 4", 1),

@@ -10,9 +10,7 @@ from types import FrameType
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
 
-from coterie import App, Transaction, receive, sleep, step
-from coterie._core.runs.queues import Queue
-from coterie._core.tasks.workflow import Workflow
+from coterie import App, Queue, Transaction, Workflow, receive, sleep, step
 from coterie.errors import Parked
 from coterie.testing import Cluster, run_workflow
 

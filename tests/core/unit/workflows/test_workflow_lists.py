@@ -10,7 +10,6 @@ import pytest
 from virtual import on_cluster
 
 from coterie import App, Retry, gather, sleep, step
-from coterie._core.runs.state import Status
 from coterie._ops.admin.about import about
 from coterie._ops.admin.workflows import RunSummary, list_runs, queues, run_counts, show_run
 from coterie.testing import Cluster
@@ -50,9 +49,9 @@ async def parent() -> None:
 
 
 async def listed(cluster: Cluster, queue: str = "") -> dict[str, RunSummary]:
-    found = await list_runs(
-        cluster.nodes[0].runtime, statuses=tuple(Status), queue=queue, with_arguments=True
-    )
+    runtime = cluster.nodes[0].runtime
+    all_statuses = tuple((await run_counts(runtime)).counts)
+    found = await list_runs(runtime, statuses=all_statuses, queue=queue, with_arguments=True)
     return {each.run: each for each in found.runs}
 
 
@@ -72,7 +71,7 @@ async def test_a_queue_shows_its_oldest_run_even_if_that_is_not_the_next_one(clu
     assert list(await listed(cluster, "light")) == ["load/elsewhere"]
     assert (await listed(cluster, "heavy"))["load/new"].took_s is None
     counts = (await run_counts(cluster.nodes[0].runtime)).workflows
-    assert [counts["load"][each] for each in (Status.DUE, Status.RUNNING, Status.DONE)] == [2, 2, 1]
+    assert [counts["load"][each] for each in ("due", "running", "done")] == [2, 2, 1]
     assert not any(counts["send"].values())
 
 
@@ -120,7 +119,7 @@ async def test_listed_arguments_are_truncated_masked_and_only_shown_on_request(c
     assert found["plain"] == 'text="hi", day="2026-01-02", price="1.10"'
     assert "hunter2" not in str(found["url"])
     assert (len(found["long"] or ""), found["huge"]) == (201, None)
-    unasked = await list_runs(cluster.nodes[0].runtime, statuses=(Status.DONE,))
+    unasked = await list_runs(cluster.nodes[0].runtime, statuses=("done",))
     assert [each.arguments for each in unasked.runs] == [None] * 4
 
 

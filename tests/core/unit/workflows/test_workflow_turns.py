@@ -9,8 +9,7 @@ import pytest
 from virtual import entries, on_cluster, virtual
 
 from coterie import App, Retry, Transaction, gather, now, receive, sleep, step, step_key
-from coterie._core.runs.state import Status
-from coterie._ops.admin.workflows import list_runs
+from coterie._ops.admin.workflows import list_runs, run_counts
 from coterie.errors import Cancelled, Conflict, InvalidArgument, Parked
 from coterie.testing import Cluster, run_workflow
 
@@ -269,7 +268,7 @@ async def test_a_fork_keeps_the_start_time_of_the_original_run() -> None:
 
 @on_cluster(app, nodes=2)
 async def test_runs_are_found_by_their_attributes(cluster: Cluster) -> None:
-    async def found(*statuses: Status, **attributes: str) -> set[str]:
+    async def found(*statuses: str, **attributes: str) -> set[str]:
         listed = await list_runs(cluster.nodes[0].runtime, statuses=statuses, attributes=attributes)
         return {each.run for each in listed.runs}
 
@@ -277,12 +276,13 @@ async def test_runs_are_found_by_their_attributes(cluster: Cluster) -> None:
     await order.options(attributes={"customer": "bob"}).start("tea", "card", "")
     later = await order.options(after_s=60, attributes={"customer": "ada/b"}).start("tea", "card", "")
     await first.result()
-    assert await found(*Status, customer="ada/b") == {first.path, later.path}
+    all_statuses = (await run_counts(cluster.nodes[0].runtime)).counts
+    assert await found(*all_statuses, customer="ada/b") == {first.path, later.path}
     await later.cancel()
     with pytest.raises(Cancelled):
         await later.result()
-    assert await found(Status.CANCELLED, customer="ada/b") == {later.path}
-    assert first.path in await found(Status.DONE)
+    assert await found("cancelled", customer="ada/b") == {later.path}
+    assert first.path in await found("done")
     for wrong in ({"a b": "x"}, {"a": ""}, {"a": "x" * 200}, {"a": 1}, {str(n): "x" for n in range(11)}):
         with pytest.raises(InvalidArgument, match="attribute"):
             await order.options(attributes=wrong).start("tea", "card", "")  # type: ignore[arg-type]

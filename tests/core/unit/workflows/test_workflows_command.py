@@ -174,7 +174,7 @@ def test_the_signal_command_wakes_a_waiting_run(run: Run) -> None:
     async def work(*, until_done: bool) -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
             handle = await app.declared(Workflow)["ask"].options(id="1").start()
-            while not until_done and (await handle.workflow.runs().read(handle.path)).status != "due":
+            while not until_done and (await handle.status()).status != "due":
                 await asyncio.sleep(0.01)
             if until_done:
                 assert await handle.result() is True
