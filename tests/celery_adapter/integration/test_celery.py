@@ -16,7 +16,6 @@ import sqlalchemy as sa
 from celery import chord, group
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
-from coterie import Workflow
 from coterie.celery import CeleryTaskError
 from coterie.errors import Unsupported
 
@@ -187,11 +186,9 @@ def test_only_a_task_with_acks_late_runs_again_after_its_node_has_died(shop: Any
         once.get(**WAIT)
     assert len(shop.lines("once")) == 1
 
-    async def retry(id_: str) -> None:
-        await shop.app.declared(Workflow)["nap"].handle(id_).retry()
-
     until(lambda: any(once.id in each.id for each in runs_of(shop, "nap", "failed")))
-    shop.app.sync(retry)(next(each.id for each in runs_of(shop, "nap", "failed") if once.id in each.id))
+    run_id = next(each.id for each in runs_of(shop, "nap", "failed") if once.id in each.id)
+    shop.worker.task("nap").sync.handle(run_id).retry()
     until(lambda: len(shop.lines("once")) == 2)
     once.revoke(terminate=True)
 
