@@ -46,8 +46,8 @@ check: $(call installed,dev console-tools) ## Lint, format, import contracts and
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 	$(PRETTIER) --check
-	$(BIN)/python tests/console/api_types.py
-	$(NPM_TOOL)/tsc -p tests/console
+	$(BIN)/python tests/ops/console/api_types.py
+	$(NPM_TOOL)/tsc -p tests/ops/console
 
 test: $(call installed,test) ## All fast tests, and a few from end to end; needs only Python (ARGS="-k maps")
 	$(PYTEST) --tier fast $(ARGS)

@@ -40,7 +40,7 @@ TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all"
 SERVERS = {*PROGRAMS, *PLATFORMS, "browser"}
 CORE_SERVERS = {"browser", "pgbouncer", "postgres"}
 SERVERS_IN_CI = CORE_SERVERS | {"etcd", "redis"}
-FOLDERS_IN_CI = ("celery_adapter", "console", "core", "deployment", "django_adapter", "tidy")
+FOLDERS_IN_CI = ("celery_adapter", "core", "deployment", "django_adapter", "ops/cli", "ops/console", "tidy")
 
 _SLOW_FILE = re.compile(r'^pytestmark = (\[[^\]]*)?pytest\.mark\.(slow|exhaustive|servers\(")', re.MULTILINE)
 

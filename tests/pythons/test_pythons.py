@@ -64,7 +64,7 @@ def test_asyncio_workflows_pass_on_each_python_version(version: str, tmp_path: P
         version,
         tmp_path,
         "-mnot exhaustive",
-        *(f"tests/core/unit/workflows/test_workflow_{part}.py" for part in parts),
+        *(f"tests/core/replay/test_workflow_{part}.py" for part in parts),
     )
 
 
@@ -79,7 +79,7 @@ def test_journals_of_the_oldest_python_replay_right_or_park(version: str, tmp_pa
 
 @each_version
 def test_the_sync_api_passes_on_each_python_version(version: str, tmp_path: Path) -> None:
-    run_tests(version, tmp_path, "tests/core/integration/tasks/test_sync.py")
+    run_tests(version, tmp_path, "tests/core/concurrency/test_sync.py")
 
 
 @each_version

@@ -108,7 +108,7 @@ def test_the_core_and_the_tutorial_pass_in_a_copy_without_extensions(tmp_path: P
         f"not ({other_engines})",
     ]
     ran = subprocess.run(
-        [*command, "tests/core", tutorial],
+        [*command, "tests/core", "tests/ops/cli", "tests/ops/http/test_core_http.py", tutorial],
         cwd=ROOT,
         env=environment,
         capture_output=True,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from core.simulation.state.test_strong_maps import keys, virtual
+from core.maps.test_strong_maps import keys, virtual
 from payload_codecs import Encrypting
 
 from coterie import App, Principal, acting_as

@@ -4,6 +4,5 @@ import sys
 from pathlib import Path
 
 sys.path += [
-    str(Path(__file__).parents[3] / folder)
-    for folder in ("core/integration/coordination", "system/integration/processes")
+    str(Path(__file__).parents[3] / folder) for folder in ("core/locks", "system/integration/processes")
 ]

@@ -1,5 +1,5 @@
 """The databases are those on which the core tests its own tables."""
 
-from core.integration.tables.conftest import urls
+from core.sql.conftest import urls
 
 __all__ = ["urls"]

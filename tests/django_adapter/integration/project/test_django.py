@@ -21,7 +21,7 @@ from typing import Any
 import httpx
 import pytest
 import sqlalchemy as sa
-from core.integration.tables.commit_faults import FAULTS, Fault, Nodes
+from core.sql.commit_faults import FAULTS, Fault, Nodes
 from requirements import python
 
 pytestmark = pytest.mark.slow

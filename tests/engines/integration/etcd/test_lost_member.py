@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from core.integration.coordination.workers import check_increments, worker
+from core.locks.workers import check_increments, worker
 from lab import servers as lab
 
 pytestmark = pytest.mark.servers("etcd")

@@ -8,10 +8,10 @@ import asyncio
 from typing import Any
 
 import pytest
-from core.integration.tables.conftest import mysql, urls  # noqa: F401
-from core.integration.tables.own_shop import QUICK, Shop, sell
-from core.integration.tables.test_outbox import Urls
-from core.integration.tables.test_sql_steps import lose_answers
+from core.sql.conftest import mysql, urls  # noqa: F401
+from core.sql.own_shop import QUICK, Shop, sell
+from core.sql.test_outbox import Urls
+from core.sql.test_sql_steps import lose_answers
 from safeguards import fails_without
 
 from coterie import Principal, acting_as

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from core.integration.tasks.test_the_gil import PROGRAM, three_nodes
+from core.cluster.test_the_gil import PROGRAM, three_nodes
 from virtual import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]

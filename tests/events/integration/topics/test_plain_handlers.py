@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from core.integration.tasks.test_plain_functions import QUICK, attempts_never_overlap, until
+from core.worker.test_plain_functions import QUICK, attempts_never_overlap, until
 
 from coterie import App, Transaction
 from coterie._core.ports.context import current

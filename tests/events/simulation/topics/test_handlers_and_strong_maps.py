@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from core.simulation.state.test_strong_maps import stored, virtual
+from core.maps.test_strong_maps import stored, virtual
 
 from coterie import App, Transaction
 from coterie.events import Topic, View

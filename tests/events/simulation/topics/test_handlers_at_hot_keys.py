@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from core.simulation.state.test_hot_keys import Crowd
+from core.maps.test_hot_keys import Crowd
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-from core.simulation.kernel.test_second_attempts import as_step, failing_once
+from core.effects.test_second_attempts import as_step, failing_once
 from virtual import FaultyCluster, deploy, entries, virtual
 
 from coterie import App, Transaction

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from uuid import uuid4
 
-from core.simulation.kernel.test_rules import Twice
+from core.effects.test_rules import Twice
 from virtual import virtual
 
 from coterie import App

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from core.simulation.kernel.test_second_attempts import as_step, failing_once
+from core.effects.test_second_attempts import as_step, failing_once
 from virtual import virtual
 
 from coterie import App

@@ -7,7 +7,7 @@ from typing import Any
 
 import httpx
 import pytest
-from gateway_sample import Sample
+from ops.http.server.gateway_sample import Sample
 
 from coterie._core.telemetry.logs import request_id
 

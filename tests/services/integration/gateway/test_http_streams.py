@@ -6,7 +6,7 @@ import json
 
 import httpx
 import pytest
-from gateway_sample import Raw, Sample, eventually
+from ops.http.server.gateway_sample import Raw, Sample, eventually
 
 from coterie._ops.http import HttpServer
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import httpx
 import pytest
-from core.integration.tasks.test_every_way import PLACES, Shop, behaves_as_always, load
+from core.tasks.test_every_way import PLACES, Shop, behaves_as_always, load
 
 from coterie import Node, NodeConfig, Principal
 from coterie._ops.http import GatewayConfig

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import httpx
 import pytest
-from core.integration.tasks.test_task_values import VALUES, Approve, Reject, Value, check_same
+from core.tasks.test_task_values import VALUES, Approve, Reject, Value, check_same
 
 from coterie import App
 from coterie.services import client, service

@@ -11,9 +11,9 @@ from typing import Any
 import httpx
 import pytest
 import schemathesis
-from gateway_sample import Raw, Sample, Shop, running
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
+from ops.http.server.gateway_sample import Raw, Sample, Shop, running
 from schemathesis.checks import not_a_server_error
 from schemathesis.specs.openapi.checks import (
     content_type_conformance,

@@ -7,7 +7,7 @@ import itertools
 from uuid import uuid4
 
 import pytest
-from core.simulation.kernel.test_ordinary_code import Order, as_step, contents, failing_once
+from core.effects.test_ordinary_code import Order, as_step, contents, failing_once
 from virtual import FaultyCluster, increment, virtual
 
 from coterie import App, Principal, acting_as, principal, step

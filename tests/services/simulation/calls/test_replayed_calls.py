@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from core.simulation.kernel.test_rules import Twice
+from core.effects.test_rules import Twice
 from virtual import FaultyCluster, entries, virtual
 
 from coterie import App, remember, step

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from commands import Ran, coterie
-from core.unit.cli.test_commands import Run, check_refusal
+from ops.cli.test_commands import Run, check_refusal
 
 PROGRAM = '''
 from coterie import App

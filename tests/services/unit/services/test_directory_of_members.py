@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from core.unit.membership.test_machine import change, member
+from core.cluster.test_machine import change, member
 
 from coterie._core.cluster.members import MemberView
 from coterie._core.cluster.membership import Member, MemberState

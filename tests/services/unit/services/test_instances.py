@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from core.unit.coordination.coordination_place import until
+from core.locks.coordination_place import until
 from virtual import virtual
 
 from coterie import App

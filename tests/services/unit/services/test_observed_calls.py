@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from core.unit.runtime.test_operations import Seen, observe
+from core.kernel.test_operations import Seen, observe
 
 from coterie import App
 from coterie._core.kernel.operations import Observer, Operation

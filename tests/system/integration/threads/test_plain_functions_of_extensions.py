@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
-from core.integration.tasks.test_plain_functions import QUICK, items, off_the_loop, until
+from core.worker.test_plain_functions import QUICK, items, off_the_loop, until
 
 from coterie import App, CoterieError, deadline
 from coterie.actors import Actor, actor

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from core.simulation.kernel.test_ordinary_code import (
+from core.effects.test_ordinary_code import (
     Code,
     Host,
     Order,

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Awaitable, Callable
 
 import pytest
-from core.simulation.kernel.test_rules import Twice
+from core.effects.test_rules import Twice
 from virtual import FaultyCluster, virtual
 
 from coterie import App, Transaction

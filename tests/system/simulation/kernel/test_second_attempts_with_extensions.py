@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import pytest
-from core.simulation.kernel.test_second_attempts import as_step, failing_once
+from core.effects.test_second_attempts import as_step, failing_once
 from events.simulation.topics.test_second_attempts_at_events import replay_letters
 from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, increment, until, virtual

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from core.unit.cli.test_named_program import Run, nothing_is_loaded, run  # noqa: F401
+from ops.cli.test_named_program import Run, nothing_is_loaded, run  # noqa: F401
 
 
 @pytest.mark.usefixtures("nothing_is_loaded")

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from core.unit.cli.test_configuration_page import CLUSTER
+from ops.cli.test_configuration_page import CLUSTER
 
 from coterie._core.kernel.settings.config import OPTIONS
 from coterie._core.node.settings import all_options, resolve

@@ -1,0 +1,27 @@
+"""The console's files reach users as they are."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+from hatchling.builders.wheel import WheelBuilder
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.mark.slow
+def test_the_wheel_has_every_file(tmp_path: Path) -> None:
+    source = ROOT / "src"
+    files = {str(file.relative_to(source)): file.read_bytes() for file in source.glob("coterie/**/console/*")}
+    assert {"coterie/_ops/console/index.html", "coterie/events/console/topics.page.js"} <= {*files}
+    [built] = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
+    with ZipFile(built) as wheel:
+        assert {name: wheel.read(name) for name in files} == files
+
+
+def test_no_two_files_have_the_same_name() -> None:
+    """All folders are served under one path, so one of the two would be hidden."""
+    names = [file.name for file in ROOT.glob("src/coterie/**/console/*")]
+    assert len(names) == len(set(names))
