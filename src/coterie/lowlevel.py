@@ -90,8 +90,8 @@ from ._core.effects.supervisor import Again, Done, Failed, RetryPolicy, SUSPECT
 from ._core.cluster.leases import StoreLease
 from ._core.storage.names import quoted, unquoted
 from ._core.cluster.node_lease import NodeLeases
-from ._core.cluster.partitions.groups import Groups, Ownership, Unit, Worker
-from ._core.cluster.partitions.keys import GroupKeys, MOSTLY_IDLE
+from .events.partitions.groups import Groups, Ownership, Unit, Worker
+from .events.partitions.keys import GroupKeys, MOSTLY_IDLE
 from ._core.kernel.rate import Rate, grant_units
 from ._core.storage.reading import follow, pages, read_all
 from ._core.storage.retention import Retention

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.locks import Lease, queueing
 from coterie._core.locks.lock_machine import Granted, Removed, Waiting
 from coterie._core.maps.draft import Draft
 from coterie._core.ports.store import Check, Commit
 from coterie._core.schedules import runner
+from coterie.events.partitions.groups import Ownership
 
 from .switches import safeguard
 from .wrapping import around

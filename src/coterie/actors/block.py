@@ -13,7 +13,6 @@ from typing import Any, ClassVar
 from coterie import NodeConfig
 from coterie._core.cluster.members import EventKind, MemberEvent
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.partitions.groups import Groups, Unit
 from coterie._core.codec.values import UNREADABLE
 from coterie._core.concurrency.background import Background, cancel_and_wait
 from coterie._core.kernel.channels import Channels
@@ -29,6 +28,7 @@ from coterie._ops.admin.checks import DoctorCheck, Finding
 from coterie._ops.admin.diagnosis import Facts
 from coterie._ops.http.extension import Extension
 from coterie.errors import NotFound, NotRunning
+from coterie.events.partitions.groups import Groups, Unit
 from coterie.peers import PeersBlock
 from coterie.services import ServiceBlock, ServiceSettings
 from coterie.services.lowlevel import MethodSpec, Receiver, ServiceBinding, names_in

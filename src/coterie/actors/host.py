@@ -8,9 +8,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from typing import Any, NoReturn
 
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.ports.context import CURRENT
 from coterie.errors import InvalidArgument, Overloaded
+from coterie.events.partitions.groups import Ownership
 
 from .activation import Activation
 from .detector import DeadlockDetector

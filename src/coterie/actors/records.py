@@ -17,13 +17,13 @@ from zlib import crc32
 import msgspec
 
 from coterie import Principal
-from coterie._core.cluster.partitions.keys import GroupKeys
 from coterie._core.codec.records import record_decoder
 from coterie._core.effects.supervisor import Again, Failed
 from coterie._core.ports.context import Caller
 from coterie._core.ports.store import Entry
 from coterie._core.storage.names import quoted
 from coterie.errors import Diverged, Outcome, Unavailable
+from coterie.events.partitions.keys import GroupKeys
 from coterie.services.lowlevel import Redirect
 
 __all__ = [

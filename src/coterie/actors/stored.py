@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from coterie._core.cluster.claims import Lost
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.store import ABSENT, Entry
 from coterie.errors import LeaseLost, Outcome, Unavailable
+from coterie.events.partitions.groups import Ownership
 
 from .agenda import Agenda
 from .records import UNFINISHED, Interrupted, Moved

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from coterie import NodeConfig
-from coterie._core.cluster.partitions.groups import Groups, Ownership, Unit, Worker
 from coterie._core.codec.descriptions import fingerprint
 from coterie._core.concurrency.background import Background
 from coterie._core.engines import find_engine, load_reference
@@ -27,6 +26,7 @@ from coterie._ops.admin.checks import DoctorCheck, Finding
 from coterie._ops.admin.diagnosis import Facts
 from coterie._ops.http.extension import Extension
 from coterie.errors import Unsupported
+from coterie.events.partitions.groups import Groups, Ownership, Unit, Worker
 
 from .checkpoints import fix_start
 from .consumer import Consumer

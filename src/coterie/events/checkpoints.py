@@ -17,7 +17,6 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.effects.execution import Execution
 from coterie._core.effects.journal import Journal, Owner, StepRecord
 from coterie._core.effects.outages import OUTAGES, outage_backoff_s, retry_during_outage
@@ -28,6 +27,7 @@ from coterie._core.ports.log import Stored
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie._core.storage.commits import in_parts
 from coterie.errors import Conflict, Outcome, outcome_of
+from coterie.events.partitions.groups import Ownership
 
 from .events import encode, journal_of
 from .keys import TopicKeys

@@ -20,7 +20,6 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import astuple, replace
 
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.concurrency.background import Background
 from coterie._core.concurrency.threads import ATTEMPT_THREADS, AttemptThreads
 from coterie._core.effects.outages import OUTAGES, is_outage, retry_during_outage
@@ -30,6 +29,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.store import Commit
 from coterie._core.telemetry.logs import unexpected
 from coterie.errors import Conflict, Diverged, Overloaded, Parked, TooLarge
+from coterie.events.partitions.groups import Ownership
 
 from .checkpoints import PARENT_POLL_S, EventExecution, ProgressCheckpoint, done_step, owed_keys
 from .delegation import AssistantDied, delegate, is_on_a_thread

@@ -16,7 +16,6 @@ import msgspec
 
 from coterie._core.cluster.members import members_of
 from coterie._core.cluster.node_requests import NodeRequest
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.effects.execution import Execution
 from coterie._core.effects.outages import is_cancelled, is_outage
 from coterie._core.kernel.runtime import Runtime
@@ -25,6 +24,7 @@ from coterie._core.ports.store import Check, Fence
 from coterie._core.ports.wire import Channel
 from coterie._core.telemetry.logs import mark_logged, redact, unexpected
 from coterie.errors import CoterieError, Diverged, Outcome, Unavailable
+from coterie.events.partitions.groups import Ownership
 
 from .checkpoints import EventExecution, ProgressCheckpoint, open_journal
 from .handling import EventHandler, Undecodable

@@ -11,13 +11,13 @@ from typing import Any, NoReturn
 import msgspec
 
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.partitions.groups import Groups, Ownership
 from coterie._core.concurrency.background import Background
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Bounds
 from coterie._core.storage.reading import read_all
 from coterie._core.telemetry.metrics import Family, gauges
 from coterie.errors import CoterieError
+from coterie.events.partitions.groups import Groups, Ownership
 
 from .consumer import Consumer
 from .keys import TopicKeys

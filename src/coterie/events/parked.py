@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.codec.records import record_decoder
 from coterie._core.effects.journal import RAW, Journal, StepRecord
 from coterie._core.ports.log import Stored
 from coterie._core.ports.store import Commit, Put
 from coterie._core.storage.commits import piece_bytes
 from coterie._core.storage.reading import read_all
+from coterie.events.partitions.groups import Ownership
 
 from .events import encode
 

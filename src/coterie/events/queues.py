@@ -17,7 +17,6 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from coterie import Durability
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.effects.outages import OUTAGES, outage_backoff_s
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.external import ExternalTopic, as_text
@@ -29,6 +28,7 @@ from coterie._core.storage.commits import items_per_commit
 from coterie._core.storage.reading import read_all
 from coterie._core.storage.retention import Retention
 from coterie.errors import Conflict, LeaseLost, Unsupported
+from coterie.events.partitions.groups import Ownership
 
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header

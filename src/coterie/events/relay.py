@@ -23,7 +23,6 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie._core.cluster.clock import ClusterClock
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.cluster.timers import Timers
 from coterie._core.codec.records import record_decoder
 from coterie._core.concurrency.background import wait_at_most
@@ -32,6 +31,7 @@ from coterie._core.ports.log import Record, Stored
 from coterie._core.ports.store import Commit, Entry, Put
 from coterie._core.storage.commits import in_parts, items_per_commit
 from coterie.errors import InvalidArgument
+from coterie.events.partitions.groups import Ownership
 
 from .appending import MAX_APPEND_BYTES, chunks
 from .dead_letter_format import letter_of

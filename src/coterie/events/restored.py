@@ -9,10 +9,10 @@ from collections.abc import Collection
 
 import msgspec
 
-from coterie._core.cluster.partitions.groups import Ownership
 from coterie._core.effects.journal import Journal, StepRecord
 from coterie._core.ports.store import Commit, Put
 from coterie._core.storage.commits import in_parts
+from coterie.events.partitions.groups import Ownership
 
 from .events import encode
 from .progress import Cursor

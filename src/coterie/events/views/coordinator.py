@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from coterie import StrongMap, Transaction
 from coterie._core.cluster.clock import ClusterClock
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.partitions.groups import Unit
 from coterie._core.effects.outages import is_cancelled, is_outage
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps.batches import in_batches
@@ -32,6 +31,7 @@ from coterie._core.ports.context import Call as NodeCall
 from coterie._core.ports.log import Record
 from coterie._core.telemetry.logs import unexpected
 from coterie.errors import Conflict, InvalidConfiguration
+from coterie.events.partitions.groups import Unit
 
 from ..dead_letter_format import CALL, letter_of
 from ..events import ONLY, encode

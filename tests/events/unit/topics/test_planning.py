@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie._core.cluster.partitions.planning import plans
+from coterie.events.partitions.planning import plans
 
 MEMBERS = st.lists(st.sampled_from("abcdef"), min_size=1, unique=True)
 SIZES = st.dictionaries(st.sampled_from([f"{group}/t" for group in "ghijkl"]), st.integers(1, 9), min_size=1)

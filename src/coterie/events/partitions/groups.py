@@ -21,15 +21,16 @@ from typing import NoReturn, Protocol
 
 import msgspec
 
-from ...codec import record_decoder
-from ...concurrency.background import Background, cancel_and_wait, wait_at_most
-from ...errors import Conflict, LeaseLost
-from ...kernel.runtime import Runtime
-from ...ports.store import ABSENT, Change, ChangeBatch, Check, Commit, Put, version_of
-from ...storage.reading import follow
-from ..claims import Claim, Lost
-from ..leases import StoreLease
-from ..membership import Member, MembershipBlock, MemberState
+from coterie._core.cluster.claims import Claim, Lost
+from coterie._core.cluster.leases import StoreLease
+from coterie._core.cluster.membership import Member, MembershipBlock, MemberState
+from coterie._core.codec import record_decoder
+from coterie._core.concurrency.background import Background, cancel_and_wait, wait_at_most
+from coterie._core.errors import Conflict, LeaseLost
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import ABSENT, Change, ChangeBatch, Check, Commit, Put, version_of
+from coterie._core.storage.reading import follow
+
 from .keys import GroupKeys
 from .planning import plans
 

@@ -1,4 +1,4 @@
-"""Assigns partitions to nodes. Extensions use this to spread their work over the cluster.
+"""Assigns partitions to nodes. Topics and actors use this to spread their work over the cluster.
 
 A plan in the Store says which member should own each partition, and a separate owner entry says which member
 does. Only the owner entry fences writes. So a plan can change at any time, and a partition still never has
