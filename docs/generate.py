@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import inspect
 import re
 import sys
-import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TypeGuard
@@ -20,7 +18,6 @@ import click
 from generate_stub import package_of, stubs
 
 import coterie
-from coterie import lowlevel
 from coterie._core import errors
 from coterie._core.engines import all_engines, configurations
 from coterie._core.kernel.runtime import Block
@@ -214,30 +211,7 @@ def metric_table() -> str:
     return table(["metric", "kind", "labels"], sorted(rows))
 
 
-def lowlevel_tables() -> str:
-    """Return the names of `coterie.lowlevel` as lists, grouped by its own sections and then by module."""
-    source = inspect.getsource(lowlevel)
-    titles = {number: line.strip(" #") for number, line in enumerate(source.splitlines(), 1) if "# " in line}
-    sections: dict[str, dict[str, list[str]]] = {}
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.ImportFrom) and node.level:
-            title = titles[max(number for number in titles if number < node.lineno)]
-            names = sections.setdefault(title, {}).setdefault(str(node.module).removeprefix("_core."), [])
-            names.extend(f"`{each.name}`" for each in node.names)
-    lines = []
-    for title, modules in sections.items():
-        items = (f"- {module}: {', '.join(names)}" for module, names in sorted(modules.items()))
-        lines += [
-            f"## {title}",
-            "",
-            *(textwrap.fill(item, 120, subsequent_indent="  ") for item in items),
-            "",
-        ]
-    return "\n".join(lines)
-
-
 TABLES: dict[str, Callable[[], str]] = {
-    "lowlevel": lowlevel_tables,
     "errors": error_table,
     "metrics": metric_table,
     "commands": command_table,

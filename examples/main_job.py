@@ -35,8 +35,9 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
+from coterie.engines.api import mask_url
 from coterie.errors import CoterieError
-from coterie.lowlevel import find_engine, keeps_events, mask_url
+from coterie.lowlevel import find_engine, keeps_events
 
 if TYPE_CHECKING:
     import lab

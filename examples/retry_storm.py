@@ -21,10 +21,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from coterie import App, CoterieError, Retry
 from coterie.services import Policy, client, idempotent, service, set_defaults
-from coterie.services.lowlevel import services_of
 from coterie.services.resilience import BreakerConfig, RetryBudgetConfig
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
@@ -117,7 +117,8 @@ class Course:
         return [good / max(offered, 1) for good, offered in zip(self.good, self.offered, strict=True)]
 
 
-def an_app(course: Course, protection: Protection) -> App:
+def an_app(course: Course, protection: Protection) -> tuple[App, type]:
+    """Return the app, and the class of its service."""
     app = App("prices")
     set_defaults(app, policy=protection.policy())
 
@@ -134,12 +135,12 @@ def an_app(course: Course, protection: Protection) -> App:
         async def price(self) -> None:
             await self.database.query()
 
-    return app
+    return app, Prices
 
 
-async def callers(engine: StandIn, app: App, course: Course) -> None:
+async def callers(engine: StandIn, app: App, service_class: type[Any], course: Course) -> None:
     """Call at a steady rate by chance (Poisson), whether or not earlier calls were answered."""
-    prices = client(app, services_of(app).services["Prices"].cls)
+    prices = client(app, service_class)
     loop = asyncio.get_running_loop()
 
     async def call(second: int) -> None:
@@ -158,14 +159,14 @@ async def callers(engine: StandIn, app: App, course: Course) -> None:
 def storm(protection: Protection, *, seed: int = 1) -> Course:
     """Play the whole course in virtual time and return what happened."""
     course = Course()
-    app = an_app(course, protection)
+    app, service_class = an_app(course, protection)
 
     async def main(world: World) -> None:
         engine = StandIn(world)
         await engine.start()
         for name in NODES:
             await world.start(name, run_node, engine, app)
-        await world.start("callers", callers, engine, app, course)
+        await world.start("callers", callers, engine, app, service_class, course)
         begin, end = CAUSE_S
         await asyncio.sleep(START_S + begin - world.time)
         course.slower = SLOWER

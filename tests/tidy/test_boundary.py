@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import ast
 import os
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
-from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from coterie import lowlevel
+from coterie.engines import api
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "coterie"
@@ -23,20 +21,6 @@ EXTENSIONS = sorted(
     for each in PACKAGE.iterdir()
     if (each / "__init__.py").exists() and each.name not in {"_core", "_ops", "testing"}
 )
-PUBLIC_SUBPACKAGES = {
-    "coterie.events.lowlevel",
-    "coterie.peers.lowlevel",
-    "coterie.services.lowlevel",
-    "coterie.services.resilience",
-}
-
-
-def imports_in(folder: Path) -> Iterator[tuple[Path, str, str]]:
-    """Yield the file, the module and the name of each absolute import from Coterie."""
-    for path in (*folder.rglob("*.py"), *folder.rglob("*.pyi")):
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.ImportFrom) and not node.level and str(node.module).startswith("coterie"):
-                yield from ((path, str(node.module), each.name) for each in node.names)
 
 
 def test_the_core_names_no_extension_in_any_file() -> None:
@@ -52,27 +36,21 @@ def test_the_core_names_no_extension_in_any_file() -> None:
     assert not [f"{path.name}: {found[0]}" for path in files for found in words.finditer(path.read_text())]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("extension", [each for each in EXTENSIONS if each != "peers"])  # See decision 94.
-def test_an_extension_imports_only_public_names(extension: str) -> None:
-    private = [
-        f"{path.relative_to(PACKAGE)}: {module}.{name}"
-        for path, module, name in imports_in(PACKAGE / extension)
-        if not f"{module}.".startswith(f"coterie.{extension}.")
-        and (
-            (module.count(".") > 1 and module not in PUBLIC_SUBPACKAGES)
-            or name not in {*import_module(module).__all__, "__version__", "errors"}
-        )
-    ]
-    assert not private
+def test_each_name_of_lowlevel_is_used_by_a_tested_example() -> None:
+    guides = [ROOT / "docs/extending.md", ROOT / "docs/upgrades.md"]
+    programs = [ROOT / "tests/core/node/postbox.py", *ROOT.glob("examples/**/*.py")]
+    used: set[str] = set()
+    for path in guides + programs:
+        text = path.read_text()
+        assert "from coterie._" not in text, path
+        for names in re.findall(r"from coterie\.lowlevel import (\([^)]*\)|.*)", text):
+            used.update(re.findall(r"\w+", names))
+    assert not set(lowlevel.__all__) - used
 
 
-@pytest.mark.slow
-def test_lowlevel_has_only_names_that_are_in_use() -> None:
-    folders = [*(PACKAGE / each for each in EXTENSIONS), ROOT / "examples"]
-    used = {name for each in folders for _, module, name in imports_in(each) if module == "coterie.lowlevel"}
-    guide = (ROOT / "docs/extending.md").read_text()
-    assert not set(lowlevel.__all__) - used - set(re.findall(r"\w+", guide))
+def test_the_interfaces_for_extensions_and_engines_stay_small() -> None:
+    assert len(lowlevel.__all__) <= 40
+    assert len(api.__all__) <= 62
 
 
 @pytest.mark.slow

@@ -1,8 +1,8 @@
 """The core: tasks, workflows, queues, schedules, locks, strong maps, SQL tables and operator tools.
 
-This package is private. Applications import its names from `coterie` and `coterie.errors`, and extensions
-also import from `coterie.lowlevel`. The core neither imports nor names any extension, so it works without
-them.
+This package is private. Applications import its names from `coterie` and `coterie.errors`, and outside
+extensions also import from `coterie.lowlevel`. Bundled extensions import it directly. The core neither
+imports nor names any extension, so it works without them.
 
 The subpackages are layers, and each imports only from the layers below it. From the bottom up, they are
 `ports`, `engines`, `kernel`, `state`, `work`, `security`, `gateway`, `node` and `cli`. ARCHITECTURE.md

@@ -31,7 +31,9 @@ from coterie.errors import NotFound, NotRunning
 from coterie.events.partitions.groups import Groups, Unit
 from coterie.peers import PeersBlock
 from coterie.services import ServiceBlock, ServiceSettings
-from coterie.services.lowlevel import MethodSpec, Receiver, ServiceBinding, names_in
+from coterie.services.binding import ServiceBinding
+from coterie.services.dispatch import Receiver
+from coterie.services.spec import MethodSpec, names_in
 
 from .client import ActorRemote
 from .detector import DeadlockDetector

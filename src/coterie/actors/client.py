@@ -15,8 +15,12 @@ from coterie._core.ports.context import CURRENT, Call, Metadata
 from coterie._core.ports.wire import Failure
 from coterie.errors import CallCycle, CoterieError, Outcome, Unavailable
 from coterie.services import ServiceBlock
-from coterie.services.lowlevel import MethodPlan, Peer, PendingCall, Remote, callee, too_late
+from coterie.services.binding import callee
+from coterie.services.outcomes import too_late
+from coterie.services.plans import MethodPlan
+from coterie.services.remote import PendingCall, Remote
 from coterie.services.resilience import Load
+from coterie.services.routing import Peer
 
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of

@@ -10,7 +10,8 @@ from coterie._core.codec.values import type_name
 from coterie._core.kernel.declarations import checked_function
 from coterie.errors import InvalidConfiguration
 from coterie.services import ServiceBlock
-from coterie.services.lowlevel import check_class, method_of, typevars_of
+from coterie.services.declarations import check_class
+from coterie.services.methods import method_of, typevars_of
 
 from .base import Actor
 from .block import ActorBlock

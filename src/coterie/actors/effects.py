@@ -12,8 +12,8 @@ from coterie._core.codec.values import UNREADABLE
 from coterie._core.ports.store import Check, Entry
 from coterie.errors import InvalidArgument
 from coterie.events import Topic
-from coterie.events.lowlevel import EventWrite
-from coterie.services.lowlevel import stored_call
+from coterie.events.topic import EventWrite
+from coterie.services.remote import stored_call
 
 from .records import Reminder, derived_id, encode, read_reminder
 from .spec import ActorMethod

@@ -24,7 +24,7 @@ from coterie._core.ports.store import Entry
 from coterie._core.storage.names import quoted
 from coterie.errors import Diverged, Outcome, Unavailable
 from coterie.events.partitions.keys import GroupKeys
-from coterie.services.lowlevel import Redirect
+from coterie.services.outcomes import Redirect
 
 __all__ = [
     "ERROR_BYTES",

@@ -19,15 +19,10 @@ from coterie._core.ranges import Count, Range, check_known, field_rules
 from coterie.access import Who, rule_of
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
 from coterie.services import Policy, client, service
-from coterie.services.lowlevel import (
-    MethodSpec,
-    ServiceSpec,
-    describe_method,
-    method_of,
-    services_of,
-    typevars_of,
-    with_key,
-)
+from coterie.services.catalog import services_of
+from coterie.services.clients import with_key
+from coterie.services.methods import method_of, typevars_of
+from coterie.services.spec import MethodSpec, ServiceSpec, describe_method
 
 from .facts import EDITED
 from .records import ActorKeys, Moved

@@ -15,7 +15,7 @@ from coterie._core.effects.steps import NoEffects, Step, called_without_effects
 from coterie._core.ports.context import CURRENT, Call, Caller
 from coterie._core.ports.store import Put
 from coterie.errors import CoterieError, Diverged, InvalidArgument
-from coterie.services.lowlevel import stored_call
+from coterie.services.remote import stored_call
 
 from .effects import Effects
 from .intents import TurnIntent

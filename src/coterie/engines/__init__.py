@@ -7,6 +7,8 @@ Each engine's package exports an `EngineDescriptor` named `ENGINE`, which is reg
 the group `coterie.engines`. The descriptor refers to the implementation by strings, so a driver is imported
 only when its engine is used.
 
+`api` has the contract of an engine, also for engines outside this package.
+
 Start with an engine's `__init__.py` and follow the references in its descriptor. The `records` package is the
 Store implementation that ZooKeeper, Consul and Spanner share.
 """

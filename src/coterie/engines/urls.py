@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 from urllib.parse import SplitResult, unquote
 
+from coterie._core.ports.tls import strict_tls
+from coterie._core.ranges import StringPattern, check_fields
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import StringPattern, check_fields, strict_tls
 
 __all__ = ["CERTIFICATES", "ClientConfig", "Prefix", "login_of", "servers_of"]
 

@@ -30,7 +30,7 @@ from coterie._core.node.target import load_app
 from coterie._core.storage.reading import pages
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.events import Topic
-from coterie.events.lowlevel import Gap, Position
+from coterie.events.reading import Gap, Position
 
 try:
     from pyspark.sql import types

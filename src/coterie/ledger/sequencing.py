@@ -13,7 +13,9 @@ from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Stored
 from coterie.errors import CoterieError, InvalidConfiguration
 from coterie.events import Subscription, Topic
-from coterie.events.lowlevel import LEDGER_GROUP, EventRange, SplitBatch, given_id
+from coterie.events.events import given_id
+from coterie.events.handling import EventRange, SplitBatch
+from coterie.events.retention import LEDGER_GROUP
 
 from .receipts import EVENT, SALT_BYTES
 from .records import LedgerRecord, LedgerStorage, TreeHead, id_key

@@ -34,7 +34,7 @@ from coterie.errors import (
     RemoteError,
 )
 from coterie.peers import PeersBlock
-from coterie.peers.lowlevel import NodeCredentials
+from coterie.peers.tls.credentials import NodeCredentials
 
 from .catalog import services_of
 from .contracts import VERSION, ClientRoute, Export, Provider

@@ -11,9 +11,10 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from coterie import App
+from coterie._core.ports.context import current
+from coterie._core.runs.client import Runs
 from coterie.celery import CeleryWorker
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.lowlevel import Runs, current
 from coterie.testing import Cluster
 
 

@@ -9,21 +9,32 @@ from typing import Annotated, ClassVar
 from msgspec import Struct
 
 from coterie import App
-from coterie._core.kernel.authorization import Authorize
-from coterie._core.kernel.runtime import Runtime
-from coterie._core.kernel.settings.config import Settings, setting
-from coterie._core.maps.draft import Draft
-from coterie._core.maps.staged import Destination, Serialized
-from coterie._core.ports.context import bound
-from coterie._core.ports.store import Commit, Entry, Put
-from coterie._core.ranges import Range
-from coterie._core.storage.reading import read_all
-from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._ops.admin.diagnosis import Facts
-from coterie._ops.admin.registry import Columns, query
-from coterie._ops.http.app import Gateway, Route
-from coterie._ops.http.exchange import JSON, Exchange
-from coterie._ops.http.extension import Extension
+from coterie.lowlevel import (
+    Authorize,
+    Columns,
+    Commit,
+    Destination,
+    DoctorCheck,
+    DoctorChecks,
+    Draft,
+    Entry,
+    Exchange,
+    Extension,
+    Facts,
+    Finding,
+    Gateway,
+    Put,
+    Range,
+    Route,
+    Runtime,
+    Serialized,
+    Settings,
+    Staged,
+    bound,
+    query,
+    read_all,
+    setting,
+)
 
 GROUPS = {"letters": "Show the letters that wait for their delivery."}
 CHECKS = DoctorChecks(
@@ -70,7 +81,9 @@ class PostBlock(Extension):
         async def count(exchange: Exchange) -> None:
             gateway.access.authorize(exchange, "view", "pages")
             if await exchange.is_read():
-                await exchange.respond(200, JSON, b"%d" % len(await self.waiting()))
+                await exchange.respond(
+                    200, [(b"content-type", b"application/json")], b"%d" % len(await self.waiting())
+                )
 
         async def echo(exchange: Exchange) -> None:
             await exchange.respond(200, [], exchange.path.encode())
@@ -92,7 +105,7 @@ class Postbox(Destination):
     def letter(self, text: str) -> Letter:
         return Letter(self, text)
 
-    def restore(self, payload: bytes) -> Letter:
+    def restore(self, payload: bytes) -> Staged:
         return self.letter(payload.decode())
 
     async def deliver(self) -> list[str]:

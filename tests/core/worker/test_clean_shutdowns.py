@@ -9,8 +9,8 @@ import pytest
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App
+from coterie._core.ports.store import Commit
 from coterie.errors import Cancelled, Unavailable
-from coterie.lowlevel import Commit
 from coterie.testing import Cluster
 
 SHUTDOWNS = 22

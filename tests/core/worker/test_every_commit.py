@@ -10,8 +10,8 @@ import pytest
 from virtual import Fault, FaultyCluster, entries, increment, simulate, stores_records, until, virtual
 
 from coterie import App, CoterieError, Transaction, gather, receive, sleep, step, step_key
+from coterie._core.ports.context import current
 from coterie.errors import Cancelled, Outcome, Unavailable
-from coterie.lowlevel import current
 
 app = App("trip")
 counts, paid = app.map("counts", int), app.signal("paid", int)

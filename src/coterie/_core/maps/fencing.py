@@ -33,7 +33,7 @@ class HeldLease(Protocol):
 
 
 Fencing: TypeAlias = HeldLease | Fence
-"""The type of `fence=`: a lease, or its name and token as a `coterie.lowlevel.Fence`."""
+"""The type of `fence=`: a lease, or its name and token as a `coterie.types.Fence`."""
 
 
 def conditions(fence: Fencing) -> tuple[tuple[Check, ...], tuple[Fence, ...]]:

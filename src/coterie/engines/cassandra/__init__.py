@@ -6,7 +6,7 @@ cluster and creates the table.
 
 from __future__ import annotations
 
-from coterie.lowlevel import EngineDescriptor
+from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]
 

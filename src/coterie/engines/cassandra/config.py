@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
+from coterie._core.engines.common.urls import as_fields, options_of, split_url
+from coterie._core.ranges import Range, StringPattern, Timeout
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import Range, StringPattern, Timeout, as_fields, options_of, split_url
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
 

@@ -13,8 +13,10 @@ from cassandra import AuthenticationFailed, ConsistencyLevel, ReadFailure, Reque
 from cassandra.cluster import NoHostAvailable
 from cassandra.query import BatchStatement, BatchType
 
+from coterie._core.concurrency.threads import run_in_own_thread
+from coterie._core.telemetry.repeats import LogRateLimiter
+from coterie.engines.api import Row
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
-from coterie.lowlevel import LogRateLimiter, Row, run_in_own_thread
 
 from .config import CassandraConfig
 from .session import CassandraSession, open_session

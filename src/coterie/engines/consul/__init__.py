@@ -6,7 +6,7 @@ entries and transactions; `client` speaks the HTTP API.
 
 from __future__ import annotations
 
-from coterie.lowlevel import EngineDescriptor
+from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]
 

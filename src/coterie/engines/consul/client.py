@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import aiohttp
 
+from coterie.engines.api import Entropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.lowlevel import Entropy
 
 from ..records.small import MembersConfig
 

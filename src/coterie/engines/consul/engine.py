@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
-from coterie.lowlevel import Clock, Entropy, StoreGuarantees
+from coterie.engines.api import Clock, Entropy, StoreGuarantees
 
 from ..records import RecordEngine, RecordStore
 from ..records.requests import Requests

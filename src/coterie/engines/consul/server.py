@@ -8,8 +8,8 @@ from http import HTTPStatus
 
 import msgspec
 
+from coterie.engines.api import Entropy
 from coterie.errors import CorruptData, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.lowlevel import Entropy
 
 from ..records import END, KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.small import escaped, shared_start, unescaped

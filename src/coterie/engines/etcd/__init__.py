@@ -6,7 +6,7 @@ encode the requests, and `compaction` keeps etcd's history from filling its stor
 
 from __future__ import annotations
 
-from coterie.lowlevel import EngineDescriptor
+from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]
 

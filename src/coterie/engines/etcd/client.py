@@ -10,8 +10,10 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from coterie._core.concurrency.background import Background, wait_at_most
+from coterie._core.engines.common.shared import engine_closed
+from coterie.engines.api import Entropy
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import Background, Entropy, engine_closed, wait_at_most
 
 from .config import EtcdConfig
 from .messages import RANGE, credentials, first_text, range_request

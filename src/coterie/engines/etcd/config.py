@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
+from coterie._core.engines.common.urls import as_fields, options_of, split_url
+from coterie._core.ranges import StringPattern, Timeout
+from coterie.engines.api import mask_url
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import StringPattern, Timeout, as_fields, mask_url, options_of, split_url
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
 

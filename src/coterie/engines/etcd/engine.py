@@ -6,13 +6,13 @@ import asyncio
 import os
 from collections.abc import Iterable
 
-from coterie.lowlevel import Usage
+from coterie._core.ports.usage import Usage
 
 # gRPC reads this when it is imported. Without it, it writes to the terminal when this process starts another.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
+from coterie.engines.api import Clock, Entropy
 from coterie.errors import PermissionDenied
-from coterie.lowlevel import Clock, Entropy
 
 from .client import EtcdClient
 from .compaction import Compactor

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
+from coterie.engines.api import Fence
 from coterie.errors import Fenced
-from coterie.lowlevel import Fence
 
 from .messages import KeyValue, compare_absent, compare_mod, put_op
 

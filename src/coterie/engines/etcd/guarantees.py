@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie import Durability
-from coterie.lowlevel import Consistency, Guarantees, SharingScope, StoreGuarantees
+from coterie.engines.api import Consistency, Guarantees, SharingScope, StoreGuarantees
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 

@@ -6,18 +6,12 @@ import math
 from collections.abc import Iterable
 from contextlib import suppress
 
+from coterie._core.engines.common.batching import Batcher
+from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.store import BaseStore
+from coterie._core.ports.usage import Usage
+from coterie.engines.api import Commit, Entry, KeyRange, Page, StoreGuarantees
 from coterie.errors import Conflict, LeaseLost, Outcome, Unavailable
-from coterie.lowlevel import (
-    BaseStore,
-    Batcher,
-    Commit,
-    Entry,
-    KeyRange,
-    Page,
-    StoreGuarantees,
-    Usage,
-    lease_lost,
-)
 
 from .client import EtcdClient
 from .fences import Fences

@@ -10,8 +10,9 @@ from itertools import groupby
 import grpc
 import grpc.aio
 
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie.engines.api import Change, ChangeBatch, Watch
 from coterie.errors import CoterieError, Unavailable
-from coterie.lowlevel import Change, ChangeBatch, Watch, cancel_and_wait
 
 from .client import EtcdClient
 from .keys import EtcdKeys

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from coterie.lowlevel import Background
+from coterie._core.concurrency.background import Background
 
 from .messages import term_of
 

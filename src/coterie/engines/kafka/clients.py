@@ -10,8 +10,8 @@ from typing import ClassVar
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 from msgspec.structs import astuple
 
+from coterie.engines.api import TOMBSTONE, Bounds, Record, Segment, Stored, as_bytes, as_text
 from coterie.errors import Outcome, Unavailable
-from coterie.lowlevel import TOMBSTONE, Bounds, Record, Segment, Stored, as_bytes, as_text
 
 from .config import KafkaConfig, Options
 from .errors import END_OF_PARTITION, translated

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.lowlevel import Clock, Entropy
+from coterie.engines.api import Clock, Entropy
 
 from .config import KafkaConfig
 from .guarantees import guarantees

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 from confluent_kafka import murmur2
 
+from coterie._core.engines.common.urls import split_url
+from coterie.engines.api import Bounds, Entropy, LogGuarantees, Record, Segment, as_bytes
 from coterie.errors import InvalidConfiguration, NotFound
-from coterie.lowlevel import Bounds, Entropy, LogGuarantees, Record, Segment, as_bytes, split_url
 
 from .config import KafkaConfig
 from .group import KafkaMember

@@ -11,8 +11,8 @@ from contextlib import closing
 
 from confluent_kafka import OFFSET_END, Consumer, KafkaException, TopicPartition
 
+from coterie.engines.api import Rebalance
 from coterie.errors import Outcome, Unavailable
-from coterie.lowlevel import Rebalance
 
 from .config import KafkaConfig, Options
 from .errors import translated

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie import Durability
-from coterie.lowlevel import Guarantees, LogGuarantees, SharingScope
+from coterie.engines.api import Guarantees, LogGuarantees, SharingScope
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 

@@ -8,22 +8,21 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import accumulate, chain
 from typing import NamedTuple, TypeVar
 
-from coterie.errors import Outcome, TooLarge, Unavailable
-from coterie.lowlevel import (
-    BaseLog,
-    Batcher,
+from coterie._core.engines.common.batching import Batcher
+from coterie._core.engines.common.log import BaseLog
+from coterie._core.ports.usage import Usage, queues_of
+from coterie.engines.api import (
     Bounds,
     LogGuarantees,
     Record,
     Segment,
-    Usage,
     clamp_offset,
     no_partition,
-    queues_of,
     validate_limit,
     validate_partition,
     validate_records,
 )
+from coterie.errors import Outcome, TooLarge, Unavailable
 
 from .clients import MAX_BATCH_BYTES, KafkaAppender, KafkaReader, Place
 from .config import KafkaConfig

@@ -7,8 +7,10 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, Protocol, TypeVar
 
+from coterie._core.concurrency.threads import run_in_own_thread
+from coterie._core.engines.common.shared import engine_closed
+from coterie._core.ports.usage import Usage
 from coterie.errors import Overloaded
-from coterie.lowlevel import Usage, engine_closed, run_in_own_thread
 
 __all__ = ["ClientPool"]
 

@@ -19,7 +19,9 @@ from operator import attrgetter
 
 from confluent_kafka import Consumer, Message, TopicPartition
 
-from coterie.lowlevel import Segment, Stored, run_in_own_thread, wait_at_most
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.concurrency.threads import run_in_own_thread
+from coterie.engines.api import Segment, Stored
 
 from .clients import Place, new_consumer, stored_of
 from .config import KafkaConfig

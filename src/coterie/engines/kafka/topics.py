@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType
 
+from coterie._core.concurrency.threads import run_in_own_thread
 from coterie.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -22,7 +23,6 @@ from coterie.errors import (
     Outcome,
     Unavailable,
 )
-from coterie.lowlevel import run_in_own_thread
 
 from .clients import MAX_BATCH_BYTES, Place
 from .config import KafkaConfig

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
+from coterie._core.engines.common.urls import as_fields, options_of, split_url
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import as_fields, options_of, split_url
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from aiormq import spec
 
-from coterie.lowlevel import QueueMessage, Record, as_bytes, as_text
+from coterie.engines.api import QueueMessage, Record, as_bytes, as_text
 
 __all__ = ["incoming", "outgoing", "shortened"]
 

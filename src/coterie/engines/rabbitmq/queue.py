@@ -14,6 +14,9 @@ from aiormq import exceptions
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.connection import TransportFactory
 
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.concurrency.forks import keep_transport_from_children
+from coterie.engines.api import Entropy, QueueMessage
 from coterie.errors import (
     CoterieError,
     InvalidConfiguration,
@@ -23,7 +26,6 @@ from coterie.errors import (
     ProtocolError,
     Unavailable,
 )
-from coterie.lowlevel import Entropy, QueueMessage, keep_transport_from_children, wait_at_most
 
 from .config import RabbitConfig
 from .messages import incoming, outgoing, shortened

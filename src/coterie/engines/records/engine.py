@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
-from coterie.lowlevel import Usage
+from coterie._core.ports.usage import Usage
 
 from .store import BaseRecordStore
 

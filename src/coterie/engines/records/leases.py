@@ -16,8 +16,9 @@ import math
 from contextlib import suppress
 from functools import partial
 
+from coterie._core.engines.common.commits import lease_lost
+from coterie.engines.api import Entropy
 from coterie.errors import CorruptData, CoterieError, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import Entropy, lease_lost
 
 from .requests import Requests
 from .server import ALIVE, END, LONG, SHORT, ConditionFailed, StoredRecord, TransactionPlan

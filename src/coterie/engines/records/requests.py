@@ -7,8 +7,11 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
+from coterie._core.concurrency.background import backoff_s
+from coterie._core.engines.common.batching import Batcher
+from coterie._core.ports.usage import Usage
+from coterie.engines.api import Entropy
 from coterie.errors import Outcome, Unavailable
-from coterie.lowlevel import Batcher, Entropy, Usage, backoff_s
 
 from .server import BaseServer, RecordConfig, StoredRecord, TransactionPlan
 

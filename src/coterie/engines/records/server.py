@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from coterie.lowlevel import Timeout
+from coterie._core.ranges import Timeout
 
 from ..urls import ClientConfig, Prefix
 

@@ -7,16 +7,9 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from coterie import Durability
+from coterie._core.engines.common.urls import as_fields, options_of, split_url
+from coterie.engines.api import Consistency, SharingScope, StoreGuarantees, mask_url
 from coterie.errors import CorruptData, InvalidConfiguration
-from coterie.lowlevel import (
-    Consistency,
-    SharingScope,
-    StoreGuarantees,
-    as_fields,
-    mask_url,
-    options_of,
-    split_url,
-)
 
 from ..urls import CERTIFICATES, login_of, servers_of
 from .server import RecordConfig

@@ -10,19 +10,11 @@ import zlib
 from contextlib import suppress
 from functools import partial
 
+from coterie._core.concurrency.background import Background
+from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.store import BaseStore
+from coterie.engines.api import Commit, Entropy, Entry, Fence, Page, StoreGuarantees, Watch
 from coterie.errors import Conflict, CorruptData, Fenced, Outcome, Unavailable
-from coterie.lowlevel import (
-    Background,
-    BaseStore,
-    Commit,
-    Entropy,
-    Entry,
-    Fence,
-    Page,
-    StoreGuarantees,
-    Watch,
-    lease_lost,
-)
 
 from .leases import RecordLeases, alive_key
 from .requests import Requests

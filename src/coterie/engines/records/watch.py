@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 
+from coterie._core.concurrency.background import cancel_and_wait, ignore_error
+from coterie.engines.api import Change, ChangeBatch, Watch
 from coterie.errors import Unavailable
-from coterie.lowlevel import Change, ChangeBatch, Watch, cancel_and_wait, ignore_error
 
 from .server import StoredRecord
 

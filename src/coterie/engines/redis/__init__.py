@@ -6,7 +6,7 @@ beside them. `server` inspects the server's settings, because the guarantees dep
 
 from __future__ import annotations
 
-from coterie.lowlevel import EngineDescriptor
+from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]
 

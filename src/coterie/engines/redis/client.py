@@ -17,8 +17,11 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoScriptError, RedisError, ResponseError
 
+from coterie._core.concurrency.background import Background
+from coterie._core.concurrency.forks import keep_transport_from_children
+from coterie._core.engines.common.shared import engine_closed
+from coterie.engines.api import Entropy
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
-from coterie.lowlevel import Background, Entropy, engine_closed, keep_transport_from_children
 
 from .config import RedisConfig
 from .refusals import connection_error, demoted, refusal

@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
+from coterie._core.concurrency.background import Background
+from coterie._core.ports.usage import Usage
+from coterie.engines.api import Clock, Entropy
 from coterie.errors import CoterieError
-from coterie.lowlevel import Background, Clock, Entropy, Usage
 
 from .client import RedisClient
 from .config import RedisConfig

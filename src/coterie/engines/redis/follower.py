@@ -13,8 +13,12 @@ from typing import Any
 from redis.asyncio.connection import Connection
 from redis.exceptions import RedisError
 
+from coterie._core.concurrency.background import Background
+from coterie._core.engines.common.feed import Feed
+from coterie._core.engines.common.shared import engine_closed
+from coterie._core.engines.common.waiters import Waiters
+from coterie.engines.api import Change
 from coterie.errors import CoterieError
-from coterie.lowlevel import Background, Change, Feed, Waiters, engine_closed
 
 from .client import connect, disconnect, execute
 from .config import RedisConfig

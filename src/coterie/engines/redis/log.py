@@ -7,9 +7,8 @@ from typing import Any
 
 import msgspec
 
-from coterie.errors import NotFound, TooLarge
-from coterie.lowlevel import (
-    BaseLog,
+from coterie._core.engines.common.log import BaseLog
+from coterie.engines.api import (
     Bounds,
     LogGuarantees,
     Record,
@@ -21,6 +20,7 @@ from coterie.lowlevel import (
     validate_partition,
     validate_records,
 )
+from coterie.errors import NotFound, TooLarge
 
 from . import scripts
 from .client import RedisClient, Word

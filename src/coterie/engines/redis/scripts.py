@@ -31,7 +31,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass, field
 
-from coterie.lowlevel import GRACE_S, RECONNECT_S
+from coterie._core.engines.common.commits import GRACE_S, RECONNECT_S
 
 __all__ = [
     "APPEND",

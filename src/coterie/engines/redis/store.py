@@ -5,20 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from coterie._core.concurrency.background import collect
+from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.feed import Feed, FeedWatch
+from coterie._core.engines.common.store import BaseStore
+from coterie.engines.api import Change, ChangeBatch, Commit, Entry, Page, StoreGuarantees
 from coterie.errors import Conflict, Fenced, InvalidArgument, LeaseLost
-from coterie.lowlevel import (
-    BaseStore,
-    Change,
-    ChangeBatch,
-    Commit,
-    Entry,
-    Feed,
-    FeedWatch,
-    Page,
-    StoreGuarantees,
-    collect,
-    lease_lost,
-)
 
 from . import scripts
 from .client import RedisClient, Word

@@ -6,7 +6,7 @@ implements watches by polling a table of changes.
 
 from __future__ import annotations
 
-from coterie.lowlevel import EngineDescriptor
+from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]
 

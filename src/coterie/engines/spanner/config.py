@@ -7,8 +7,9 @@ import re
 from dataclasses import dataclass
 from typing import Self
 
+from coterie._core.engines.common.urls import as_fields, options_of, split_url
+from coterie.engines.api import mask_url
 from coterie.errors import InvalidConfiguration
-from coterie.lowlevel import as_fields, mask_url, options_of, split_url
 
 from ..records import RecordConfig
 from ..urls import servers_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from dataclasses import replace
 
-from coterie.lowlevel import Clock, Entropy, StoreGuarantees
+from coterie.engines.api import Clock, Entropy, StoreGuarantees
 
 from ..records import RecordEngine
 from ..records.requests import Requests

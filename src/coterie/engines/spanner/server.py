@@ -12,8 +12,9 @@ from typing import Any
 from google.cloud.spanner_v1 import types
 from google.protobuf.struct_pb2 import NULL_VALUE, ListValue, Value
 
+from coterie._core.concurrency.background import ignore_error
+from coterie.engines.api import Change, Entropy
 from coterie.errors import TooLarge
-from coterie.lowlevel import Change, Entropy, ignore_error
 
 from ..records import KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.server import FORMAT

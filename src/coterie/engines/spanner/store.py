@@ -7,8 +7,10 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 
+from coterie._core.concurrency.background import wait_at_most
+from coterie._core.engines.common.feed import Feed, FeedWatch
+from coterie.engines.api import ChangeBatch, Entropy, StoreGuarantees, Watch
 from coterie.errors import CoterieError
-from coterie.lowlevel import ChangeBatch, Entropy, Feed, FeedWatch, StoreGuarantees, Watch, wait_at_most
 
 from ..records import END, KEY
 from ..records.store import BaseRecordStore

@@ -6,7 +6,7 @@ The Store logic is in `coterie.engines.records`. Start with `server`, which stor
 
 from __future__ import annotations
 
-from coterie.lowlevel import EngineDescriptor
+from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]
 

@@ -11,8 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from struct import pack, unpack_from
 
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.engines.common.shared import fail
+from coterie.engines.api import Entropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.lowlevel import Entropy, cancel_and_wait, fail
 
 from ..records.small import MembersConfig
 from .messages import ErrorCode, Op, sized

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie import Durability
-from coterie.lowlevel import Guarantees, StoreGuarantees
+from coterie.engines.api import Guarantees, StoreGuarantees
 
 from ..records.small import small_store
 

@@ -12,8 +12,8 @@ from functools import partial
 from struct import pack
 from typing import cast
 
+from coterie.engines.api import Entropy
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
-from coterie.lowlevel import Entropy
 
 from ..records import END, KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.server import KINDS

@@ -22,7 +22,9 @@ from coterie._core.telemetry.metrics import Family, gauge
 from coterie.actors import ActorSpec
 from coterie.errors import InvalidConfiguration, Unsupported
 from coterie.services import ServiceBlock
-from coterie.services.lowlevel import ClientRoute, Receiver, services_of
+from coterie.services.catalog import services_of
+from coterie.services.contracts import ClientRoute
+from coterie.services.dispatch import Receiver
 
 from ..merged.access import MergedBinding
 from ..merged.maps import MergedMap

@@ -31,7 +31,8 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
-from coterie.services.lowlevel import MethodSpec, ServiceEndpoint, ServiceSpec
+from coterie.services.directory import ServiceEndpoint
+from coterie.services.spec import MethodSpec, ServiceSpec
 
 from .client import Edge
 

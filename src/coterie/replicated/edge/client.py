@@ -19,7 +19,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
 from coterie._core.telemetry.repeats import LogRateLimiter
 from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from coterie.peers.lowlevel import TcpLinks
+from coterie.peers.tcp.links import TcpLinks
 
 from ..crdt import VersionVector
 from ..merged.maps import MergedMap

@@ -13,7 +13,7 @@ from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.wire import Channel, Failure
 from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
-from coterie.peers.lowlevel import TcpLinks
+from coterie.peers.tcp.links import TcpLinks
 
 from ..crdt import EMPTY, CrdtEntries, paths
 from ..merged.patches import Patch

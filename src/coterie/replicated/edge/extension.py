@@ -32,7 +32,7 @@ from coterie._ops.admin.text import span
 from coterie._ops.http.app import Gateway, Route
 from coterie.access import Permissions, Role, permissions_of
 from coterie.services import ServiceBlock
-from coterie.services.lowlevel import ExportBlock
+from coterie.services.exports import ExportBlock
 
 from ..large.block import LargeMapSettings
 from .block import EdgeBlock

@@ -28,7 +28,7 @@ from coterie.errors import (
     TooLarge,
     Unsupported,
 )
-from coterie.peers.lowlevel import TcpLinks
+from coterie.peers.tcp.links import TcpLinks
 
 from ..crdt import tree
 from ..merged.block import ReplicationBlock

@@ -9,7 +9,7 @@ import pytest
 from coterie import App, services
 from coterie.errors import InvalidConfiguration
 from coterie.services import service
-from coterie.services.lowlevel import services_of
+from coterie.services.catalog import services_of
 
 
 class Greeter:

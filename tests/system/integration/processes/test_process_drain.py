@@ -20,7 +20,7 @@ from coterie import App
 from coterie._core.node import NodeConfig, connect, load_app
 from coterie.errors import Unavailable
 from coterie.services import client
-from coterie.services.lowlevel import services_of
+from coterie.services.catalog import services_of
 
 pytestmark = pytest.mark.slow
 

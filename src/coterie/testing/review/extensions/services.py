@@ -9,10 +9,10 @@ from types import MethodType
 from coterie._core.codec import fields_of
 from coterie._core.node import App
 from coterie.services import Policy
+from coterie.services.catalog import services_of
 from coterie.services.clients import ClientSpec, called_by
 from coterie.services.contracts import Export
 from coterie.services.fallbacks import has_fallback
-from coterie.services.lowlevel import services_of
 from coterie.services.methods import method_of
 from coterie.services.policies import policy_of
 from coterie.services.spec import MethodSpec, ParameterSpec

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coterie._core.node import App
-from coterie.services.lowlevel import services_of
+from coterie.services.catalog import services_of
 
 from ..stage import Plugin
 
