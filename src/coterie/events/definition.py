@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
 from coterie._core.codec.values import Codec, codec_for, type_name
 from coterie._core.kernel.declarations import checked_name
-from coterie._core.ports.external import TOMBSTONE
 from coterie._core.ports.log import Record
 from coterie._core.ranges import Range
+from coterie.engines.api.external import TOMBSTONE
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
 from .formats import Format, Json, MessagePack, when_ready

@@ -9,8 +9,8 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from coterie._core.codec.records import record_decoder
-from coterie._core.ports.external import ESCAPE, TOMBSTONE, as_bytes
 from coterie._core.ports.log import Record, Stored
+from coterie.engines.api.external import ESCAPE, TOMBSTONE, as_bytes
 from coterie.errors import InvalidArgument
 
 __all__ = [

@@ -10,9 +10,9 @@ from typing import Any
 
 from coterie._core.concurrency.background import Background
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.external import ExternalTopic
 from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, Stored
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie.engines.api.external import ExternalTopic
 from coterie.errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable, Unsupported
 
 from .definition import TopicDefinition

@@ -14,8 +14,8 @@ import msgspec
 
 from coterie._core.concurrency.background import Background
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.external import GroupMember, HasGroups
 from coterie._core.ports.store import Commit, Put
+from coterie.engines.api.external import GroupMember, HasGroups
 from coterie.errors import CoterieError, Unsupported
 from coterie.events.partitions.groups import Groups, Ownership
 

@@ -20,7 +20,6 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps.fencing import commit_fenced, mark_not_applied
 from coterie._core.ports.context import CURRENT
 from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.external import ExternalTopic
 from coterie._core.ports.log import Bounds, Log, Record, validate_records
 from coterie._core.ports.store import ABSENT, Check, Commit, Put, Store
 from coterie._core.ports.usage import Usage
@@ -28,6 +27,7 @@ from coterie._core.storage.commits import EXECUTION_KEYS, items_per_commit
 from coterie._core.storage.retention import Retention
 from coterie._core.telemetry.logs import describe_error
 from coterie._core.telemetry.red import Meter, WorkKind
+from coterie.engines.api.external import ExternalTopic
 from coterie.errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
 
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of

@@ -19,14 +19,14 @@ from typing import Any, NoReturn
 from coterie import Durability
 from coterie._core.effects.outages import OUTAGES, outage_backoff_s
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.external import ExternalTopic, as_text
 from coterie._core.ports.guarantees import SharingScope
 from coterie._core.ports.log import LogGuarantees, Record
-from coterie._core.ports.queue import ExternalQueue, QueueMessage
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie._core.storage.commits import items_per_commit
 from coterie._core.storage.reading import read_all
 from coterie._core.storage.retention import Retention
+from coterie.engines.api.external import ExternalTopic, as_text
+from coterie.engines.api.queue import ExternalQueue, QueueMessage
 from coterie.errors import Conflict, LeaseLost, Unsupported
 from coterie.events.partitions.groups import Ownership
 

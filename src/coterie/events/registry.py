@@ -19,8 +19,8 @@ from urllib.parse import quote, unquote, urlsplit
 from uuid import UUID
 
 from coterie._core.ports.engine import mask_url
-from coterie._core.ports.external import as_bytes
 from coterie._core.ports.tls import strict_tls
+from coterie.engines.api.external import as_bytes
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
 from .formats import Headers, SchemaPending

@@ -42,10 +42,10 @@ from coterie._core.maps.draft import Draft
 from coterie._core.maps.staged import Destination, Serialized, Staged
 from coterie._core.maps.transactions import Transactional
 from coterie._core.ports.context import bound
-from coterie._core.ports.external import TOMBSTONE, as_text
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Put, validate_key
 from coterie._core.ranges import Range
+from coterie.engines.api.external import TOMBSTONE, as_text
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from . import sync_types

@@ -25,10 +25,10 @@ from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.locks.inspection import force_release
 from coterie._core.ports.log import Record
-from coterie._core.ports.queue import QueueMessage
 from coterie._core.ports.store import ChangeBatch, Commit, Put, StoreGuarantees, validate_commit
 from coterie._core.system import SystemClock
 from coterie.actors import Actor, actor
+from coterie.engines.api.queue import QueueMessage
 from coterie.errors import Overloaded, TooLarge
 from coterie.events import Join, Sliding, Topic, View
 from coterie.replicated import EventualMap, Register

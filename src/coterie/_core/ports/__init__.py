@@ -13,12 +13,11 @@ Read `store.py` first, then `context.py`.
 """
 
 from .clock import Clock
-from .engine import Engine, EngineDescriptor, OpenEngine, OpenTopic, mask_url
+from .engine import Engine, EngineDescriptor, OpenEngine, mask_url
 from .entropy import Entropy
 from .guarantees import Consistency, Durability, SharingScope
 from .log import Log, LogGuarantees
 from .participant import OpenParticipant, Participant, SqlConnection
-from .queue import ExternalQueue
 from .store import Store, StoreGuarantees
 from .wire import Wire, WireGuarantees
 
@@ -29,12 +28,10 @@ __all__ = [
     "Engine",
     "EngineDescriptor",
     "Entropy",
-    "ExternalQueue",
     "Log",
     "LogGuarantees",
     "OpenEngine",
     "OpenParticipant",
-    "OpenTopic",
     "Participant",
     "SharingScope",
     "SqlConnection",

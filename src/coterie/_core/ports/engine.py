@@ -10,9 +10,7 @@ import msgspec
 
 from .clock import Clock
 from .entropy import Entropy
-from .external import ExternalTopic
 from .log import Log, LogGuarantees
-from .queue import ExternalQueue
 from .store import Store, StoreGuarantees
 from .usage import ConnectionUsage
 from .wire import WireGuarantees
@@ -26,7 +24,6 @@ __all__ = [
     "HasLifelines",
     "Lifeline",
     "OpenEngine",
-    "OpenTopic",
     "mask_url",
 ]
 
@@ -149,14 +146,6 @@ class DescribeEngine(Protocol):
 
         Raises the same errors as `OpenEngine`.
         """
-        ...
-
-
-class OpenTopic(Protocol):
-    """The function that opens an external topic, which belongs to applications that do not use Coterie."""
-
-    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic | ExternalQueue:
-        """Return the topic at `url`. The topic connects on first use."""
         ...
 
 

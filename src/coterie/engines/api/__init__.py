@@ -14,19 +14,9 @@ from coterie._core.ports.engine import (
     HasLifelines,
     Lifeline,
     OpenEngine,
-    OpenTopic,
     mask_url,
 )
 from coterie._core.ports.entropy import Entropy
-from coterie._core.ports.external import (
-    TOMBSTONE,
-    ExternalTopic,
-    GroupMember,
-    HasGroups,
-    Rebalance,
-    as_bytes,
-    as_text,
-)
 from coterie._core.ports.guarantees import Consistency, SharingScope
 from coterie._core.ports.log import (
     Bounds,
@@ -43,7 +33,6 @@ from coterie._core.ports.log import (
     validate_topic,
 )
 from coterie._core.ports.participant import Branch, OpenParticipant, Participant, SqlConnection
-from coterie._core.ports.queue import ExternalQueue, QueueMessage
 from coterie._core.ports.rows import OpenRows, Row, Rows
 from coterie._core.ports.store import (
     ABSENT,
@@ -66,6 +55,18 @@ from coterie._core.ports.store import (
     validate_ttl,
 )
 from coterie._core.ports.usage import ConnectionUsage
+
+from .external import (
+    TOMBSTONE,
+    ExternalTopic,
+    GroupMember,
+    HasGroups,
+    OpenTopic,
+    Rebalance,
+    as_bytes,
+    as_text,
+)
+from .queue import ExternalQueue, QueueMessage
 
 __all__ = [
     "ABSENT",

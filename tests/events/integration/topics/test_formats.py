@@ -32,8 +32,8 @@ from hypothesis import strategies as st
 
 from coterie import App, Retry
 from coterie._core.engines import find_engine
-from coterie._core.ports.external import as_bytes, as_text
 from coterie._core.ports.log import Record
+from coterie.engines.api.external import as_bytes, as_text
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
 from coterie.events.formats import when_ready

@@ -15,7 +15,10 @@ import re
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Protocol, runtime_checkable
 
-from .log import Bounds, LogGuarantees, Record, Segment
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
+
+from .queue import ExternalQueue
 
 __all__ = [
     "ESCAPE",
@@ -23,6 +26,7 @@ __all__ = [
     "ExternalTopic",
     "GroupMember",
     "HasGroups",
+    "OpenTopic",
     "Rebalance",
     "as_bytes",
     "as_text",
@@ -96,4 +100,12 @@ class HasGroups(Protocol):
 
     def member(self, group: str) -> GroupMember:
         """Return a new member of `group`, which has not joined yet."""
+        ...
+
+
+class OpenTopic(Protocol):
+    """The function that opens an external topic, which belongs to applications that do not use Coterie."""
+
+    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic | ExternalQueue:
+        """Return the topic at `url`. The topic connects on first use."""
         ...

@@ -15,7 +15,7 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from .log import Record
+from coterie._core.ports.log import Record
 
 __all__ = ["ExternalQueue", "QueueMessage"]
 
