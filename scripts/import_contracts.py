@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from grimp import ImportGraph
-from importlinter import Contract, ContractCheck, output
+from importlinter import Contract, ContractCheck, fields, output
 
 PRIVATE = ("_core", "_ops")
 
@@ -26,23 +26,29 @@ def private_imports(graph: ImportGraph, private: str) -> dict[str, set[str]]:
 class AllowList(Contract):
     """Lists the children of a private package that each extension imports.
 
-    The option `package` names the private package, and the table `allowed` has the names for each extension.
+    The option `package` names the private package, and `allowed` has lines like `extension: child child`.
     All extensions may import the names in `shared`. A name in `allowed` that is not imported is an error too.
     """
+
+    package = fields.StringField()
+    shared = fields.StringField(required=False)
+    allowed = fields.ListField(subfield=fields.StringField())
 
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
         package = self.contract_options["package"]
         shared = set(self.contract_options.get("shared", "").split())
-        table = self.contract_options["allowed"]
+        table = dict(line.split(":") for line in self.contract_options["allowed"])
         imports = private_imports(graph, package)
         problems: list[str] = []
         for extension in sorted({*imports, *table}):
             imported = imports.get(extension, set())
             allowed = set(table.get(extension, "").split())
-            for child in sorted(imported - allowed - shared):
-                problems.append(f"coterie.{extension} may not import {package}.{child}")
-            for child in sorted(allowed - imported):
-                problems.append(f"coterie.{extension} no longer imports {package}.{child}: update its list")
+            forbidden = sorted(imported - allowed - shared)
+            if forbidden:
+                problems.append(f"coterie.{extension} may not import {forbidden} from {package}")
+            unused = sorted(allowed - imported)
+            if unused:
+                problems.append(f"coterie.{extension} no longer imports {unused} from {package}")
         return ContractCheck(kept=not problems, metadata={"problems": problems})
 
     def render_broken_contract(self, check: ContractCheck) -> None:

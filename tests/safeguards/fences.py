@@ -13,7 +13,6 @@ from coterie._core.locks.lock_machine import Granted, Removed, Waiting
 from coterie._core.maps.draft import Draft
 from coterie._core.ports.store import Check, Commit
 from coterie._core.schedules import runner
-from coterie.events.partitions.groups import Ownership
 
 from .switches import safeguard
 from .wrapping import around
@@ -33,7 +32,7 @@ def write_without_a_fence(patch: pytest.MonkeyPatch) -> None:
 @safeguard("events: fence")
 def consume_without_a_fence(patch: pytest.MonkeyPatch) -> None:
     """A node that has lost its partition can write anything."""
-    patch.setattr(Ownership, "checks", ())
+    patch.setattr("coterie.events.partitions.groups.Ownership.checks", ())
 
 
 @safeguard("locks: fencing")

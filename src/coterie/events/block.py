@@ -26,7 +26,6 @@ from coterie._ops.http.extension import Extension
 from coterie.engines.api.external import ExternalTopic
 from coterie.engines.api.queue import ExternalQueue
 from coterie.errors import Unsupported
-from coterie.events.partitions.groups import Groups, Ownership, Unit, Worker
 
 from .checkpoints import fix_start
 from .consumer import Consumer
@@ -38,6 +37,7 @@ from .handling import EventHandler
 from .keys import INBOX, RELAY, TopicKeys
 from .log_clock import LogClock
 from .native import NativeConsumer, NativeGroup
+from .partitions.groups import Groups, Ownership, Unit, Worker
 from .publishing import IDS_S, PUBLISHES, Publisher
 from .queues import Inbox, sending_topic
 from .relay import TopicRelay

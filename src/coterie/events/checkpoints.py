@@ -27,11 +27,11 @@ from coterie._core.ports.log import Stored
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie._core.storage.commits import in_parts
 from coterie.errors import Conflict, Outcome, outcome_of
-from coterie.events.partitions.groups import Ownership
 
 from .events import encode, journal_of
 from .keys import TopicKeys
 from .parked import PARKED, REPLAY, ParkedJournal
+from .partitions.groups import Ownership
 from .positions import mark_before, replaced_from, start_of
 from .progress import MAX_EVENTS, Cursor, GroupProgress, read_cursor
 from .publishing import Publisher

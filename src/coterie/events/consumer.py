@@ -29,13 +29,13 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.store import Commit
 from coterie._core.telemetry.logs import unexpected
 from coterie.errors import Conflict, Diverged, Overloaded, Parked, TooLarge
-from coterie.events.partitions.groups import Ownership
 
 from .checkpoints import PARENT_POLL_S, EventExecution, ProgressCheckpoint, done_step, owed_keys
 from .delegation import AssistantDied, delegate, is_on_a_thread
 from .events import journal_of
 from .fetching import Fetcher
 from .handling import EventHandler, SplitBatch, Undecodable
+from .partitions.groups import Ownership
 from .progress import GroupProgress, KeyLane, events_of
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits

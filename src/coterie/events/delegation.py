@@ -24,10 +24,10 @@ from coterie._core.ports.store import Check, Fence
 from coterie._core.ports.wire import Channel
 from coterie._core.telemetry.logs import mark_logged, redact, unexpected
 from coterie.errors import CoterieError, Diverged, Outcome, Unavailable
-from coterie.events.partitions.groups import Ownership
 
 from .checkpoints import EventExecution, ProgressCheckpoint, open_journal
 from .handling import EventHandler, Undecodable
+from .partitions.groups import Ownership
 
 __all__ = ["AssistantDied", "assist", "delegate", "is_on_a_thread"]
 

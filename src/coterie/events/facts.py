@@ -17,11 +17,11 @@ from coterie._core.ports.log import Bounds
 from coterie._core.storage.reading import read_all
 from coterie._core.telemetry.metrics import Family, gauges
 from coterie.errors import CoterieError
-from coterie.events.partitions.groups import Groups, Ownership
 
 from .consumer import Consumer
 from .keys import TopicKeys
 from .native import NativeConsumer
+from .partitions.groups import Groups, Ownership
 from .positions import count_events
 from .progress import GroupProgress
 from .publishing import Publisher

@@ -16,7 +16,8 @@ writer/<topic>                          the secret that signs the headers of thi
 from __future__ import annotations
 
 from coterie._core.storage.names import quoted
-from coterie.events.partitions.keys import MOSTLY_IDLE, GroupKeys
+
+from .partitions.keys import MOSTLY_IDLE, GroupKeys
 
 __all__ = ["INBOX", "RELAY", "SENDING", "TopicKeys"]
 

@@ -17,11 +17,11 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.store import Commit, Put
 from coterie.engines.api.external import GroupMember, HasGroups
 from coterie.errors import CoterieError, Unsupported
-from coterie.events.partitions.groups import Groups, Ownership
 
 from .consumer import Consumer
 from .events import encode
 from .keys import TopicKeys
+from .partitions.groups import Groups, Ownership
 from .progress import Cursor, read_cursor
 from .topic import Subscription
 

@@ -17,9 +17,9 @@ from coterie._core.ports.log import Stored
 from coterie._core.ports.store import Commit, Put
 from coterie._core.storage.commits import piece_bytes
 from coterie._core.storage.reading import read_all
-from coterie.events.partitions.groups import Ownership
 
 from .events import encode
+from .partitions.groups import Ownership
 
 __all__ = ["BATCH", "PARKED", "REPLAY", "ParkedJournal"]
 

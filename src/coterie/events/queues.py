@@ -28,11 +28,11 @@ from coterie._core.storage.retention import Retention
 from coterie.engines.api.external import ExternalTopic, as_text
 from coterie.engines.api.queue import ExternalQueue, QueueMessage
 from coterie.errors import Conflict, LeaseLost, Unsupported
-from coterie.events.partitions.groups import Ownership
 
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
 from .keys import SENDING, TopicKeys
+from .partitions.groups import Ownership
 from .publishing import IDS_S, Publisher
 from .topic import BaseTopic, Subscription
 

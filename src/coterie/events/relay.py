@@ -31,7 +31,6 @@ from coterie._core.ports.log import Record, Stored
 from coterie._core.ports.store import Commit, Entry, Put
 from coterie._core.storage.commits import in_parts, items_per_commit
 from coterie.errors import InvalidArgument
-from coterie.events.partitions.groups import Ownership
 
 from .appending import MAX_APPEND_BYTES, chunks
 from .dead_letter_format import letter_of
@@ -39,6 +38,7 @@ from .events import NUMBER, PARTITION, TIME, encode, header, number_of, read_out
 from .keys import RELAY, SENDING, TopicKeys
 from .log_clock import LogClock
 from .outbox import staged_at
+from .partitions.groups import Ownership
 from .publishing import Publisher
 from .retention import trim
 from .routing import APPEND_S, Layout

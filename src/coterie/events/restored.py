@@ -12,9 +12,9 @@ import msgspec
 from coterie._core.effects.journal import Journal, StepRecord
 from coterie._core.ports.store import Commit, Put
 from coterie._core.storage.commits import in_parts
-from coterie.events.partitions.groups import Ownership
 
 from .events import encode
+from .partitions.groups import Ownership
 from .progress import Cursor
 
 __all__ = ["forget_lost", "offsets_of"]

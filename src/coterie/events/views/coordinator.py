@@ -31,11 +31,11 @@ from coterie._core.ports.context import Call as NodeCall
 from coterie._core.ports.log import Record
 from coterie._core.telemetry.logs import unexpected
 from coterie.errors import Conflict, InvalidConfiguration
-from coterie.events.partitions.groups import Unit
 
 from ..dead_letter_format import CALL, letter_of
 from ..events import ONLY, encode
 from ..keys import RELAY, TopicKeys
+from ..partitions.groups import Unit
 from ..positions import count_events
 from ..progress import read_cursor
 from ..topic import Subscription
