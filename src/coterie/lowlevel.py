@@ -30,7 +30,7 @@ from ._core.runs.queues import run_queues_of
 from ._ops.cli.output import DeclaredFailure
 from ._core.cluster.node_lease import NodeLease
 from ._core.errors import most_similar
-from ._ops.http.extension import Extension, OpenEngines, OpenedEngines
+from ._core.node.extension import Extension, OpenEngines, OpenedEngines
 from ._core.kernel.authorization import Authorize, OBSERVER, OPERATOR, VIEWER
 from ._core.kernel.channels import Channels
 from ._core.cluster.clock import ClusterClock
@@ -167,8 +167,8 @@ from ._core.tasks.updates import Update
 from ._core.worker.capacity import THREADS
 
 # Queries, actions and the doctor
-from ._ops.admin.checks import DoctorCheck, DoctorChecks, ENGINE_DOWN, Finding
-from ._ops.admin.diagnosis import Facts, LAG_S, MAX_COUNTED, at_least
+from ._ops.doctor.checks import DoctorCheck, DoctorChecks, ENGINE_DOWN, Finding
+from ._ops.doctor.diagnosis import Facts, LAG_S, MAX_COUNTED, at_least
 from ._ops.admin.maps import MapSummary, maps
 from ._ops.admin.metrics import activities_by_node
 from ._ops.admin.registry import Cli, Columns, action, find_declared, query

@@ -42,7 +42,7 @@ MODULES = {
     "spanner": "coterie.engines.spanner.client",
     "spark": "coterie.integrations.spark",
     "yarn": "coterie.integrations.yarn",
-    "otel": "coterie._core.telemetry.otlp, coterie._core.telemetry.otlp_metrics",
+    "otel": "coterie._ops.reports.otlp, coterie._ops.reports.otlp_metrics",
     "ethereum": "coterie.ledger.ethereum.sending",
     "security": "coterie._ops.http.oidc, coterie.peers.tls.certificates",
 }

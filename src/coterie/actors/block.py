@@ -20,14 +20,14 @@ from coterie._core.kernel.channels import Channels
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.node.extension import Extension
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.store import Entry
 from coterie._core.ports.usage import Usage
 from coterie._core.storage.reading import follow
 from coterie._core.telemetry.metrics import Counter, Family, gauges
-from coterie._ops.admin.checks import DoctorCheck, Finding
-from coterie._ops.admin.diagnosis import Facts
-from coterie._ops.http.extension import Extension
+from coterie._ops.doctor.checks import DoctorCheck, Finding
+from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import NotFound, NotRunning
 from coterie.peers import PeersBlock
 from coterie.services import ServiceBlock, ServiceSettings

@@ -7,9 +7,9 @@ import msgspec
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.storage.names import unquoted
 from coterie._core.storage.reading import pages
-from coterie._ops.admin.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
-from coterie._ops.admin.diagnosis import MAX_COUNTED, Facts
 from coterie._ops.admin.text import counted
+from coterie._ops.doctor.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import MAX_COUNTED, Facts
 
 from .records import UNFINISHED, read_reminder
 from .spec import ActorSpec

@@ -17,15 +17,15 @@ from coterie._core.engines import find_engine, load_reference
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.node.extension import Extension
 from coterie._core.ports.external import ExternalTopic
 from coterie._core.ports.queue import ExternalQueue
 from coterie._core.ports.store import Entry
 from coterie._core.ports.usage import Usage, queues_of
 from coterie._core.telemetry.metrics import Counter, Family, gauge
 from coterie._core.telemetry.red import Key, Meter, Reading, WorkKind
-from coterie._ops.admin.checks import DoctorCheck, Finding
-from coterie._ops.admin.diagnosis import Facts
-from coterie._ops.http.extension import Extension
+from coterie._ops.doctor.checks import DoctorCheck, Finding
+from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import Unsupported
 
 from .checkpoints import fix_start

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from coterie._core.kernel.settings.config import Settings
-from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._ops.admin.diagnosis import LAG_S, Facts
+from coterie._core.node.extension import Extension
 from coterie._ops.admin.text import span
+from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import LAG_S, Facts
 from coterie._ops.http.app import Gateway, Route
-from coterie._ops.http.extension import Extension
 from coterie.errors import InvalidConfiguration
 
 from .http import LEDGERS, LedgerPages

@@ -17,15 +17,15 @@ from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Block, Ports, Runtime
+from coterie._core.node.extension import Extension
 from coterie._core.ports.store import Entry
 from coterie._core.ports.usage import Usage
 from coterie._core.telemetry.failures import RECENT_S
 from coterie._core.telemetry.metrics import Family
 from coterie._core.telemetry.red import Key, Reading, WorkKind
-from coterie._ops.admin.checks import DoctorCheck, Finding
-from coterie._ops.admin.diagnosis import Facts
+from coterie._ops.doctor.checks import DoctorCheck, Finding
+from coterie._ops.doctor.diagnosis import Facts
 from coterie._ops.http.app import Gateway, Route
-from coterie._ops.http.extension import Extension
 from coterie._ops.http.server import HttpListener
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock

@@ -6,9 +6,9 @@ from collections import defaultdict
 
 from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.kernel.runtime import Runtime
-from coterie._ops.admin.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
-from coterie._ops.admin.diagnosis import Facts
 from coterie._ops.admin.text import listed
+from coterie._ops.doctor.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import Facts
 
 from .outcomes import OUTAGE_LOGGER
 from .resilience.events import PolicyEvent, PolicyEventKind

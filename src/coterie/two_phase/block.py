@@ -12,13 +12,13 @@ from coterie._core.engines import find_engine, load_reference
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.node.extension import Extension
 from coterie._core.ports.participant import Participant
 from coterie._core.ports.usage import Usage, queues_of
 from coterie._core.telemetry.metrics import Family, gauge
-from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._ops.admin.diagnosis import Facts
 from coterie._ops.admin.text import listed, span
-from coterie._ops.http.extension import Extension
+from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import InvalidConfiguration, Unsupported
 
 from .coordinator import Coordinator, variable_of

@@ -11,8 +11,8 @@ import pytest
 from coterie import App, CoterieError, deadline
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.node import NodeConfig, connect
-from coterie._ops.admin.diagnosis import Finding
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.diagnosis import Finding
+from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.services import client, service
 from coterie.testing.simulation import World, run

@@ -17,9 +17,9 @@ from virtual import FaultyCluster, deploy, virtual
 
 from coterie import App, CoterieError, Retry, deadline, step
 from coterie._core.ports import Store
-from coterie._ops.admin.diagnosis import Finding
-from coterie._ops.admin.doctor import doctor
 from coterie._ops.admin.logs import errors
+from coterie._ops.doctor.diagnosis import Finding
+from coterie._ops.doctor.doctor import doctor
 from coterie.errors import Unavailable
 from coterie.events import Topic
 from coterie.services import Policy, client, fallback, service

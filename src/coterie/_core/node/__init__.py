@@ -8,14 +8,14 @@ node inside the application's own web server. `data.py` copies an app's data to 
 Read `app.py` and `blocks.py` first, and then `opening.py` and `node.py` for the startup sequence.
 """
 
-from coterie._ops.admin.facts import NodeStatus
+from coterie._core.node.status import NodeStatus
+from coterie._ops.mount import MountedNode, asgi
 
 from ..kernel.runtime import Ports
 from ..kernel.settings.config import NodeConfig
 from .app import App
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine
-from .mount import MountedNode, asgi
 from .node import Node
 from .target import load_app
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from typing import cast
 
+from coterie._ops.mount import MountedNode, asgi
+
 from ..concurrency.synchronous import BlockingApp, sync_types
 from ..kernel.settings.config import NodeConfig
 from ..locks.declarations import CoordinationDeclarations
@@ -15,7 +17,6 @@ from ..tasks.declarations import WorkflowDeclarations
 from .connection import Connection, connect
 from .extensions import Extensible
 from .lifespans import LifespanDeclarations
-from .mount import MountedNode, asgi
 
 __all__ = ["App"]
 

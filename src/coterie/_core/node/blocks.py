@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 
+from coterie._ops.reports.health import HealthBlock
+from coterie._ops.reports.logs import LogBlock
+
 from ..cluster.membership.block import MembershipBlock
-from ..kernel.health import HealthBlock
-from ..kernel.logs import LogBlock
 from ..kernel.runtime import Block, Ports
 from ..kernel.settings.config import NodeConfig
 from ..locks.block import CoordinationBlock

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from coterie._ops.admin.facts import NodeStatus
+from coterie._core.node.status import NodeStatus
 from coterie._ops.admin.nodes import node_statuses
 
 from ..errors import NotRunning

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
-from coterie._ops.http.extension import OpenedEngines
+from coterie._core.node.extension import OpenedEngines
 
 from ..engines import engines_that_outlive, find_storage, load_reference
 from ..errors import Unsupported

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie._ops.http.extension import Extension
+from coterie._core.node.extension import Extension
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations

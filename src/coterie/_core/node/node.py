@@ -7,12 +7,13 @@ from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
 from typing import NoReturn
 
-from coterie._ops.admin.facts import FACTS, NodeFacts
+from coterie._core.node.extension import extensions_of
+from coterie._core.node.status import FACTS, NodeFacts
 from coterie._ops.http import GatewayConfig, HttpServer
 from coterie._ops.http.app import Gateway
-from coterie._ops.http.extension import extensions_of
 from coterie._ops.http.operators import ConsoleParts
 from coterie._ops.http.server import HttpListener
+from coterie._ops.node.metrics import NodeMetrics
 
 from ..errors import CoterieError, InvalidConfiguration
 from ..kernel.operations import Observer
@@ -23,7 +24,6 @@ from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..version import __version__
 from .extensions import Extensible
-from .metrics import NodeMetrics
 from .opening import open_runtime
 from .settings import configured
 

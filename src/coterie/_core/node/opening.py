@@ -8,7 +8,7 @@ from functools import partial
 
 import msgspec
 
-from coterie._ops.http.extension import Network, OpenedEngines, OpenEngines
+from coterie._core.node.extension import Network, OpenedEngines, OpenEngines
 
 from ..concurrency.synchronous import Presence
 from ..errors import CoterieError

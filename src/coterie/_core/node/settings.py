@@ -15,7 +15,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from coterie._ops.http.extension import Extension
+from coterie._core.node.extension import Extension
 
 from ..errors import InvalidConfiguration
 from ..kernel.secrets import read_secret

@@ -9,7 +9,6 @@ logging, read `logs` and then `log_output`. Spans are in `tracing`.
 """
 
 from .metrics import Counter, Family, Histogram, counter, counters, gauge, gauges
-from .prometheus import render
 from .red import Key, Meter, Reading, WorkKind
 
 __all__ = [
@@ -24,5 +23,4 @@ __all__ = [
     "counters",
     "gauge",
     "gauges",
-    "render",
 ]

@@ -1,7 +1,7 @@
 """Cheap counters and histograms, which are read only when metrics are requested.
 
 An update is a dict lookup and an addition on the event loop's thread, with no locks and no label objects. The
-totals are exported as `Family` values, which `render` in `coterie._core.telemetry.prometheus` turns
+totals are exported as `Family` values, which `render` in `coterie._ops.reports.prometheus` turns
 into text at a scrape.
 
 Names, kinds and units follow Prometheus: base units (seconds, bytes) as a suffix, `_total` for counters.

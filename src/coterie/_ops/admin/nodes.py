@@ -13,8 +13,8 @@ from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks.inspection import scan_queues
+from coterie._core.node.status import FACTS, NodeStatus, status_of
 
-from .facts import FACTS, NodeStatus, status_of
 from .registry import query
 
 __all__ = ["Held", "NodeSummary", "node_statuses", "nodes"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
-from coterie._core.node.data import Copied, copy_data
 from coterie._core.sql import BaseTables
 from coterie._core.sql.engine_record import EngineRecord, run_once
+from coterie._ops.data import Copied, copy_data
 
 from ..admin.registry import Cli
 from .generator import CliProgram, command, confirm

@@ -19,9 +19,9 @@ from coterie._core.effects import OUTAGES
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ranges import check_known
 
-from ..admin.checks import CHECKS, Finding
-from ..admin.diagnosis import Facts
-from ..admin.doctor import Diagnosis, doctor
+from ..doctor.checks import CHECKS, Finding
+from ..doctor.diagnosis import Facts
+from ..doctor.doctor import Diagnosis, doctor
 from .generator import CliProgram, command
 from .output import echo, print_json, visible
 

@@ -16,9 +16,9 @@ import click
 
 from coterie._core.errors import CoterieError, InvalidConfiguration
 from coterie._core.node.app import App
+from coterie._core.node.extension import Extension
 from coterie._core.node.target import load_app
 
-from ..http.extension import Extension
 from .program import program_error
 from .target import is_surely_target, named_program
 

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 import click
 
 from coterie._core.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
+from coterie._core.node.extension import Extension
 
-from ..http.extension import Extension
 from .extensions import WORDS, installed_commands, installed_extensions, program_extensions
 from .options import Group
 from .output import fail, tolerate_console, usage_error

@@ -11,8 +11,9 @@ import importlib
 
 import click
 
+from coterie._core.node.extension import Extension
+
 from ..admin.registry import endpoints
-from ..http.extension import Extension
 from . import api_keys, config, data, doctor, errors, key, locks, maps, schedules, status, workflows
 from .extensions import installed_commands
 from .generator import Generated, generate

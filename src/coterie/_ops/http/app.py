@@ -15,8 +15,9 @@ from coterie._core.errors import InvalidConfiguration, NotFound, Overloaded, Rem
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import CURRENT, request_id_in
 from coterie._core.ports.usage import Usage
-from coterie._core.telemetry import Counter, Family, Histogram, gauge, render
+from coterie._core.telemetry import Counter, Family, Histogram, gauge
 from coterie._core.telemetry.logs import logged_as, request_id
+from coterie._ops.reports.prometheus import render
 
 from .access import OPEN_PATHS, Access
 from .authentication import AuthenticatingAccess

@@ -14,9 +14,9 @@ from coterie._core.cluster.node_requests import PING, NodeRequest
 from coterie._core.concurrency.background import Background
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.node.status import DetectionStatus
 from coterie._core.ports.wire import Channel
 from coterie._core.telemetry import Family
-from coterie._ops.admin.facts import DetectionStatus
 
 from .config import DetectionConfig
 from .detector import Detector

@@ -11,8 +11,8 @@ from coterie import NodeConfig
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Block, Ports
-from coterie._ops.admin.diagnosis import Facts
-from coterie._ops.http.extension import Extension
+from coterie._core.node.extension import Extension
+from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock
 
@@ -27,8 +27,8 @@ __all__ = ["EdgesBlock"]
 from urllib.parse import quote
 
 from coterie import App, Authorizer
-from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
 from coterie._ops.admin.text import span
+from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
 from coterie._ops.http.app import Gateway, Route
 from coterie.access import Permissions, Role, permissions_of
 from coterie.services import ServiceBlock

@@ -18,12 +18,12 @@ from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.concurrency.background import Background
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.node.extension import Extension, OpenEngines
 from coterie._core.ports.entropy import Entropy
 from coterie._core.telemetry.metrics import Family
-from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._ops.admin.diagnosis import Facts
 from coterie._ops.admin.text import counted, span
-from coterie._ops.http.extension import Extension, OpenEngines
+from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import CoterieError, InvalidConfiguration, Unavailable, Unsupported
 from coterie.peers import PeersBlock
 

@@ -18,12 +18,12 @@ import msgspec
 from coterie import NodeConfig
 from coterie._core.concurrency.background import Background, wait_at_most
 from coterie._core.kernel.declarations import Declarations
+from coterie._core.node.extension import OpenedEngines, OpenEngines
 from coterie._core.ports.engine import Engine, mask_url
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Log, LogGuarantees
 from coterie._core.ports.participant import Branch, is_host
 from coterie._core.ports.store import ChangeBatch, Store, StoreGuarantees, Watch
-from coterie._ops.http.extension import OpenedEngines, OpenEngines
 from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 
 from .directories import replicas_directory

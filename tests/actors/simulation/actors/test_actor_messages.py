@@ -10,8 +10,8 @@ from payload_codecs import Encrypting
 from virtual import simulate
 
 from coterie import App, Principal, acting_as, deadline
-from coterie._ops.admin.doctor import doctor
 from coterie._ops.admin.maps import delete_entry, put_entry
+from coterie._ops.doctor.doctor import doctor
 from coterie.access import Role, grant
 from coterie.actors import Actor, actor, admin
 from coterie.actors.records import partition_of

@@ -10,7 +10,7 @@ from virtual import Fault, deploy, until
 
 from coterie import App, Retry, StrongMap
 from coterie._core.ports.context import current
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor, admin
 from coterie.errors import Cancelled, Conflict, Outcome, Parked, Unavailable
 from coterie.events import Topic

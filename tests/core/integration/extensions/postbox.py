@@ -14,16 +14,16 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import Settings, setting
 from coterie._core.maps.draft import Draft
 from coterie._core.maps.staged import Destination, Serialized
+from coterie._core.node.extension import Extension
 from coterie._core.ports.context import bound
 from coterie._core.ports.store import Commit, Entry, Put
 from coterie._core.ranges import Range
 from coterie._core.storage.reading import read_all
-from coterie._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._ops.admin.diagnosis import Facts
 from coterie._ops.admin.registry import Columns, query
+from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import Facts
 from coterie._ops.http.app import Gateway, Route
 from coterie._ops.http.exchange import JSON, Exchange
-from coterie._ops.http.extension import Extension
 
 GROUPS = {"letters": "Show the letters that wait for their delivery."}
 CHECKS = DoctorChecks(

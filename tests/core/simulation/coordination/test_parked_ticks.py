@@ -12,8 +12,8 @@ from coterie import App, SchedulePolicy, Tick
 from coterie._core.schedules import TickRecord
 from coterie._core.schedules import policy as deciding
 from coterie._core.schedules.inspection import schedule_states
-from coterie._ops.admin.diagnosis import Facts, diagnose
 from coterie._ops.admin.schedules import schedules, unpark_tick
+from coterie._ops.doctor.diagnosis import Facts, diagnose
 from coterie.errors import NotFound
 
 

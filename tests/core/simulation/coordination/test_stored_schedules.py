@@ -12,8 +12,8 @@ from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, Principal, SchedulePolicy, acting_as, principal, step
-from coterie._ops.admin.doctor import doctor
 from coterie._ops.admin.schedules import pause_schedule, schedules
+from coterie._ops.doctor.doctor import doctor
 from coterie.errors import AlreadyExists, InvalidArgument, InvalidConfiguration, NotFound, TooLarge
 
 EVERY_TICK = SchedulePolicy(missed="all", overlap="queue")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie._core.cluster.membership import Member, MemberState
-from coterie._ops.admin.facts import NodeFacts, status_of
+from coterie._core.node.status import NodeFacts, status_of
 
 
 @pytest.mark.parametrize(

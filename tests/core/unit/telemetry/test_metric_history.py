@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from coterie._core.ports.usage import Usage
 from coterie._core.telemetry import Counter, Histogram, Meter, Reading, WorkKind
-from coterie._core.telemetry.history import MetricHistory, Period, Snapshot
 from coterie._core.telemetry.metrics import LATENCY_BUCKETS_S, MAX_SERIES
+from coterie._ops.reports.history import MetricHistory, Period, Snapshot
 
 BUY = ("method", "Shop", "Shop.buy")
 KIND = WorkKind(name="method", labels=(), count=("", ""), errors=("", ""), duration=("", ""))

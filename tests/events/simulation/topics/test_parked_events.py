@@ -18,7 +18,7 @@ from coterie._core.codec import UndecodablePayload
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.ports.context import current
 from coterie._core.system import SystemClock
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.errors import Unavailable
 from coterie.events.admin import dead_letters, drop_dead_letters, replay_dead_letters

@@ -17,12 +17,12 @@ from virtual import virtual
 from coterie import App, Transaction
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.node import Node, NodeConfig, Ports, connect
-from coterie._core.node.data import copy_data
 from coterie._core.node.engines import open_engine
 from coterie._core.node.moved import serve_moved
 from coterie._core.node.moved_log import serve_moved_log
 from coterie._core.ports import Engine
 from coterie._core.system import SystemClock, SystemEntropy
+from coterie._ops.data import copy_data
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic
 from coterie.testing import Cluster

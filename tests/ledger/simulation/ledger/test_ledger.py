@@ -22,7 +22,7 @@ from virtual import deploy, entries, simulate, until, virtual
 from coterie import App, Principal, Transaction, acting_as, step
 from coterie._core.ports.log import Record as LogRecord
 from coterie._core.ports.store import Commit, Put
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.access import Role
 from coterie.errors import (
     CorruptData,

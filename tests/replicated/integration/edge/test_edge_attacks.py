@@ -23,7 +23,7 @@ from coterie._core.ports.context import Metadata, Principal
 from coterie._core.ports.store import Page
 from coterie._core.ports.wire import Failure
 from coterie._core.system import SystemEntropy
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
 from coterie.peers.tcp.links import TcpLinks

@@ -15,7 +15,7 @@ from coterie import App
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.node import Node, connect
 from coterie._core.ports.context import CURRENT
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.replicated import AddWinsSet, CausalMap, EventualMap, Register
 from coterie.replicated.admin import MapHealth, Replication, replication
 from coterie.replicated.merged import block as replication_block

@@ -3,7 +3,8 @@ from __future__ import annotations
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie._core.telemetry import Counter, Histogram, gauge, render
+from coterie._core.telemetry import Counter, Histogram, gauge
+from coterie._ops.reports.prometheus import render
 from coterie.errors import InvalidConfiguration
 
 

@@ -10,8 +10,8 @@ import pytest
 from admin_sample import ENDPOINTS, app, ask, cards, orders, pay, sealed, serving, stock
 
 from coterie import App, services
+from coterie._core.node.status import FACTS, NodeFacts
 from coterie._core.ports.context import current
-from coterie._ops.admin.facts import FACTS, NodeFacts
 from coterie._ops.admin.nodes import nodes
 from coterie._ops.http import operators as admin
 from coterie.errors import Conflict, LeaseLost, Unavailable

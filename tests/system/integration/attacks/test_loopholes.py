@@ -16,8 +16,8 @@ from guarded_shop import bearer, served
 from coterie import App, Principal, acting_as, principal
 from coterie._core.kernel.secrets import read_secret
 from coterie._core.node import Node, NodeConfig
-from coterie._core.node.mount import asgi
 from coterie._ops.http.api_keys import ApiKeys
+from coterie._ops.mount import asgi
 from coterie.access import ANYONE, allow, restrict
 from coterie.errors import PermissionDenied
 from coterie.events import Topic

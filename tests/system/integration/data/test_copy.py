@@ -16,12 +16,12 @@ from commands import Ran, coterie
 
 from coterie import App
 from coterie._core.node import Node, NodeConfig
-from coterie._core.node.data import Copied, copy_data
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Store
 from coterie._core.ports.store import Commit, Fence, Put
 from coterie._core.storage.versions import check_format
 from coterie._core.system import SystemClock, SystemEntropy
+from coterie._ops.data import Copied, copy_data
 from coterie.errors import Conflict, CorruptData, Fenced, Unavailable
 from coterie.services import ServiceBlock, client, idempotency_key, idempotent, service
 

@@ -10,7 +10,7 @@ from lab import servers as lab
 
 from coterie import App
 from coterie._core.node import NodeConfig
-from coterie._core.node.data import copy_data
+from coterie._ops.data import copy_data
 from coterie.testing import Cluster
 
 pytestmark = pytest.mark.servers

@@ -14,9 +14,9 @@ from measured_shop import Shop, SoldOut, app, orders, running, shop, until, valu
 from virtual import simulate
 
 from coterie import App, CoterieError, services
+from coterie._core.node.extension import Extension
 from coterie._core.telemetry import Reading, WorkKind
 from coterie._ops.admin.metrics import history, top
-from coterie._ops.http.extension import Extension
 from coterie.services.admin import topology
 from coterie.testing import Cluster
 
@@ -72,7 +72,7 @@ async def test_a_blocked_loop_shows_as_lag_and_as_lost_leases() -> None:
 
 
 async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -> None:
-    monkeypatch.setattr("coterie._core.node.metrics.FRAME_S", 0.1)
+    monkeypatch.setattr("coterie._ops.node.metrics.FRAME_S", 0.1)
     front = App("shop")
     client = services.client(front, Shop)
     async with Cluster(front, nodes=1, lease_s=60) as cluster:

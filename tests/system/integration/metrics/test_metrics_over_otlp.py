@@ -34,7 +34,7 @@ def collector(monkeypatch: Any) -> Iterator[Any]:
         threading.Thread(target=server.serve_forever, args=(0.02,)).start()
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_METRICS_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "600")
-        monkeypatch.setattr("coterie._core.node.metrics._FLUSH_S", 600)
+        monkeypatch.setattr("coterie._ops.node.metrics._FLUSH_S", 600)
         yield server
         server.awake.set()
         server.shutdown()

@@ -23,16 +23,16 @@ from coterie._core.cluster.members import members_of
 from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.concurrency.background import cancel_and_wait
-from coterie._core.kernel import health
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.secrets import read_secret
 from coterie._core.node import Node, NodeConfig, connect
 from coterie._core.system import SystemClock
-from coterie._ops.admin.checks import CHECKS, DoctorChecks
-from coterie._ops.admin.diagnosis import Facts, Finding, diagnose
-from coterie._ops.admin.doctor import doctor, gather
 from coterie._ops.cli.extensions import WORDS, installed_extensions
 from coterie._ops.cli.main import _cli
+from coterie._ops.doctor.checks import CHECKS, DoctorChecks
+from coterie._ops.doctor.diagnosis import Facts, Finding, diagnose
+from coterie._ops.doctor.doctor import doctor, gather
+from coterie._ops.reports import health
 from coterie.errors import Outcome, Unavailable
 from coterie.events import Topic
 from coterie.peers import PeersBlock

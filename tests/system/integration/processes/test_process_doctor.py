@@ -13,7 +13,7 @@ from lab import servers as lab
 from process_harness import command
 
 from coterie import App, CoterieError
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.testing import Cluster
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from coterie import App
 from coterie._core.node import Node, NodeConfig
 from coterie._core.system import SystemClock
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock
 from coterie.peers.tls.certificates import Root, parse_pem

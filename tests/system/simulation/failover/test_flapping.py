@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from coterie import App, CoterieError, sleep, step
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.node import NodeConfig, Ports, connect
-from coterie._ops.admin.diagnosis import Finding
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.diagnosis import Finding
+from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.events import Topic
 from coterie.services import client, idempotency_key, idempotent, service

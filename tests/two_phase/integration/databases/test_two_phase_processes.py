@@ -15,7 +15,7 @@ import pytest
 from money import ALL, Accounts, Robbed, app, purse, save, saving
 from test_two_phase_misuse import ended_by_hand
 
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.errors import HeuristicOutcome
 from coterie.testing import Cluster
 

@@ -22,6 +22,7 @@ from coterie._core.maps.deadlines import Ttl
 from coterie._core.maps.fencing import Fencing
 from coterie._core.maps.strong_map import MapChange
 from coterie._core.maps.values import Item
+from coterie._core.node.status import NodeStatus
 from coterie._core.replay.commands import StepCall
 from coterie._core.runs.queues import Queue
 from coterie._core.runs.state import Status
@@ -33,7 +34,6 @@ from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.status import RunStatus
 from coterie._core.tasks.updates import Update
 from coterie._core.tasks.workflow import Handle
-from coterie._ops.admin.facts import NodeStatus
 
 _A = TypeVar("_A")
 _B = TypeVar("_B")

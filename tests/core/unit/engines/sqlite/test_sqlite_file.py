@@ -16,7 +16,7 @@ from sqlite_sample import configure_writer, opened, put
 from coterie import App
 from coterie._core.engines.sqlite.config import SqliteConfig
 from coterie._core.engines.sqlite.schema import OpenFile, connect, prepare
-from coterie._ops.admin.doctor import doctor
+from coterie._ops.doctor.doctor import doctor
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
 from coterie.testing import Cluster
 

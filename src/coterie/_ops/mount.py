@@ -11,19 +11,18 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from coterie._core.concurrency.threads import ProgramThreads
+from coterie._core.effects.outcomes import correct_outcome
+from coterie._core.errors import NotRunning
+from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.node.extensions import Extensible
+from coterie._core.node.node import Node
+from coterie._core.node.settings import resolve
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.telemetry.log_output import configure
 from coterie._ops.http import Gateway, GatewayConfig
 from coterie._ops.http.problems import PROBLEM_HEADERS, problem_of
 from coterie._ops.http.request import ASGIApp, Receive, Scope, Send
-
-from ..concurrency.threads import ProgramThreads
-from ..effects.outcomes import correct_outcome
-from ..errors import NotRunning
-from ..kernel.settings.config import NodeConfig
-from ..ports.context import CURRENT, Call
-from ..telemetry.log_output import configure
-from .extensions import Extensible
-from .node import Node
-from .settings import resolve
 
 __all__ = ["MountedNode", "asgi"]
 

@@ -8,7 +8,7 @@ import msgspec
 
 from coterie._core.cluster.membership import Member
 from coterie._core.cluster.node_requests import NodeRequest
-from coterie._core.telemetry.history import MetricsDetail, Period, Periods, Summary
+from coterie._ops.reports.history import MetricsDetail, Period, Periods, Summary
 
 __all__ = [
     "DETAIL",

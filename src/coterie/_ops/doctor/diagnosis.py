@@ -13,8 +13,8 @@ import msgspec
 
 from coterie._core.cluster.members import MemberState
 from coterie._core.cluster.membership import Member
-from coterie._core.kernel.health import DEATHS_S, Health
 from coterie._core.locks.inspection import LockQueueState, deadlocks
+from coterie._core.node.status import NodeFacts
 from coterie._core.ports import Durability, StoreGuarantees
 from coterie._core.runs.queues import served_as
 from coterie._core.runs.state import RunHead
@@ -24,11 +24,11 @@ from coterie._core.sql.binding import StuckRow
 from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.logs import ErrorGroup
 from coterie._core.worker.capacity import ASYNC
+from coterie._ops.reports.health import DEATHS_S, Health
 
+from ..admin.text import counted, listed, span
 from .backlogs import Backlog
 from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
-from .facts import NodeFacts
-from .text import counted, listed, span
 
 __all__ = ["LAG_S", "MAX_COUNTED", "Facts", "at_least", "diagnose"]
 

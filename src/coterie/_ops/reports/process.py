@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from .metrics import Family, counter, counters, gauge
+from coterie._core.telemetry.metrics import Family, counter, counters, gauge
 
 __all__ = ["cpu_s", "memory_bytes", "process_families"]
 

@@ -14,8 +14,8 @@ from typing import Annotated, TypeAlias, TypeVar
 
 import msgspec
 
-from ..ports.usage import Usage
-from .red import Key, Reading
+from coterie._core.ports.usage import Usage
+from coterie._core.telemetry.red import Key, Reading
 
 __all__ = [
     "FRAME_S",

@@ -9,16 +9,16 @@ from collections.abc import Awaitable
 
 import msgspec
 
-from ..cluster.members import EventKind, MemberEvent, MemberState
-from ..cluster.membership import Member, MembershipBlock
-from ..cluster.membership.absence import Absence
-from ..cluster.node_requests import PING, NodeRequest
-from ..concurrency.background import Background, wait_at_most
-from ..errors import CoterieError
-from ..ports.store import RemembersFailure
-from ..telemetry.failures import RECENT_S, Failing
-from ..telemetry.log_output import LogHandler
-from .runtime import Block, Runtime
+from coterie._core.cluster.members import EventKind, MemberEvent, MemberState
+from coterie._core.cluster.membership import Member, MembershipBlock
+from coterie._core.cluster.membership.absence import Absence
+from coterie._core.cluster.node_requests import PING, NodeRequest
+from coterie._core.concurrency.background import Background, wait_at_most
+from coterie._core.errors import CoterieError
+from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.ports.store import RemembersFailure
+from coterie._core.telemetry.failures import RECENT_S, Failing
+from coterie._core.telemetry.log_output import LogHandler
 
 __all__ = ["DEATHS_S", "HEALTH", "Death", "Health", "HealthBlock", "Probe"]
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
-from .metrics import Distribution, Family
+from coterie._core.telemetry.metrics import Distribution, Family
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric

@@ -17,11 +17,10 @@ from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Log
 from coterie._core.ports.store import Store
 from coterie._core.ports.tls import Credentials
-
-from ..admin.checks import DoctorCheck, Finding
-from ..admin.diagnosis import Facts
-from .app import Gateway, Route
-from .server import HttpListener
+from coterie._ops.doctor.checks import DoctorCheck, Finding
+from coterie._ops.doctor.diagnosis import Facts
+from coterie._ops.http.app import Gateway, Route
+from coterie._ops.http.server import HttpListener
 
 __all__ = ["Extension", "Network", "OpenEngines", "OpenedEngines", "extensions_of"]
 

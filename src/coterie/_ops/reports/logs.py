@@ -8,12 +8,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ..cluster.node_requests import NodeRequest
-from ..telemetry import Family, counter
-from ..telemetry.log_output import LogHandler
-from ..telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
-from .runtime import Block, Runtime
-from .settings.config import NodeConfig, Settings, options_of
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.kernel.settings.config import NodeConfig, Settings, options_of
+from coterie._core.telemetry import Family, counter
+from coterie._core.telemetry.log_output import LogHandler
+from coterie._core.telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
 
 __all__ = ["ERRORS", "LEVELS", "SET_LEVELS", "LevelChange", "LogBlock", "NodeErrors", "NodeLevels"]
 

@@ -11,9 +11,10 @@ from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExp
 from opentelemetry.sdk.metrics import export as sdk
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from ..version import __version__
+from coterie._core.telemetry.metrics import Counter, Distribution, Family
+from coterie._core.version import __version__
+
 from . import otlp
-from .metrics import Counter, Distribution, Family
 
 __all__ = ["MetricExport"]
 

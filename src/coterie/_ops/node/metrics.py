@@ -7,19 +7,20 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING, NoReturn
 
-from coterie._ops.admin.facts import DETAIL, SUMMARIES
+from coterie._core.concurrency.background import Background
+from coterie._core.concurrency.threads import run_in_own_thread
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.node.status import DETAIL, SUMMARIES
+from coterie._core.ports.usage import Usage, queues_of
+from coterie._core.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges
+from coterie._core.version import __version__
 from coterie._ops.http import Gateway, HttpServer
+from coterie._ops.reports import otlp, process
 
-from ..concurrency.background import Background
-from ..concurrency.threads import run_in_own_thread
-from ..kernel.runtime import Runtime
-from ..ports.usage import Usage, queues_of
-from ..telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
-from ..telemetry.history import FRAME_S, MetricHistory, Snapshot
-from ..version import __version__
+from ..reports.history import FRAME_S, MetricHistory, Snapshot
 
 if TYPE_CHECKING:
-    from ..telemetry.otlp_metrics import MetricExport
+    from coterie._ops.reports.otlp_metrics import MetricExport
 
 __all__ = ["NodeMetrics"]
 
@@ -48,7 +49,7 @@ class NodeMetrics:
         self._started = False
         self._export: MetricExport | None = None
         if not self._simulated and otlp.wanted():
-            from ..telemetry import otlp_metrics
+            from coterie._ops.reports import otlp_metrics
 
             self._export = otlp_metrics.MetricExport(
                 runtime.app.name, runtime.name, runtime.ports.clock.time()

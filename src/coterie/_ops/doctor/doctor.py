@@ -13,10 +13,11 @@ from coterie._core.cluster.membership import Member
 from coterie._core.cluster.node_requests import PING, TIMEOUT_S
 from coterie._core.effects import OUTAGES
 from coterie._core.errors import CoterieError
-from coterie._core.kernel.health import HEALTH
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks import Coordination
 from coterie._core.locks.inspection import scan_queues
+from coterie._core.node.extension import Extension, extensions_of
+from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import DEFAULT, served_as
 from coterie._core.runs.search import Filter, find_runs
@@ -26,14 +27,13 @@ from coterie._core.schedules.inspection import schedule_states
 from coterie._core.sql import BaseTables
 from coterie._core.sql.binding import TablesBinding
 from coterie._core.telemetry.failures import RECENT_S
+from coterie._ops.reports.health import HEALTH
 
-from ..http.extension import Extension, extensions_of
+from ..admin.logs import errors
+from ..admin.registry import query
 from .backlogs import backlogs
 from .checks import Finding
 from .diagnosis import MAX_COUNTED, Facts, diagnose
-from .facts import FACTS
-from .logs import errors
-from .registry import query
 
 __all__ = ["Diagnosis", "doctor", "gather"]
 

@@ -17,27 +17,26 @@ from typing import NamedTuple
 
 import msgspec
 
-from coterie._ops.http.extension import OpenedEngines
-
-from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
-from ..kernel.runtime import Block
-from ..kernel.settings.config import NodeConfig
-from ..ports import Log, Store, mask_url
-from ..ports.log import Record, Stored
-from ..ports.store import Commit, Put
-from ..sql import BaseTables
-from ..sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
-from ..storage.commits import erase, items_per_commit, piece_bytes
-from ..storage.retention import Retention
-from ..storage.versions import check_format
-from ..system import SystemClock, SystemEntropy
-from ..worker.block import WorkflowBlock
-from .blocks import blocks_of
-from .default_engine import require_engine
-from .engines import open_checked_engines, open_engines
-from .extensions import Extensible
-from .moved import Ends, Move, is_engine_metadata, read_move, write_move
-from .moved_log import MovedLog, copied
+from coterie._core.errors import AlreadyExists, Conflict, NotFound, Unsupported
+from coterie._core.kernel.runtime import Block
+from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.node.blocks import blocks_of
+from coterie._core.node.default_engine import require_engine
+from coterie._core.node.engines import open_checked_engines, open_engines
+from coterie._core.node.extension import OpenedEngines
+from coterie._core.node.extensions import Extensible
+from coterie._core.node.moved import Ends, Move, is_engine_metadata, read_move, write_move
+from coterie._core.node.moved_log import MovedLog, copied
+from coterie._core.ports import Log, Store, mask_url
+from coterie._core.ports.log import Record, Stored
+from coterie._core.ports.store import Commit, Put
+from coterie._core.sql import BaseTables
+from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
+from coterie._core.storage.commits import erase, items_per_commit, piece_bytes
+from coterie._core.storage.retention import Retention
+from coterie._core.storage.versions import check_format
+from coterie._core.system import SystemClock, SystemEntropy
+from coterie._core.worker.block import WorkflowBlock
 
 __all__ = ["Copied", "copy_data"]
 
