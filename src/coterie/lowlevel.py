@@ -30,7 +30,7 @@ from ._core.runs.queues import run_queues_of
 from ._ops.cli.output import DeclaredFailure
 from ._core.cluster.node_lease import NodeLease
 from ._core.errors import most_similar
-from ._core.node.extension import Extension, OpenEngines, OpenedEngines
+from ._core.node.extensions import Extension, OpenEngines, OpenedEngines
 from ._core.kernel.authorization import Authorize, OBSERVER, OPERATOR, VIEWER
 from ._core.kernel.channels import Channels
 from ._core.cluster.clock import ClusterClock

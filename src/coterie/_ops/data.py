@@ -23,8 +23,7 @@ from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.blocks import blocks_of
 from coterie._core.node.default_engine import require_engine
 from coterie._core.node.engines import open_checked_engines, open_engines
-from coterie._core.node.extension import OpenedEngines
-from coterie._core.node.extensions import Extensible
+from coterie._core.node.extensions import Extensible, OpenedEngines
 from coterie._core.node.moved import Ends, Move, is_engine_metadata, read_move, write_move
 from coterie._core.node.moved_log import MovedLog, copied
 from coterie._core.ports import Log, Store, mask_url

@@ -20,9 +20,10 @@ from coterie._core.node.node import Node
 from coterie._core.node.settings import resolve
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.telemetry.log_output import configure
-from coterie._ops.http import Gateway, GatewayConfig
-from coterie._ops.http.problems import PROBLEM_HEADERS, problem_of
-from coterie._ops.http.request import ASGIApp, Receive, Scope, Send
+
+from .http import Gateway, GatewayConfig
+from .http.problems import PROBLEM_HEADERS, problem_of
+from .http.request import ASGIApp, Receive, Scope, Send
 
 __all__ = ["MountedNode", "asgi"]
 

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, TypeAlias
 from coterie import App, Authorizer, Principal, Workflow
 from coterie._core.errors import most_similar
 from coterie._core.kernel.authorization import OBSERVER, OPERATOR, VIEWER
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie.errors import InvalidConfiguration
 
 from .rules import ANYONE, MEMBERS, Grant, Question, Role, Rule, Who, allow

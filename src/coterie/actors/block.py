@@ -20,7 +20,7 @@ from coterie._core.kernel.channels import Channels
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.store import Entry
 from coterie._core.ports.usage import Usage

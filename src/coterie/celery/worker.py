@@ -17,7 +17,7 @@ from celery.utils.functional import maybe_list
 from coterie import App, Lease, Queue, StrongMap, Task, Workflow
 from coterie._core.concurrency.synchronous.plain import in_thread
 from coterie._core.concurrency.threads import run_in_own_thread
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.context import current
 from coterie._core.processes import Job, Workers
 from coterie._core.processes.link import is_worker_process

@@ -2,6 +2,8 @@
 
 The data is in the engine, not in SQL tables. The proxy models `Run` and `Schedule` exist only to provide
 permissions and entries in the admin's menu.
+
+Django imports this module in every process, so each page imports the operator's queries when it is served.
 """
 
 from __future__ import annotations
@@ -24,8 +26,6 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
 from coterie._core.runs.client import Runs
 from coterie._core.runs.state import Status
-from coterie._ops.admin.schedules import schedules
-from coterie._ops.admin.workflows import list_runs, show_run
 from coterie.errors import CoterieError, NotFound
 
 from .models import Run, Schedule
@@ -78,6 +78,8 @@ class RunAdmin(_EngineAdmin):
     """Lists runs and shows their details. The change permission allows retrying, resuming and cancelling."""
 
     def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
+        from coterie._ops.admin.workflows import show_run
+
         if not (run := request.GET.get("run")):
             return "runs", self._list(request)
         if request.method == "POST":
@@ -91,6 +93,8 @@ class RunAdmin(_EngineAdmin):
         return "run", {"title": run, "run": _for_template(detail), "actions": actions}
 
     def _list(self, request: HttpRequest) -> dict[str, Any]:
+        from coterie._ops.admin.workflows import list_runs
+
         chosen, search = request.GET.get("status", ""), request.GET.get("q", "")
         statuses = tuple(each for each in Status if each == chosen) or tuple(Status)
         found = _ask(list_runs, statuses=statuses, search=search, limit=_ROWS)
@@ -129,6 +133,8 @@ class ScheduleAdmin(_EngineAdmin):
     """Lists the app's schedules, and the entries of Celery's beat."""
 
     def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]]:
+        from coterie._ops.admin.schedules import schedules
+
         own = [_for_template(each) | {"last": each.history[-1:]} for each in _ask(schedules).schedules]
         last_runs = app.declared(StrongMap).get("celery-beat")
         entries = (

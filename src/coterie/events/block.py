@@ -17,7 +17,7 @@ from coterie._core.engines import find_engine, load_reference
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.external import ExternalTopic
 from coterie._core.ports.queue import ExternalQueue
 from coterie._core.ports.store import Entry

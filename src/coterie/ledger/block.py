@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from coterie._core.kernel.settings.config import Settings
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._ops.admin.text import span
 from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
 from coterie._ops.doctor.diagnosis import LAG_S, Facts

@@ -16,7 +16,7 @@ from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Block, Ports, Runtime
 from coterie._core.kernel.settings.addresses import advertised
 from coterie._core.kernel.settings.config import NodeConfig
-from coterie._core.node.extension import Extension, Network
+from coterie._core.node.extensions import Extension, Network
 from coterie._core.ports import Clock, Entropy
 from coterie._core.ports.usage import Usage, queues_of
 from coterie._core.ports.wire import Failure, Handlers, Listener, Request

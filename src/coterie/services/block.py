@@ -17,7 +17,7 @@ from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Block, Ports, Runtime
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.store import Entry
 from coterie._core.ports.usage import Usage
 from coterie._core.telemetry.failures import RECENT_S

@@ -21,7 +21,7 @@ from coterie._core.codec.values import UNREADABLE
 from coterie._core.effects.outcomes import withheld
 from coterie._core.kernel.channels import Channels
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.context import Metadata, context_of
 from coterie._core.ports.wire import Channel, Failure, Handlers, Request
 from coterie._core.telemetry.tracing import carrier_in

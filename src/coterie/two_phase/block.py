@@ -12,7 +12,7 @@ from coterie._core.engines import find_engine, load_reference
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.participant import Participant
 from coterie._core.ports.usage import Usage, queues_of
 from coterie._core.telemetry.metrics import Family, gauge

@@ -2,14 +2,12 @@
 
 This package is the composition root: it reads the settings, opens the engines that they name, and starts the
 blocks that the app's declarations need. The blocks themselves know only ports, so tests and the simulator can
-run the same app on other engines. `Node` does the app's work, `connect` only makes calls, and `asgi` runs a
-node inside the application's own web server. `data.py` copies an app's data to another engine.
+run the same app on other engines. `Node` does the app's work, and `connect` only makes calls.
+
+`Node.start` and `App.asgi` are the only places where the core loads the operator's tools, `coterie._ops`.
 
 Read `app.py` and `blocks.py` first, and then `opening.py` and `node.py` for the startup sequence.
 """
-
-from coterie._core.node.status import NodeStatus
-from coterie._ops.mount import MountedNode, asgi
 
 from ..kernel.runtime import Ports
 from ..kernel.settings.config import NodeConfig
@@ -17,17 +15,16 @@ from .app import App
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine
 from .node import Node
+from .status import NodeStatus
 from .target import load_app
 
 __all__ = [
     "App",
     "Connection",
-    "MountedNode",
     "Node",
     "NodeConfig",
     "NodeStatus",
     "Ports",
-    "asgi",
     "check_guarantees",
     "connect",
     "load_app",

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
-from typing import cast
-
-from coterie._ops.mount import MountedNode, asgi
+from typing import TYPE_CHECKING, cast
 
 from ..concurrency.synchronous import BlockingApp, sync_types
 from ..kernel.settings.config import NodeConfig
@@ -17,6 +15,9 @@ from ..tasks.declarations import WorkflowDeclarations
 from .connection import Connection, connect
 from .extensions import Extensible
 from .lifespans import LifespanDeclarations
+
+if TYPE_CHECKING:
+    from coterie._ops.mount import MountedNode
 
 __all__ = ["App"]
 
@@ -66,4 +67,6 @@ class App(
         `member=False` is for platforms such as AWS Lambda, which freeze a process between requests. The
         process then serves HTTP, but leaves runs and leadership to other nodes.
         """
+        from coterie._ops.mount import asgi
+
         return asgi(self, config=config, member=member)

@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 
-from coterie._ops.reports.health import HealthBlock
-from coterie._ops.reports.logs import LogBlock
-
 from ..cluster.membership.block import MembershipBlock
 from ..kernel.runtime import Block, Ports
 from ..kernel.settings.config import NodeConfig
@@ -47,11 +44,11 @@ def blocks_of_process(
     node: bool,
     serves: bool,
 ) -> list[type[Block]]:
-    """Return all blocks of a node or a connection, in start order. `extra` are blocks that a test adds."""
+    """Return all blocks of a node or a connection, in start order. The `extra` blocks start last."""
     blocks = blocks_of(app)
     if serves:
         blocks.insert(0, LifespanBlock)
     for extension in app.extensions:
         blocks = extension.arrange(blocks, config, ports, node=node)
     blocks.sort(key=attrgetter("order"))
-    return [*blocks, *extra, *((LogBlock, HealthBlock) if node else ())]
+    return [*blocks, *extra]

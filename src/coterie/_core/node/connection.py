@@ -10,9 +10,6 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from coterie._core.node.status import NodeStatus
-from coterie._ops.admin.nodes import node_statuses
-
 from ..errors import NotRunning
 from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
@@ -22,6 +19,7 @@ from .default_engine import with_default_engine
 from .extensions import Extensible
 from .opening import open_runtime
 from .settings import resolve
+from .status import NodeStatus, node_statuses
 
 __all__ = ["Connection", "connect"]
 

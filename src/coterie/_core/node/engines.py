@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
-from coterie._core.node.extension import OpenedEngines
-
 from ..engines import engines_that_outlive, find_storage, load_reference
 from ..errors import Unsupported
 from ..kernel.runtime import Block
@@ -24,7 +22,7 @@ from ..ports import (
 )
 from ..storage.versions import check_format
 from .blocks import blocks_of
-from .extensions import Extensible
+from .extensions import Extensible, OpenedEngines
 from .moved import serve_moved
 from .moved_log import serve_moved_log
 

@@ -5,20 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
-from typing import NoReturn
-
-from coterie._core.node.extension import extensions_of
-from coterie._core.node.status import FACTS, NodeFacts
-from coterie._ops.http import GatewayConfig, HttpServer
-from coterie._ops.http.app import Gateway
-from coterie._ops.http.operators import ConsoleParts
-from coterie._ops.http.server import HttpListener
-from coterie._ops.node.metrics import NodeMetrics
+from typing import TYPE_CHECKING, NoReturn
 
 from ..errors import CoterieError, InvalidConfiguration
 from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
-from ..kernel.settings.addresses import advertised_http
 from ..kernel.settings.config import NodeConfig
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
@@ -26,6 +17,11 @@ from ..version import __version__
 from .extensions import Extensible
 from .opening import open_runtime
 from .settings import configured
+from .status import FACTS, NodeFacts
+
+if TYPE_CHECKING:
+    from coterie._ops.http import Gateway, GatewayConfig
+    from coterie._ops.node import NodeHttp, NodeMetrics
 
 __all__ = ["Node"]
 
@@ -62,8 +58,7 @@ class Node:
         self._blocks = tuple(blocks)
         self._observers = tuple(observers)
         self._stack = AsyncExitStack()
-        self._http: HttpServer | None = None
-        self._listeners: list[HttpListener] = []
+        self._http: NodeHttp
         self._started = False
         self._draining = False
         self._closed = False
@@ -77,11 +72,16 @@ class Node:
         Raises `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which says what
         to do. After a failure, everything that was opened is closed again.
         """
+        from coterie._ops.node import REPORTING_BLOCKS, NodeHttp, NodeMetrics
+
+        blocks = self._blocks
+        if self._member:
+            blocks += REPORTING_BLOCKS
         opening = open_runtime(
             self.app,
             self.config,
             self._given,
-            self._blocks,
+            blocks,
             name=self.config.name,
             node=self._member,
             serves=True,
@@ -89,6 +89,7 @@ class Node:
             fail=self._fail,
         )
         runtime = self.runtime = await self._stack.enter_async_context(opening)
+        self._http = NodeHttp(runtime, self.ready)
         self._started = True
         try:
             if not self._member:
@@ -99,7 +100,7 @@ class Node:
             CURRENT.set(runtime.call)
             await runtime.prepare()
             if self.config.http != "off":
-                await self._start_http()
+                await self._http.start(self.metrics, self._stack)
             await runtime.run()
             self.metrics.start()
         except BaseException:
@@ -119,34 +120,7 @@ class Node:
 
         If `mounted`, it runs in the application's server.
         """
-        extensions = extensions_of(self.runtime)
-        pages = ConsoleParts(
-            tuple(module for each in extensions for module in each.commands),
-            tuple(each.console for each in extensions if each.console is not None),
-        )
-        gateway = Gateway(self.runtime, config, self.ready, self.metrics.collect, pages, mounted=mounted)
-        for extension in extensions:
-            gateway.add_routes(extension.routes(gateway))
-        return gateway
-
-    async def _start_http(self) -> None:
-        config = GatewayConfig.from_table(
-            self.config.gateway, address=self.config.http, token=self.config.http_token
-        )
-        gateway = self.open_gateway(config, mounted=False)
-        self._http = HttpServer(gateway, config)
-        self.metrics.include(gateway, self._http)
-        address = await self._listen(self._http)
-        self.runtime.http_address = f"{'https' if config.certificate else 'http'}://{address}"
-        for extension in extensions_of(self.runtime):
-            for protocol, listener in extension.listeners(gateway).items():
-                self.runtime.addresses[protocol] = await self._listen(listener)
-
-    async def _listen(self, listener: HttpListener) -> str:
-        await listener.start()
-        self._listeners.append(listener)
-        self._stack.push_async_callback(listener.close)
-        return advertised_http(listener.address, self.config.advertise)
+        return self._http.open_gateway(config, self.metrics, mounted=mounted)
 
     async def drain(self, timeout_s: float | None = None) -> int:
         """Finish the accepted work, and return how many calls did not finish in time.
@@ -163,7 +137,8 @@ class Node:
         def left_s() -> float:
             return max(0.0, deadline - self.clock.monotonic())
 
-        if listeners := self._listeners:
+        listeners = self._http.listeners
+        if listeners:
             for each in listeners:
                 each.end_keep_alive()
             delay_s = self.config.shutdown_delay_s
@@ -233,7 +208,7 @@ class Node:
     @property
     def console_address(self) -> str:
         """The URL of the console, or empty if it is off."""
-        return "" if self._http is None or self._http.gateway.console_off else f"{self.http_address}/console/"
+        return self._http.console_address if self._started else ""
 
     @property
     def pending(self) -> int:

@@ -8,8 +8,6 @@ from functools import partial
 
 import msgspec
 
-from coterie._core.node.extension import Network, OpenedEngines, OpenEngines
-
 from ..concurrency.synchronous import Presence
 from ..errors import CoterieError
 from ..kernel.operations import Observer
@@ -21,7 +19,7 @@ from ..system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
 from .default_engine import require_engine
 from .engines import check_guarantees, open_checked_engines
-from .extensions import Extensible
+from .extensions import Extensible, Network, OpenedEngines, OpenEngines
 from .settings import configured
 
 __all__ = ["open_runtime"]

@@ -15,8 +15,6 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from coterie._core.node.extension import Extension
-
 from ..errors import InvalidConfiguration
 from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
@@ -30,7 +28,7 @@ from ..kernel.settings.config import (
 )
 from ..ranges import check_known
 from .default_engine import with_default_engine
-from .extensions import Extensible
+from .extensions import Extensible, Extension
 
 __all__ = ["Setting", "all_options", "configured", "settings_of"]
 

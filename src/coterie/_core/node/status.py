@@ -6,17 +6,17 @@ from typing import Any
 
 import msgspec
 
-from coterie._core.cluster.membership import Member
-from coterie._core.cluster.node_requests import NodeRequest
-from coterie._ops.reports.history import MetricsDetail, Period, Periods, Summary
+from ..cluster.members import members_of
+from ..cluster.membership import Member
+from ..cluster.node_requests import NodeRequest
+from ..kernel.runtime import Runtime
 
 __all__ = [
-    "DETAIL",
     "FACTS",
-    "SUMMARIES",
     "DetectionStatus",
     "NodeFacts",
     "NodeStatus",
+    "node_statuses",
     "status_of",
 ]
 
@@ -68,8 +68,6 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 FACTS = NodeRequest[None, NodeFacts]("facts")
-DETAIL = NodeRequest[Period, MetricsDetail | None]("metrics.detail")
-SUMMARIES = NodeRequest[Periods, list[Summary | None]]("metrics.summaries")
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,3 +86,15 @@ def status_of(member: Member, facts: NodeFacts) -> NodeStatus:
         why = f"its answer cannot be read; it runs Coterie {facts.version}"
         return NodeStatus(member=member, facts=None, error=why)
     return NodeStatus(member=member, facts=facts)
+
+
+async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> list[NodeStatus]:
+    """Return the status that each node reports, or the reason why it reported none."""
+    members = members_of(runtime)
+    answers = await FACTS.ask_all(runtime, None, timeout_s=timeout_s, members=members)
+    return [
+        status_of(member, answers.answered[member])
+        if member in answers.answered
+        else NodeStatus(member=member, facts=None, error=answers.failed[member])
+        for member in members
+    ]

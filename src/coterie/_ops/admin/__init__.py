@@ -4,7 +4,6 @@ Each query or action is a plain `async` function that takes the `Runtime` of a n
 command line and the console both call these functions, so an operation is written only once. Each module
 covers one area, such as `locks` or `workflows`.
 
-Read `registry.py` first: it explains how to declare a query or an action. `kernel.node_requests` explains how
-to send a request to all nodes. For `coterie doctor`, `doctor.py` gathers facts, `diagnosis.py` turns them
-into findings, and `checks.py` has the advice for each kind of finding.
+Read `registry.py` first: it explains how to declare a query or an action. `cluster.node_requests` explains
+how to send a request to all nodes.
 """

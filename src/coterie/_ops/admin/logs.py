@@ -11,8 +11,8 @@ from coterie._core.cluster.members import members_of
 from coterie._core.errors import InvalidArgument, NotFound, Outcome, Unavailable
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, parse_levels
-from coterie._ops.reports.logs import ERRORS, LEVELS, SET_LEVELS, LevelChange, NodeLevels
 
+from ..reports.logs import ERRORS, LEVELS, SET_LEVELS, LevelChange, NodeLevels
 from .registry import Cli, action, query
 
 __all__ = ["Errors", "LevelDuration", "Levels", "errors", "log_levels", "set_log_level"]

@@ -12,10 +12,18 @@ from msgspec import Meta
 
 from coterie._core.cluster.members import members_of
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.status import DETAIL, SUMMARIES
 from coterie._core.telemetry import Key, Reading, WorkKind
-from coterie._ops.reports.history import FRAME_S, KEPT_S, MAX_WINDOW_S, MetricsDetail, Period, Summary
 
+from ..reports.history import (
+    DETAIL,
+    FRAME_S,
+    KEPT_S,
+    MAX_WINDOW_S,
+    SUMMARIES,
+    MetricsDetail,
+    Period,
+    Summary,
+)
 from .registry import query
 
 __all__ = ["Activity", "MetricSeries", "RateErrorsDuration", "Top", "activities_by_node", "history", "top"]

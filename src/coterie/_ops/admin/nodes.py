@@ -8,16 +8,15 @@ from contextlib import suppress
 
 import msgspec
 
-from coterie._core.cluster.members import members_of
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks.inspection import scan_queues
-from coterie._core.node.status import FACTS, NodeStatus, status_of
+from coterie._core.node.status import node_statuses
 
 from .registry import query
 
-__all__ = ["Held", "NodeSummary", "node_statuses", "nodes"]
+__all__ = ["Held", "NodeSummary", "nodes"]
 
 
 class Held(msgspec.Struct, frozen=True):
@@ -85,15 +84,3 @@ async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
                 for holder in queue.holders:
                     held[holder.request.node].append(Held(queue.kind, queue.name))
     return held
-
-
-async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> list[NodeStatus]:
-    """Return the status that each node reports, or the reason why it reported none."""
-    members = members_of(runtime)
-    answers = await FACTS.ask_all(runtime, None, timeout_s=timeout_s, members=members)
-    return [
-        status_of(member, answers.answered[member])
-        if member in answers.answered
-        else NodeStatus(member=member, facts=None, error=answers.failed[member])
-        for member in members
-    ]

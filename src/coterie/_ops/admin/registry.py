@@ -258,7 +258,7 @@ def endpoints_in(modules: Iterable[str]) -> dict[str, Endpoint]:
 def endpoints(modules: tuple[str, ...] = ()) -> Mapping[str, Endpoint]:
     """Return the queries and actions of the core, with those in the `modules` of extensions."""
     own = (f"{__package__}.{each.name}" for each in pkgutil.iter_modules([str(Path(__file__).parent)]))
-    return endpoints_in((*own, *modules))
+    return endpoints_in((*own, "coterie._ops.doctor.doctor", *modules))
 
 
 class _Printing(TypedDict, total=False):

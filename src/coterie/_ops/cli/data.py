@@ -7,9 +7,9 @@ from typing import Annotated
 
 from coterie._core.sql import BaseTables
 from coterie._core.sql.engine_record import EngineRecord, run_once
-from coterie._ops.data import Copied, copy_data
 
 from ..admin.registry import Cli
+from ..data import Copied, copy_data
 from .generator import CliProgram, command, confirm
 from .options import COPY_VARIABLE, run_async
 from .output import echo, pick

@@ -16,7 +16,7 @@ import click
 
 from coterie._core.errors import CoterieError, InvalidConfiguration
 from coterie._core.node.app import App
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.node.target import load_app
 
 from .program import program_error

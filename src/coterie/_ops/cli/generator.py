@@ -1,6 +1,6 @@
 """Turns functions into commands: arguments and options from the signature, help from the docstring.
 
-`gateway/admin/registry.py` explains how to write such a function. There are three ways to define a command:
+`admin/registry.py` explains how to write such a function. There are three ways to define a command:
 
 - `generate(endpoint)` builds the whole command from a registry entry, and prints the entry's table or
   message.

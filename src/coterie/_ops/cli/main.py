@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import click
 
 from coterie._core.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 
 from .extensions import WORDS, installed_commands, installed_extensions, program_extensions
 from .options import Group

@@ -11,7 +11,7 @@ import importlib
 
 import click
 
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 
 from ..admin.registry import endpoints
 from . import api_keys, config, data, doctor, errors, key, locks, maps, schedules, status, workflows

@@ -3,3 +3,8 @@
 Read `doctor.py` first: it gathers the facts. `diagnosis.py` turns them into findings, and `checks.py` has the
 advice for each kind of finding.
 """
+
+from .checks import DoctorCheck, Finding
+from .diagnosis import Facts
+
+__all__ = ["DoctorCheck", "Facts", "Finding"]

@@ -24,9 +24,9 @@ from coterie._core.sql.binding import StuckRow
 from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.logs import ErrorGroup
 from coterie._core.worker.capacity import ASYNC
-from coterie._ops.reports.health import DEATHS_S, Health
 
 from ..admin.text import counted, listed, span
+from ..reports.health import DEATHS_S, Health
 from .backlogs import Backlog
 from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
 

@@ -16,7 +16,7 @@ from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks import Coordination
 from coterie._core.locks.inspection import scan_queues
-from coterie._core.node.extension import Extension, extensions_of
+from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import DEFAULT, served_as
@@ -27,10 +27,10 @@ from coterie._core.schedules.inspection import schedule_states
 from coterie._core.sql import BaseTables
 from coterie._core.sql.binding import TablesBinding
 from coterie._core.telemetry.failures import RECENT_S
-from coterie._ops.reports.health import HEALTH
 
 from ..admin.logs import errors
 from ..admin.registry import query
+from ..reports.health import HEALTH
 from .backlogs import backlogs
 from .checks import Finding
 from .diagnosis import MAX_COUNTED, Facts, diagnose

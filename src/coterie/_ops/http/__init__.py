@@ -6,12 +6,12 @@ authorizes a request before reading the body, and requires authentication from c
 Health checks are the main exception, because probes send no credentials.
 
 Read `app.py` first: it follows a request from the limits through authentication to a route. `server.py` and
-`connection.py` handle sockets, `admin` has the queries and actions behind the console and the command line,
-and `extension.py` defines how an extension adds routes, commands and console pages.
+`connection.py` handle sockets, and `operators.py` serves the console. Extensions add their routes through
+`Extension.routes`.
 """
 
-from .app import Gateway
+from .app import Gateway, Route
 from .config import GatewayConfig
-from .server import HttpServer
+from .server import HttpListener, HttpServer
 
-__all__ = ["Gateway", "GatewayConfig", "HttpServer"]
+__all__ = ["Gateway", "GatewayConfig", "HttpListener", "HttpServer", "Route"]

@@ -17,8 +17,8 @@ from coterie._core.ports.context import CURRENT, request_id_in
 from coterie._core.ports.usage import Usage
 from coterie._core.telemetry import Counter, Family, Histogram, gauge
 from coterie._core.telemetry.logs import logged_as, request_id
-from coterie._ops.reports.prometheus import render
 
+from ..reports.prometheus import render
 from .access import OPEN_PATHS, Access
 from .authentication import AuthenticatingAccess
 from .config import GatewayConfig

@@ -2,3 +2,13 @@
 
 `Node.start` imports this package, so a process that runs no node never loads it.
 """
+
+from ..reports.health import HealthBlock
+from ..reports.logs import LogBlock
+from .listeners import NodeHttp
+from .metrics import NodeMetrics
+
+__all__ = ["REPORTING_BLOCKS", "NodeHttp", "NodeMetrics"]
+
+REPORTING_BLOCKS = (LogBlock, HealthBlock)
+"""The blocks that every member of a cluster runs after the app's own."""

@@ -10,17 +10,16 @@ from typing import TYPE_CHECKING, NoReturn
 from coterie._core.concurrency.background import Background
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.status import DETAIL, SUMMARIES
 from coterie._core.ports.usage import Usage, queues_of
 from coterie._core.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges
 from coterie._core.version import __version__
-from coterie._ops.http import Gateway, HttpServer
-from coterie._ops.reports import otlp, process
 
-from ..reports.history import FRAME_S, MetricHistory, Snapshot
+from ..http import Gateway, HttpServer
+from ..reports import otlp, process
+from ..reports.history import DETAIL, FRAME_S, SUMMARIES, MetricHistory, Snapshot
 
 if TYPE_CHECKING:
-    from coterie._ops.reports.otlp_metrics import MetricExport
+    from ..reports.otlp_metrics import MetricExport
 
 __all__ = ["NodeMetrics"]
 
@@ -49,7 +48,7 @@ class NodeMetrics:
         self._started = False
         self._export: MetricExport | None = None
         if not self._simulated and otlp.wanted():
-            from coterie._ops.reports import otlp_metrics
+            from ..reports import otlp_metrics
 
             self._export = otlp_metrics.MetricExport(
                 runtime.app.name, runtime.name, runtime.ports.clock.time()

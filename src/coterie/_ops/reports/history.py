@@ -14,13 +14,16 @@ from typing import Annotated, TypeAlias, TypeVar
 
 import msgspec
 
+from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.ports.usage import Usage
 from coterie._core.telemetry.red import Key, Reading
 
 __all__ = [
+    "DETAIL",
     "FRAME_S",
     "KEPT_S",
     "MAX_WINDOW_S",
+    "SUMMARIES",
     "MetricHistory",
     "MetricsDetail",
     "Period",
@@ -89,6 +92,10 @@ class _Frame(msgspec.Struct, gc=False):
     summary: Summary
     detail: bytes
     """The encoded `MetricsDetail`, which is compact and has a known size. Empty once it has been dropped."""
+
+
+DETAIL = NodeRequest[Period, MetricsDetail | None]("metrics.detail")
+SUMMARIES = NodeRequest[Periods, list[Summary | None]]("metrics.summaries")
 
 
 class MetricHistory:

@@ -11,7 +11,7 @@ from coterie import NodeConfig
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Block, Ports
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock

@@ -18,7 +18,7 @@ from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import Settings, setting
 from coterie._core.maps.kinds import maps_of
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.engine import mask_url
 from coterie._core.ports.rows import Rows
 from coterie.errors import InvalidConfiguration, Unavailable, Unsupported

@@ -18,7 +18,7 @@ from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.concurrency.background import Background
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.extension import Extension, OpenEngines
+from coterie._core.node.extensions import Extension, OpenEngines
 from coterie._core.ports.entropy import Entropy
 from coterie._core.telemetry.metrics import Family
 from coterie._ops.admin.text import counted, span

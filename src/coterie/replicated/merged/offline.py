@@ -18,7 +18,7 @@ import msgspec
 from coterie import NodeConfig
 from coterie._core.concurrency.background import Background, wait_at_most
 from coterie._core.kernel.declarations import Declarations
-from coterie._core.node.extension import OpenedEngines, OpenEngines
+from coterie._core.node.extensions import OpenedEngines, OpenEngines
 from coterie._core.ports.engine import Engine, mask_url
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Log, LogGuarantees

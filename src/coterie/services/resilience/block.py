@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 
 from .events import PolicyEvents
 from .shared_rate import RateBinding, SharedRate

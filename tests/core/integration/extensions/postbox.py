@@ -14,7 +14,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import Settings, setting
 from coterie._core.maps.draft import Draft
 from coterie._core.maps.staged import Destination, Serialized
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.ports.context import bound
 from coterie._core.ports.store import Commit, Entry, Put
 from coterie._core.ranges import Range

@@ -11,7 +11,7 @@ from coterie import App, CoterieError, Lease, StrongMap, Tick, Transaction
 from coterie._core.kernel import operations as documented
 from coterie._core.kernel.operations import Observer, Operation, Operations
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie.errors import Outcome, PermissionDenied
 from coterie.testing import Cluster
 

@@ -55,7 +55,7 @@ async def test_a_certificate_names_the_caller_and_is_rotated(
         assert (await ask("Shop/Who", old[0])).startswith("UNAUTHENTICATED"), "without a certificate"
         assert (await ask("Shop/Who", old[0], *new[1:])).startswith("UNAVAILABLE"), "with a foreign one"
         shutil.copy(theirs.key, ours.key)  # Half of a rotation changes nothing.
-        reload = client.node._listeners[1]._https.reload
+        reload = client.node._http.listeners[1]._https.reload
         reload()
         assert await ask("Shop/Who", *old) == "cert:localhost"
         shutil.copytree(tmp_path / "theirs", tmp_path / "ours", dirs_exist_ok=True)

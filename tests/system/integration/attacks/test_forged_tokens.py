@@ -35,7 +35,7 @@ async def trusting(**options: str) -> AsyncIterator[Any]:
     async with RawTestServer(provider.answer) as running:
         provider.url = str(running.make_url("/"))
         async with served(oidc={"issuer": provider.url, "audience": "shop", **options}) as (node, web):
-            node._http.gateway.access._issuer._clock = provider
+            node._http.listeners[0].gateway.access._issuer._clock = provider
             yield provider, node, lambda token: web.post("/Shop/buy", headers=bearer(token))
 
 
@@ -205,10 +205,10 @@ def test_https_and_client_certificates_work(
 
             original = ours.client_context()
             shutil.copy(theirs.key, ours.key)  # Half of a rotation changes nothing.
-            node._http._https.reload()
+            node._http.listeners[0]._https.reload()
             assert await buy(original) == 200
             shutil.copytree(tmp_path / "theirs", tmp_path / "ours", dirs_exist_ok=True)
-            node._http._https.reload()
+            node._http.listeners[0]._https.reload()
             assert await buy(theirs.client_context()) == 200
             assert (await web.post("/Shop/buy")).status_code == 200  # On the connection from before.
             monkeypatch.setattr(type(node.clock), "time", lambda _: time.time() + 8 * 86400)

@@ -14,7 +14,7 @@ from measured_shop import Shop, SoldOut, app, orders, running, shop, until, valu
 from virtual import simulate
 
 from coterie import App, CoterieError, services
-from coterie._core.node.extension import Extension
+from coterie._core.node.extensions import Extension
 from coterie._core.telemetry import Reading, WorkKind
 from coterie._ops.admin.metrics import history, top
 from coterie.services.admin import topology
