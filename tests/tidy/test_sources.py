@@ -187,6 +187,22 @@ def test_only_what_needs_an_extra_is_imported_late() -> None:
     assert not late
 
 
+def test_one_module_patches_python() -> None:
+    patching = re.compile(
+        r"register_at_fork|atexit\.register|set_task_factory|set_default_executor|setLogRecordFactory"
+        r"|setLoggerClass|method-assign|vars\(loop\)|sys\.meta_path"
+        r"|^ *(?:asyncio|builtins|logging|os|sys|threading|time)\.\w+ = ",
+        re.MULTILINE,
+    )
+    found = {
+        (name, patch)
+        for name, text in TEXTS.items()
+        if not name.startswith(("testing/", "_core/concurrency/patches.py"))
+        for patch in patching.findall(text)
+    }
+    assert found <= {("_core/replay/event_loop.py", "atexit.register")}
+
+
 def test_no_mutant_patches_source_text() -> None:
     texts = {path.name: path.read_text() for path in (ROOT / "tests").rglob("*.py") if path != Path(__file__)}
     assert not [name for name, text in texts.items() if "getsource" in text and re.search(r"\bexec\(", text)]

@@ -2,7 +2,7 @@
 
 A child that a process pool forks inherits a copy of every open file descriptor. As long as the child lives,
 the parent's ports stay bound and its connections stay open, even after the parent has died. So the child
-closes its copies.
+closes its copies. `patches.py` registers the hooks.
 """
 
 from __future__ import annotations
@@ -15,11 +15,15 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 __all__ = [
+    "block_signals",
+    "close_in_child",
     "keep_from_children",
     "keep_signals_from_children",
     "keep_transport_from_children",
     "own_descriptor",
+    "reset_signals_in_child",
     "return_to_children",
+    "unblock_signals",
 ]
 
 _parent_only: set[int] = set()
@@ -69,26 +73,29 @@ def keep_signals_from_children(numbers: Iterable[int]) -> None:
     _signals.update(numbers)
 
 
-def _block_signals() -> None:
+def block_signals() -> None:
     """Delay a signal that is sent to a new child until the child has reset its handlers."""
     _forking.blocked = _signals - signal.pthread_sigmask(signal.SIG_BLOCK, _signals) if _signals else ()
 
 
-def _unblock_signals() -> None:
+def unblock_signals() -> None:
+    """Undo `block_signals`."""
     if _forking.blocked:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _forking.blocked)
 
 
-def _reset_signals_in_child() -> None:
+def reset_signals_in_child() -> None:
+    """Restore Python's default handlers in a new child."""
     if _signals:
         signal.set_wakeup_fd(-1)
     for number in _signals:
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     _signals.clear()
-    _unblock_signals()
+    unblock_signals()
 
 
-def _close_in_child() -> None:
+def close_in_child() -> None:
+    """Close a new child's copies of the parent's descriptors."""
     for transport in _transports:
         if not transport.is_closing():
             own_descriptor(transport)
@@ -101,9 +108,3 @@ def _close_in_child() -> None:
             os.dup2(nothing, descriptor, inheritable=False)
     os.close(nothing)
     _parent_only.clear()
-
-
-os.register_at_fork(after_in_child=_close_in_child)
-os.register_at_fork(
-    before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_signals_in_child
-)

@@ -18,7 +18,6 @@ from contextvars import Context, ContextVar
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeAlias, TypeVar
-from weakref import WeakSet
 
 from ..errors import Outcome, Overloaded
 from ..ports.context import CURRENT
@@ -31,8 +30,8 @@ __all__ = [
     "ProgramThreads",
     "Threads",
     "end_idle_threads",
+    "executor_for",
     "run_in_own_thread",
-    "separate_threads",
     "with_current_execution",
 ]
 
@@ -273,7 +272,7 @@ class _TrackedExecutor(Executor):
         return self._pool.noted(self._executor.submit(fn, *args, **kwargs))
 
 
-def _executor_for(given: Executor | None, function: Callable[..., object]) -> Executor | None:
+def executor_for(given: Executor | None, function: Callable[..., object]) -> Executor | None:
     """Route `asyncio.to_thread` to the current node's pool, and DNS lookups to Coterie's own pool."""
     if given is None and "getaddrinfo" in getattr(function, "__name__", ""):
         return _own_threads()
@@ -282,20 +281,3 @@ def _executor_for(given: Executor | None, function: Callable[..., object]) -> Ex
     if pool is None or (given is not None and is_ours):
         return given
     return pool if given is None else _TrackedExecutor(given, pool)
-
-
-_separated: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
-
-
-def separate_threads() -> None:
-    """Patch the running loop to keep user code off Coterie's threads, and to track each attempt's threads."""
-    if (loop := asyncio.get_running_loop()) in _separated:
-        return
-    _separated.add(loop)
-    run = loop.run_in_executor
-
-    def run_in_executor(executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
-        return run(_executor_for(executor, func), func, *args)
-
-    # Setting a default executor is not enough: it would miss calls that pass the application's own executor.
-    vars(loop)["run_in_executor"] = run_in_executor

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 from weakref import ref
 
+from ..concurrency.patches import wrap_task_factory
 from ..ports.context import CURRENT
 
 __all__ = ["TaskBranch", "TaskBranches", "install_task_factory"]
@@ -193,6 +194,4 @@ def install_task_factory() -> None:
     If the application replaces the task factory later, all tasks count as a single branch. That is just as
     safe, but branches that make equal requests in a different order then diverge.
     """
-    loop = asyncio.get_running_loop()
-    if not isinstance(before := loop.get_task_factory(), _TaskFactory):
-        loop.set_task_factory(_TaskFactory(before))  # type: ignore[arg-type] # it passes on all options
+    wrap_task_factory(_TaskFactory)

@@ -13,8 +13,9 @@ from typing import Any, ClassVar, TypeVar
 import msgspec
 
 from ..concurrency.background import Background
-from ..concurrency.synchronous import Presence, patch_thread_pool_submit
-from ..concurrency.threads import SPARE_THREADS, ProgramThreads, separate_threads
+from ..concurrency.patches import patch_run_in_executor, patch_thread_pool_submit
+from ..concurrency.synchronous import Presence
+from ..concurrency.threads import SPARE_THREADS, ProgramThreads
 from ..effects import Supervisor, install_task_factory
 from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
 from ..ports import Clock, Engine, Entropy, Log, Store, Wire
@@ -174,7 +175,7 @@ class Runtime:
 
     async def open(self) -> None:
         """Open all blocks, so that the app's handles work. Call `close` afterwards, even if this raises."""
-        separate_threads()
+        patch_run_in_executor()
         patch_thread_pool_submit()
         for block in self.blocks:
             self._stack.push_async_callback(block.close)

@@ -25,6 +25,7 @@ from typing import NoReturn
 import msgspec
 
 from ..codec import ENCODER
+from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous import Presence
 from ..errors import InvalidArgument, NotRunning, TooLarge
 from ..ports.bindings import Bindings
@@ -110,7 +111,7 @@ def _fork(control: socket.socket, descriptor: int) -> int:
             random.seed()  # Otherwise all workers would generate the same random numbers.
         # The worker's children must not inherit the socket, or the node would not notice the worker's death.
         null = os.open(os.devnull, os.O_RDONLY)
-        os.register_at_fork(after_in_child=partial(os.dup2, null, descriptor, inheritable=False))
+        run_in_forked_children(partial(os.dup2, null, descriptor, inheritable=False))
         ProcessLink.current = ProcessLink(descriptor)
         _work(ProcessLink.current)
     finally:

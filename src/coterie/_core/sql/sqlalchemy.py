@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import os
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
@@ -16,6 +15,7 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.schema import CreateIndex, CreateTable
 
+from ..concurrency.patches import run_in_forked_children
 from ..errors import InvalidArgument, InvalidConfiguration
 from .connector import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 from .schema import TABLES
@@ -51,7 +51,7 @@ def _drop_inherited_connections() -> None:
         engine.dispose(close=False)
 
 
-os.register_at_fork(after_in_child=_drop_inherited_connections)
+run_in_forked_children(_drop_inherited_connections)
 
 
 def add_tables(metadata: sa.MetaData) -> list[sa.Table]:

@@ -13,6 +13,7 @@ from typing import Any, TextIO
 
 import msgspec
 
+from ..concurrency.patches import replace_last_resort
 from .logs import add_context, exception_of, origin, parse_levels, redact, traceback_of
 
 __all__ = ["LogFormatter", "LogHandler", "configure"]
@@ -278,4 +279,4 @@ def configure(levels: str, form: str, node: str, *, own_process: bool) -> None:
         logging.root.addHandler(handler)
         logging.captureWarnings(capture=True)
     else:
-        logging.lastResort = handler
+        replace_last_resort(handler)

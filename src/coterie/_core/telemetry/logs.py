@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from ..concurrency.patches import wrap_log_record_factory
 from ..errors import CoterieError, InvalidConfiguration, RemoteError
 from ..ports import mask_url
 from ..ports.context import CURRENT, request_id_in
@@ -253,5 +254,4 @@ def add_context() -> None:
 
     This wraps the record factory, and adds no handler: `logging.basicConfig` does nothing once there is one.
     """
-    if not isinstance(factory := logging.getLogRecordFactory(), _RecordFactory):
-        logging.setLogRecordFactory(_RecordFactory(factory))
+    wrap_log_record_factory(_RecordFactory)

@@ -9,7 +9,7 @@ thread find or connect to a running app, and `misuse` guards against common prog
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped
-from .misuse import patch_thread_pool_submit, require_event_loop
+from .misuse import require_event_loop
 from .plain import as_async, counts_as_async, in_thread, is_async, is_plain
 from .portal import has_loop
 from .presence import Presence
@@ -28,7 +28,6 @@ __all__ = [
     "is_async",
     "is_plain",
     "on_own_loop",
-    "patch_thread_pool_submit",
     "require_event_loop",
     "unwrapped",
 ]

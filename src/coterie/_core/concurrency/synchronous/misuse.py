@@ -1,29 +1,20 @@
-"""Guards against two programming errors in synchronous code that would silently lose or repeat an effect.
-
-One is calling an async method without `.sync`. The other is moving work to a thread pool, where it would run
-outside its execution.
-"""
+"""Guards against calling an async method without `.sync`, which would silently lose its effect."""
 
 from __future__ import annotations
 
 import inspect
 import sys
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import Context
-from functools import cache, partial, wraps
+from functools import wraps
 from types import CodeType
 from typing import Any, TypeVar, cast
 
 from ...errors import InvalidArgument
-from ...ports.context import CURRENT
-from ..threads import ProgramThreads, with_current_execution
 from .portal import has_loop
 
-__all__ = ["patch_thread_pool_submit", "require_event_loop"]
+__all__ = ["require_event_loop"]
 
 F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 _BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_until_complete"})
 """The functions that pass a coroutine to an event loop. asgiref's `async_to_sync` uses them too."""
@@ -54,21 +45,3 @@ def _awaits_or_hands_over(code: CodeType) -> bool:
     That is true of a workflow body that is being replayed, and of code that calls one of the `_BRIDGES`.
     """
     return bool(code.co_flags & inspect.CO_COROUTINE) or not _BRIDGES.isdisjoint(code.co_names)
-
-
-@cache
-def patch_thread_pool_submit() -> None:
-    """Patch `ThreadPoolExecutor.submit`, so that a job is part of the execution that submits it."""
-    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
-
-    @wraps(submit)
-    def submit_within(
-        pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: Any, **kwargs: Any
-    ) -> Future[T]:
-        if (call := CURRENT.get(None)) is None or call.execution is None:
-            return submit(pool, fn, *args, **kwargs)
-
-        job = with_current_execution(partial(fn, *args, **kwargs))
-        return call.bindings[ProgramThreads].noted(Context().run(submit, pool, job))
-
-    ThreadPoolExecutor.submit = submit_within  # type: ignore[method-assign, assignment]

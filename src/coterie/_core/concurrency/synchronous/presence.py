@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
-import gc
-import os
 import sys
 import threading
 from collections.abc import Callable, Generator
@@ -19,7 +16,7 @@ from ...ports.context import Call
 from ..threads import end_idle_threads
 from .portal import Portal, has_loop
 
-__all__ = ["Presence", "own_loop"]
+__all__ = ["Presence", "disconnect_all", "forget_all", "own_loop"]
 
 T = TypeVar("T")
 
@@ -135,16 +132,13 @@ They are never freed, as their finalizers would use the parent's sockets.
 """
 
 
-def _each(method: Callable[[Presence], None]) -> Callable[[], None]:
-    def call() -> None:
-        for presence in tuple(_ALL):
-            method(presence)
-
-    return call
+def disconnect_all() -> None:
+    """Close the connections that `.sync` has opened implicitly, for all apps."""
+    for presence in tuple(_ALL):
+        presence.disconnect()
 
 
-atexit.register(_each(Presence.disconnect))
-# Registered first: any other hook may trigger a collection, and the parent's garbage can crash the child.
-os.register_at_fork(after_in_child=gc.freeze)
-# An open SQLite file must not cross a fork, as it would under `gunicorn --preload`.
-os.register_at_fork(before=_each(Presence.disconnect), after_in_child=_each(Presence.forget))
+def forget_all() -> None:
+    """In a forked child, drop the parent's nodes and connections, for all apps."""
+    for presence in tuple(_ALL):
+        presence.forget()

@@ -14,7 +14,8 @@ from functools import partial
 from typing import Any
 
 from coterie._core.concurrency import threads as pools
-from coterie._core.concurrency.synchronous import patch_thread_pool_submit, presence
+from coterie._core.concurrency.patches import patch_thread_pool_submit
+from coterie._core.concurrency.synchronous import presence
 
 from ..errors import refuse
 from ..loop.threads import SimulatedThread, running_thread, wait_until

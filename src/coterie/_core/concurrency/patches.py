@@ -1,0 +1,107 @@
+"""Every patch and hook that Coterie installs in Python itself, outside `coterie.testing`.
+
+`docs/operations.md` lists them for users. None is ever removed. Importing this module registers the hooks for
+forks and for exit, which are at the end of the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import gc
+import logging
+import os
+from collections.abc import Callable
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextvars import Context
+from functools import cache, partial, wraps
+from typing import Any, TypeVar
+from weakref import WeakSet
+
+from ..ports.context import CURRENT
+from .forks import block_signals, close_in_child, reset_signals_in_child, unblock_signals
+from .synchronous.presence import disconnect_all, forget_all
+from .threads import ProgramThreads, executor_for, with_current_execution
+
+__all__ = [
+    "patch_run_in_executor",
+    "patch_thread_pool_submit",
+    "replace_last_resort",
+    "run_in_forked_children",
+    "wrap_log_record_factory",
+    "wrap_task_factory",
+]
+
+T = TypeVar("T")
+
+_patched_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+
+
+@cache
+def patch_thread_pool_submit() -> None:
+    """Patch `ThreadPoolExecutor.submit`, so that a job is part of the execution that submits it."""
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+
+    @wraps(submit)
+    def submit_within(
+        pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: Any, **kwargs: Any
+    ) -> Future[T]:
+        call = CURRENT.get(None)
+        if call is None or call.execution is None:
+            return submit(pool, fn, *args, **kwargs)
+
+        job = with_current_execution(partial(fn, *args, **kwargs))
+        return call.bindings[ProgramThreads].noted(Context().run(submit, pool, job))
+
+    ThreadPoolExecutor.submit = submit_within  # type: ignore[method-assign, assignment]
+
+
+def patch_run_in_executor() -> None:
+    """Patch the running loop to keep user code off Coterie's threads, and to track each attempt's threads."""
+    loop = asyncio.get_running_loop()
+    if loop in _patched_loops:
+        return
+    _patched_loops.add(loop)
+    run = loop.run_in_executor
+
+    def run_in_executor(executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        return run(executor_for(executor, func), func, *args)
+
+    # Setting a default executor is not enough: it would miss calls that pass the application's own executor.
+    vars(loop)["run_in_executor"] = run_in_executor
+
+
+def wrap_task_factory(wrapper: type) -> None:
+    """Replace the running loop's task factory with `wrapper(factory)`, unless it already is a `wrapper`."""
+    loop = asyncio.get_running_loop()
+    factory = loop.get_task_factory()
+    if not isinstance(factory, wrapper):
+        loop.set_task_factory(wrapper(factory))
+
+
+def wrap_log_record_factory(wrapper: type) -> None:
+    """Replace the log record factory with `wrapper(factory)`, unless it already is a `wrapper`."""
+    factory = logging.getLogRecordFactory()
+    if not isinstance(factory, wrapper):
+        logging.setLogRecordFactory(wrapper(factory))
+
+
+def replace_last_resort(handler: logging.Handler) -> None:
+    """Send log records to `handler` for as long as the application has no handler of its own."""
+    logging.lastResort = handler
+
+
+def run_in_forked_children(hook: Callable[[], object]) -> None:
+    """Make every child that is forked from now on call `hook`, after the hooks below."""
+    os.register_at_fork(after_in_child=hook)
+
+
+atexit.register(disconnect_all)
+# Registered first: any other hook may trigger a collection, and the parent's garbage can crash the child.
+os.register_at_fork(after_in_child=gc.freeze)
+# An open SQLite file must not cross a fork, as it would under `gunicorn --preload`.
+os.register_at_fork(before=disconnect_all, after_in_child=forget_all)
+os.register_at_fork(after_in_child=close_in_child)
+os.register_at_fork(
+    before=block_signals, after_in_parent=unblock_signals, after_in_child=reset_signals_in_child
+)
