@@ -14,8 +14,8 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit
 from coterie._core.runs import writer as ownership
 from coterie._core.runs.writer import read_records
-from coterie._core.sql import SqlStep
 from coterie._core.sql.relay import Relay
+from coterie._core.sql.steps import SqlStep
 
 from .switches import safeguard
 from .wrapping import await_nothing

@@ -42,6 +42,17 @@ EXTRAS += [
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("admin", "backend", "models", "setup", "simulation")}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
+LATE_IMPORTS = {
+    "_core/engines/__init__.py": {"importlib.metadata"},
+    "_core/node/app.py": {"coterie._ops.mount"},
+    "_core/node/blocks.py": {"sql.block"},
+    "_core/node/connection.py": {"opening"},
+    "_core/node/extensions.py": {"coterie._ops.doctor", "coterie._ops.http"},
+    "_core/node/node.py": {"coterie._ops.http", "coterie._ops.node", "opening"},
+    "_core/sql/declarations.py": {"tables"},
+    "django/admin.py": {"coterie._ops.admin.schedules", "coterie._ops.admin.workflows"},
+}
+"""What each file imports late or only for types, because many processes never use it. See test_imports.py."""
 
 
 @functools.cache
@@ -169,7 +180,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 
 
 @pytest.mark.slow
-def test_only_what_needs_an_extra_is_imported_late() -> None:
+def test_only_what_needs_an_extra_or_is_listed_is_imported_late() -> None:
     needs_aiohttp = ["HttpConnection", "websocket import dial", "http import Gateways"]
     needs_an_extra = re.compile(
         r"_ops\.cli\.|tls\.reloading|certificates|oidc|otel|otlp|prometheus|"
@@ -183,6 +194,7 @@ def test_only_what_needs_an_extra_is_imported_late() -> None:
         or (isinstance(block, ast.If) and "TYPE_CHECKING" in ast.unparse(block.test))
         for node in ast.walk(block)
         if isinstance(node, ast.Import | ast.ImportFrom) and not needs_an_extra.search(ast.unparse(node))
+        if not (isinstance(node, ast.ImportFrom) and node.module in LATE_IMPORTS.get(name, ()))
     ]
     assert not late
 

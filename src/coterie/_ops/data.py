@@ -29,8 +29,8 @@ from coterie._core.node.moved_log import MovedLog, copied
 from coterie._core.ports import Log, Store, mask_url
 from coterie._core.ports.log import Record, Stored
 from coterie._core.ports.store import Commit, Put
-from coterie._core.sql import BaseTables
 from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
+from coterie._core.sql.tables import BaseTables
 from coterie._core.storage.commits import erase, items_per_commit, piece_bytes
 from coterie._core.storage.retention import Retention
 from coterie._core.storage.versions import check_format

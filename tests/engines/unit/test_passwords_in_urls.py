@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from coterie._core.node import open_engine
+from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 

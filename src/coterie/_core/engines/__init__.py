@@ -16,7 +16,6 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module
-from importlib.metadata import entry_points
 from pkgutil import resolve_name
 from typing import Any
 
@@ -44,6 +43,9 @@ def all_engines() -> Iterator[EngineDescriptor]:
     """Yield the descriptors of the built-in engines, then those registered by entry points."""
     for name in _BUILT_IN:
         yield import_module(f"{__name__}.{name}").ENGINE
+
+    from importlib.metadata import entry_points  # Slow to import, and a built-in engine does not need it.
+
     for point in entry_points(group="coterie.engines"):
         with suppress(ModuleNotFoundError):  # The package is gone, but its entry point remains.
             yield point.load()

@@ -9,7 +9,6 @@ All of these primitives use the same mechanism, a queue of requests in the Store
 `locks.py` and `election.py` are the API that applications use.
 """
 
-from .block import CoordinationBlock
 from .coordination import Coordination
 from .election import Election, Leader
 from .leaders import LeaderFunction
@@ -18,7 +17,6 @@ from .locks import Lock, ReadWriteLock, Semaphore
 
 __all__ = [
     "Coordination",
-    "CoordinationBlock",
     "Election",
     "Leader",
     "LeaderFunction",

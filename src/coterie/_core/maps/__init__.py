@@ -13,7 +13,6 @@ Start with `maps.py`, then read `binding.py` and `draft.py`.
 """
 
 from .binding import MapBinding
-from .block import StateBlock
 from .strong_map import MapChange, StrongMap
 from .transactions import Transaction, Transactional, TransactionBinding
 from .values import Item
@@ -22,7 +21,6 @@ __all__ = [
     "Item",
     "MapBinding",
     "MapChange",
-    "StateBlock",
     "StrongMap",
     "Transaction",
     "TransactionBinding",

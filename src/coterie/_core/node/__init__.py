@@ -13,10 +13,8 @@ from ..kernel.runtime import Ports
 from ..kernel.settings.config import NodeConfig
 from .app import App
 from .connection import Connection, connect
-from .engines import check_guarantees, open_engine
 from .node import Node
 from .status import NodeStatus
-from .target import load_app
 
 __all__ = [
     "App",
@@ -25,8 +23,5 @@ __all__ = [
     "NodeConfig",
     "NodeStatus",
     "Ports",
-    "check_guarantees",
     "connect",
-    "load_app",
-    "open_engine",
 ]

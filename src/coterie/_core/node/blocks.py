@@ -11,8 +11,7 @@ from ..kernel.settings.config import NodeConfig
 from ..locks.block import CoordinationBlock
 from ..maps.block import StateBlock
 from ..schedules.block import ScheduleBlock
-from ..sql.block import TablesBlock
-from ..sql.tables import BaseTables
+from ..sql.connector import Connectors
 from ..worker.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
@@ -30,7 +29,9 @@ def blocks_of(app: Extensible) -> list[type[Block]]:
     ]
     if definitions_of(app):
         blocks.append(WorkflowBlock)
-    if app.declared(BaseTables):
+    if app.state(Connectors):
+        from ..sql.block import TablesBlock
+
         blocks.append(TablesBlock)
     return [*blocks, *app.extensions]
 

@@ -17,7 +17,6 @@ from ..kernel.settings.config import NodeConfig
 from ..ports.context import CURRENT
 from .default_engine import with_default_engine
 from .extensions import Extensible
-from .opening import open_runtime
 from .settings import resolve
 from .status import NodeStatus, node_statuses
 
@@ -52,6 +51,8 @@ async def connect(
     `timeout_s` is one deadline for everything inside the `async with`. `blocks` and `observers` are as for
     `Node`.
     """
+    from .opening import open_runtime
+
     if config is None:
         config, _ = resolve({"engine": engine}, os.environ, extensions=app.extensions)
     elif engine is not None:

@@ -11,7 +11,7 @@ import dataclasses
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
 from ..kernel.settings.config import NodeConfig
-from ..sql import BaseTables, Dialect
+from ..sql.connector import Connectors, Dialect
 
 __all__ = ["default_engine_source", "require_engine", "with_default_engine"]
 
@@ -20,8 +20,8 @@ def with_default_engine(app: Declarations, config: NodeConfig) -> NodeConfig:
     """Return `config` with the engine that a database supplies, unless it already names one."""
     if config.engine:
         return config
-    for tables in app.declared(BaseTables).values():
-        url = tables.connector.default_engine()
+    for connector in app.state(Connectors).values():
+        url = connector.default_engine()
         if url:
             return dataclasses.replace(config, engine=url)
     return config
@@ -29,10 +29,10 @@ def with_default_engine(app: Declarations, config: NodeConfig) -> NodeConfig:
 
 def require_engine(app: Declarations, config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` if the app has no engine. Call it before opening one."""
-    tables = _needing_engine(app, config)
-    if tables is not None:
+    name = _needing_engine(app, config)
+    if name is not None:
         raise InvalidConfiguration(
-            f"no engine is named. The database {tables.name!r} is on a server, so Coterie will not move its "
+            f"no engine is named. The database {name!r} is on a server, so Coterie will not move its "
             "tasks into a local file by default",
             hint="set COTERIE_ENGINE for all processes: to postgresql://..., which may be your own database, "
             f"or, on a single machine that keeps its disk, to {config.engine_url(app.name)}",
@@ -44,17 +44,17 @@ def default_engine_source(app: Declarations, config: NodeConfig) -> tuple[str, s
     if _needing_engine(app, config) is not None:
         return "", "no default: name an engine"
     url = config.engine_url(app.name)
-    for tables in app.declared(BaseTables).values():
-        if tables.connector.default_engine() == url:
-            return url, f"the database {tables.name!r}"
+    for name, connector in app.state(Connectors).items():
+        if connector.default_engine() == url:
+            return url, f"the database {name!r}"
     return url, "default"
 
 
-def _needing_engine(app: Declarations, config: NodeConfig) -> BaseTables | None:
-    """Return a database on a server whose outbox would be drained into the default file, if there is one."""
+def _needing_engine(app: Declarations, config: NodeConfig) -> str | None:
+    """Return the name of a database on a server whose outbox would be drained into the default file."""
     if config.engine or (config.store and config.events):
         return None
-    for tables in app.declared(BaseTables).values():
-        if tables.connector.dialect is not Dialect.SQLITE:
-            return tables
+    for name, connector in app.state(Connectors).items():
+        if connector.dialect is not Dialect.SQLITE:
+            return name
     return None

@@ -15,7 +15,6 @@ from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..version import __version__
 from .extensions import Extensible
-from .opening import open_runtime
 from .settings import configured
 from .status import FACTS, NodeFacts
 
@@ -73,6 +72,8 @@ class Node:
         to do. After a failure, everything that was opened is closed again.
         """
         from coterie._ops.node import REPORTING_BLOCKS, NodeHttp, NodeMetrics
+
+        from .opening import open_runtime
 
         blocks = self._blocks
         if self._member:

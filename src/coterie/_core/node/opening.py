@@ -1,4 +1,7 @@
-"""Opens an app: the engines that its configuration names, and the blocks on top of them."""
+"""Opens an app: the engines that its configuration names, and the blocks on top of them.
+
+`Node.start` and `connect` import this module late, so that declaring an app loads no engines or blocks.
+"""
 
 from __future__ import annotations
 

@@ -12,7 +12,6 @@ Start with `policy.py`, which makes the decisions, and `runner.py`, which commit
 handle that applications use, and `stored.py` the schedules that are added at run time.
 """
 
-from .block import ScheduleBlock
 from .cron import Cron, Every
 from .functions import Tick
 from .policy import SchedulePolicy, TickRecord, TickStatus
@@ -23,7 +22,6 @@ __all__ = [
     "Cron",
     "Every",
     "Schedule",
-    "ScheduleBlock",
     "SchedulePolicy",
     "Schedules",
     "StoredSchedule",

@@ -10,10 +10,3 @@ two-phase commit or a particular engine.
 Start with `tables.py`, the API that applications use. Then read `steps.py` for steps, and `relay.py` for the
 outbox.
 """
-
-from .block import TablesBlock
-from .connector import Connector, Dialect, Sql
-from .steps import SqlStep
-from .tables import AsyncTables, BaseTables, Tables
-
-__all__ = ["AsyncTables", "BaseTables", "Connector", "Dialect", "Sql", "SqlStep", "Tables", "TablesBlock"]

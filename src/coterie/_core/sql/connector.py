@@ -15,6 +15,7 @@ from ..errors import InvalidConfiguration, Outcome, Unavailable
 
 __all__ = [
     "Connector",
+    "Connectors",
     "Dialect",
     "DriverErrorKind",
     "Isolation",
@@ -221,3 +222,7 @@ def _is_from_postgres_itself(error: BaseException) -> bool:
     if hasattr(error, "diag"):  # psycopg and psycopg2
         return bool(error.diag.source_file)
     return bool(getattr(error, "server_source_filename", None))
+
+
+class Connectors(dict[str, Connector]):
+    """The connectors of an app's databases, by name: `app.state(Connectors)`."""

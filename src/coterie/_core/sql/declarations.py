@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, overload
 
 from ..kernel.declarations import Declarations
-from .tables import AsyncTables, Tables
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine, MetaData
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
     from sqlalchemy.orm import Session
+
+    from .tables import AsyncTables, Tables
 
 __all__ = ["TablesDeclarations"]
 
@@ -37,6 +38,7 @@ class TablesDeclarations(Declarations):
         Unless the database is SQLite, the app has no default engine: name one, as in `COTERIE_ENGINE`.
         """
         from .sqlalchemy import Alchemy, add_tables  # Needs the optional `sqlalchemy` extra.
+        from .tables import AsyncTables, Tables
 
         if metadata is not None:
             add_tables(metadata)

@@ -32,7 +32,7 @@ from ..tasks.signals import Signal
 from ..tasks.updates import message_of
 from ..tasks.workflow import Handle, Starter, Workflow
 from .binding import TablesBinding
-from .connector import Connector, Dialect, Isolation
+from .connector import Connector, Connectors, Dialect, Isolation
 from .outbox import OutboxRow, of_message, of_signal, of_start
 from .relay import CHANNEL, Relay
 from .steps import SqlStep
@@ -73,6 +73,7 @@ class BaseTables:
         self._clock = SystemClock()
         self._notified = -math.inf
         app.declare("own tables", self, BaseTables)
+        app.state(Connectors)[name] = connector
         app.declare("leader", LeaderFunction(checked_name("its relay", f"outbox-{name}"), self._relay))
 
     def __repr__(self) -> str:

@@ -1,7 +1,7 @@
 """The `coterie` command line, built on click.
 
 This layer is thin: it parses arguments and prints results, and the layers below do the work. Most operator
-commands are generated from the queries and actions in `gateway/admin`, so the command line and the console
+commands are generated from the queries and actions in `_ops/admin`, so the command line and the console
 share one implementation. A command's options come from its function's signature, and its `--help` text comes
 from the docstring.
 

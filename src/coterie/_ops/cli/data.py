@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
-from coterie._core.sql import BaseTables
 from coterie._core.sql.engine_record import EngineRecord, run_once
+from coterie._core.sql.tables import BaseTables
 
 from ..admin.registry import Cli
 from ..data import Copied, copy_data

@@ -15,8 +15,9 @@ from msgspec import Meta
 from coterie._core.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie._core.kernel.settings.addresses import is_loopback, parse_advertise
 from coterie._core.kernel.settings.config import OPTIONS, options_of
-from coterie._core.node import App, NodeConfig, check_guarantees, open_engine
+from coterie._core.node import App, NodeConfig
 from coterie._core.node.default_engine import require_engine
+from coterie._core.node.engines import check_guarantees, open_engine
 from coterie._core.node.settings import all_options
 from coterie._core.ports import SharingScope, mask_url
 from coterie._core.system import SystemClock, SystemEntropy

@@ -1,4 +1,4 @@
-// Requests to the gateway, which serves the queries and actions of `gateway/admin` and of extensions.
+// Requests to the gateway, which serves the queries and actions of `_ops/admin` and of extensions.
 
 import { capitalize, parseJson, toJson } from "./format.js";
 

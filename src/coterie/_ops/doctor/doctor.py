@@ -24,8 +24,8 @@ from coterie._core.runs.search import Filter, find_runs
 from coterie._core.runs.state import Status
 from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states
-from coterie._core.sql import BaseTables
 from coterie._core.sql.binding import TablesBinding
+from coterie._core.sql.tables import BaseTables
 from coterie._core.telemetry.failures import RECENT_S
 
 from ..admin.logs import errors

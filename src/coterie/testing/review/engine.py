@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 from coterie._core.engines import configurations, find_storage, load_reference
-from coterie._core.node import open_engine
+from coterie._core.node.engines import open_engine
 from coterie._core.ports import StoreGuarantees, mask_url
 from coterie._core.ports.engine import DescribeEngine
 from coterie._core.ports.guarantees import SharingScope

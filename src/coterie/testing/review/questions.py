@@ -17,7 +17,7 @@ from coterie._core.concurrency.deadlines import deadline
 from coterie._core.effects import remember
 from coterie._core.maps import StrongMap
 from coterie._core.ports.guarantees import Durability, SharingScope
-from coterie._core.sql import BaseTables
+from coterie._core.sql.tables import BaseTables
 from coterie._core.telemetry.tracing import is_tracing
 from coterie._ops.reports import otlp
 

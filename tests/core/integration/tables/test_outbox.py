@@ -13,7 +13,8 @@ from sqlalchemy.orm import Session
 
 from coterie import receive
 from coterie._core.cluster.node_requests import TIMEOUT_S
-from coterie._core.sql import TablesBlock, relay
+from coterie._core.sql import relay
+from coterie._core.sql.block import TablesBlock
 from coterie._ops.doctor.diagnosis import Finding
 from coterie._ops.doctor.doctor import doctor
 from coterie.errors import InvalidArgument, NotFound, TooLarge

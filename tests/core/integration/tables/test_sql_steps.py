@@ -14,7 +14,8 @@ from safeguards import fails_without
 from sqlalchemy.orm import Session
 
 from coterie import CoterieError, Retry, step
-from coterie._core.sql import TablesBlock, sqlalchemy
+from coterie._core.sql import sqlalchemy
+from coterie._core.sql.block import TablesBlock
 from coterie.errors import InvalidConfiguration, RemoteError
 
 if TYPE_CHECKING:

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from coterie import App, Item, Transaction
-from coterie._core.maps import MapBinding, StateBlock
+from coterie._core.maps import MapBinding
+from coterie._core.maps.block import StateBlock
 from coterie._core.storage.reading import read_all
 from coterie.errors import (
     Conflict,

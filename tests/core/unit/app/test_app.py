@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coterie import App, Transaction
-from coterie._core.node import load_app
+from coterie._core.node.target import load_app
 from coterie._core.schedules import Schedule
 from coterie.errors import InvalidConfiguration
 

@@ -12,7 +12,8 @@ from typing import Any
 from virtual import virtual
 
 from coterie import App
-from coterie._core.node import Node, NodeConfig, Ports, open_engine
+from coterie._core.node import Node, NodeConfig, Ports
+from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Entry, Store
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie._ops.admin.locks import Locks, locks

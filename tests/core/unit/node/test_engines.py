@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from coterie import App
 from coterie._core.engines import engines_that_outlive
 from coterie._core.engines.memory.store import MemoryStore
-from coterie._core.node import check_guarantees, open_engine
+from coterie._core.node.engines import check_guarantees, open_engine
 from coterie._core.ports import Consistency, Durability
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Unsupported

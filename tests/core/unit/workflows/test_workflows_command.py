@@ -15,7 +15,8 @@ import pytest
 from commands import coterie
 
 from coterie import App, Workflow
-from coterie._core.node import NodeConfig, connect, load_app
+from coterie._core.node import NodeConfig, connect
+from coterie._core.node.target import load_app
 from coterie._core.ports.context import current
 from coterie._core.ports.store import ABSENT
 from coterie._core.runs.client import Runs

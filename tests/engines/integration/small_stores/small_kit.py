@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 from lab import servers as lab
 
-from coterie._core.node import open_engine
+from coterie._core.node.engines import open_engine
 from coterie._core.ports import Store
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.engines.zookeeper.client import ZooKeeperClient, ZooKeeperConfig

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 from lab import servers as lab
 
-from coterie._core.node import open_engine
+from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
 
 

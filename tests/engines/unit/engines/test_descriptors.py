@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coterie._core.engines import all_engines, find_engine, load_reference
-from coterie._core.node import open_engine
+from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 

@@ -16,7 +16,8 @@ from safeguards import fails_without
 
 from coterie import Principal, acting_as
 from coterie._core.concurrency.background import cancel_and_wait
-from coterie._core.sql import TablesBlock, relay
+from coterie._core.sql import relay
+from coterie._core.sql.block import TablesBlock
 from coterie.access import Role, grant
 from coterie.errors import InvalidArgument, Outcome, PermissionDenied, Unavailable
 from coterie.events import Topic

@@ -12,7 +12,7 @@ import pytest
 from commands import coterie
 
 from coterie import StrongMap
-from coterie._core.node import load_app
+from coterie._core.node.target import load_app
 from coterie.events import Subscription, Topic
 from coterie.testing import Cluster
 

@@ -13,7 +13,7 @@ from lab.conformance import store_fixture
 from lab.conformance.store.fixture import contents, put
 from lab.verify.suites import Places
 
-from coterie._core.node import open_engine
+from coterie._core.node.engines import open_engine
 from coterie.errors import InvalidArgument
 
 pytestmark = pytest.mark.servers("postgres")

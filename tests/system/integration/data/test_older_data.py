@@ -18,7 +18,8 @@ from virtual import until
 
 from coterie import App, services
 from coterie._core.cluster.membership import MembershipBlock
-from coterie._core.node import Node, NodeConfig, open_engine
+from coterie._core.node import Node, NodeConfig
+from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine, Store
 from coterie._core.ports.store import Check, Commit, Fence, Put
 from coterie._core.system import SystemClock, SystemEntropy

@@ -17,7 +17,8 @@ from process_buyer import hammer_until_gone
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, clean_environment, eventually, traces
 
 from coterie import App
-from coterie._core.node import NodeConfig, connect, load_app
+from coterie._core.node import NodeConfig, connect
+from coterie._core.node.target import load_app
 from coterie.errors import Unavailable
 from coterie.services import client
 from coterie.services.lowlevel import services_of

@@ -204,7 +204,7 @@ def test_an_asgi_server_runs_the_app_standalone(tmp_path: Path) -> None:
     script = f"""
 import asyncio, signal, os, sys
 import httpx, uvicorn
-from coterie._core.node import load_app
+from coterie._core.node.target import load_app
 
 async def main():
     server = uvicorn.Server(uvicorn.Config(load_app({str(SAMPLE)!r}).asgi(), port=0, log_level="error"))

@@ -7,7 +7,7 @@ import inspect
 import sys
 
 from coterie._core.node import App
-from coterie._core.sql import BaseTables
+from coterie._core.sql.tables import BaseTables
 from coterie.errors import NotRunning
 
 from ...declarations import SimulationDeclarations

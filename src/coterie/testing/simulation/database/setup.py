@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, closing
 from typing import NamedTuple
 
 from coterie._core.node import App
-from coterie._core.sql import BaseTables
+from coterie._core.sql.tables import BaseTables
 from coterie.errors import InvalidConfiguration
 
 from ...declarations import SimulationDeclarations

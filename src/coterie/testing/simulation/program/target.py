@@ -7,8 +7,8 @@ import sys
 from operator import attrgetter
 from pathlib import Path
 
-from coterie._core.node import App, load_app
-from coterie._core.node.target import module_of
+from coterie._core.node import App
+from coterie._core.node.target import load_app, module_of
 from coterie.errors import InvalidConfiguration
 
 from ...declarations import SimulationDeclarations

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from coterie._core.engines.common.urls import options_of, split_url
-from coterie._core.node import open_engine
+from coterie._core.node.engines import open_engine
 from coterie._core.ports.engine import mask_url
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
