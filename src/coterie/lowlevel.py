@@ -11,17 +11,17 @@ from ._core.kernel.settings.config import Settings, setting
 from ._core.maps.draft import Draft
 from ._core.maps.staged import Destination, Serialized, Staged
 from ._core.node.engines import open_engine
+from ._core.node.extensions import Extension
 from ._core.node.target import load_app
 from ._core.ports.context import bound
 from ._core.ports.store import Commit, Entry, Put
 from ._core.ranges import Range
 from ._core.storage.reading import read_all
-from ._ops.admin.checks import DoctorCheck, DoctorChecks, Finding
-from ._ops.admin.diagnosis import Facts
 from ._ops.admin.registry import Columns, action, find_declared, query
+from ._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
+from ._ops.doctor.diagnosis import Facts
 from ._ops.http.app import Gateway, Route
 from ._ops.http.exchange import Exchange
-from ._ops.http.extension import Extension
 
 __all__ = [
     "Authorize",

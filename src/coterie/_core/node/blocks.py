@@ -6,15 +6,12 @@ from collections.abc import Iterable
 from operator import attrgetter
 
 from ..cluster.membership.block import MembershipBlock
-from ..kernel.health import HealthBlock
-from ..kernel.logs import LogBlock
 from ..kernel.runtime import Block, Ports
 from ..kernel.settings.config import NodeConfig
 from ..locks.block import CoordinationBlock
 from ..maps.block import StateBlock
 from ..schedules.block import ScheduleBlock
-from ..sql.block import TablesBlock
-from ..sql.tables import BaseTables
+from ..sql.connector import Connectors
 from ..worker.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
@@ -32,7 +29,9 @@ def blocks_of(app: Extensible) -> list[type[Block]]:
     ]
     if definitions_of(app):
         blocks.append(WorkflowBlock)
-    if app.declared(BaseTables):
+    if app.state(Connectors):
+        from ..sql.block import TablesBlock
+
         blocks.append(TablesBlock)
     return [*blocks, *app.extensions]
 
@@ -46,11 +45,11 @@ def blocks_of_process(
     node: bool,
     serves: bool,
 ) -> list[type[Block]]:
-    """Return all blocks of a node or a connection, in start order. `extra` are blocks that a test adds."""
+    """Return all blocks of a node or a connection, in start order. The `extra` blocks start last."""
     blocks = blocks_of(app)
     if serves:
         blocks.insert(0, LifespanBlock)
     for extension in app.extensions:
         blocks = extension.arrange(blocks, config, ports, node=node)
     blocks.sort(key=attrgetter("order"))
-    return [*blocks, *extra, *((LogBlock, HealthBlock) if node else ())]
+    return [*blocks, *extra]

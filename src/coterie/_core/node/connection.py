@@ -10,9 +10,6 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from coterie._ops.admin.facts import NodeStatus
-from coterie._ops.admin.nodes import node_statuses
-
 from ..errors import NotRunning
 from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
@@ -20,8 +17,8 @@ from ..kernel.settings.config import NodeConfig
 from ..ports.context import CURRENT
 from .default_engine import with_default_engine
 from .extensions import Extensible
-from .opening import open_runtime
 from .settings import resolve
+from .status import NodeStatus, node_statuses
 
 __all__ = ["Connection", "connect"]
 
@@ -54,6 +51,8 @@ async def connect(
     `timeout_s` is one deadline for everything inside the `async with`. `blocks` and `observers` are as for
     `Node`.
     """
+    from .opening import open_runtime
+
     if config is None:
         config, _ = resolve({"engine": engine}, os.environ, extensions=app.extensions)
     elif engine is not None:

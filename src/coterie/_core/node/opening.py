@@ -1,4 +1,7 @@
-"""Opens an app: the engines that its configuration names, and the blocks on top of them."""
+"""Opens an app: the engines that its configuration names, and the blocks on top of them.
+
+`Node.start` and `connect` import this module late, so that declaring an app loads no engines or blocks.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import msgspec
-
-from coterie._ops.http.extension import Network, OpenedEngines, OpenEngines
 
 from ..concurrency.synchronous import Presence
 from ..errors import CoterieError
@@ -21,7 +22,7 @@ from ..system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
 from .default_engine import require_engine
 from .engines import check_guarantees, open_checked_engines
-from .extensions import Extensible
+from .extensions import Extensible, Network, OpenedEngines, OpenEngines
 from .settings import configured
 
 __all__ = ["open_runtime"]

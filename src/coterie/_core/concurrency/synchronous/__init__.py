@@ -5,11 +5,11 @@ Handles are implemented only once, as async code. A thread that uses `.sync` sen
 exactly the same journal, locks, deadlines and errors as a coroutine would.
 
 Read `portal` first. `blocking` implements `.sync`, `plain` runs plain functions on threads, `presence` lets a
-thread find or connect to a running app, and `misuse` guards against common programming errors.
+thread find or connect to a running app, and `misuse` guards against a forgotten `.sync`.
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped
-from .misuse import patch_thread_pool_submit, require_event_loop
+from .misuse import require_event_loop
 from .plain import as_async, counts_as_async, in_thread, is_async, is_plain
 from .portal import has_loop
 from .presence import Presence
@@ -28,7 +28,6 @@ __all__ = [
     "is_async",
     "is_plain",
     "on_own_loop",
-    "patch_thread_pool_submit",
     "require_event_loop",
     "unwrapped",
 ]

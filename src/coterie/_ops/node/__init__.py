@@ -1,0 +1,14 @@
+"""The parts of a node that serve operators: its metrics, its HTTP listeners and its reporting blocks.
+
+`Node.start` imports this package, so a process that runs no node never loads it.
+"""
+
+from ..reports.health import HealthBlock
+from ..reports.logs import LogBlock
+from .listeners import NodeHttp
+from .metrics import NodeMetrics
+
+__all__ = ["REPORTING_BLOCKS", "NodeHttp", "NodeMetrics"]
+
+REPORTING_BLOCKS = (LogBlock, HealthBlock)
+"""The blocks that every member of a cluster runs after the app's own."""
