@@ -18,6 +18,8 @@ from importlib.util import resolve_name
 from pathlib import Path
 from typing import ParamSpec, TypeVar, TypeVarTuple
 
+from public_api import is_internal
+
 import coterie
 from coterie import App
 from coterie._core.concurrency.synchronous import Synchronous
@@ -38,27 +40,13 @@ FORMS = {
 """For each package that has handles, the module whose stub has their blocking forms."""
 MODULES = {package: import_module(name) for package, name in FORMS.items()}  # This defines the handles.
 
-LEFT_OUT = {
-    "Batch": "submit",
+WITHOUT_SYNC = {
+    "BaseTopic": "event subscribe subscribe_events subscribe_many",
     "Cluster": "__aenter__ __aexit__",
-    "Handle": "staged",
-    "Schedule": "label run starts_runs key first_record call_for draft_tick read refreshed wait_for",
-    "BaseLedger": "tile signer policy",
-    "MergedMap": "description",
     "Query": "set",
-    "Schedules": "definition_of records failing prefix_for",
-    "SqlStep": "attempt settle once",
-    "Starter": "staged check_staged",
-    "StoredSchedule": "label run key first_record call_for",
-    "StrongMap": "description after_edit",
-    "Subscription": "make_internal",
-    "Task": "check_awaited delay of as_step call inputs",
-    "BaseTopic": "address event restore make_internal is_like with_dead_letters staged outgoing key_for "
-    "binding subscribe subscribe_events subscribe_many",
-    "Workflow": "check_awaited staged to_start authorize_start result_of id_prefix on_schedule "
-    "continue_as_new runs",
+    "Workflow": "continue_as_new",
 }
-"""Methods that declare something, or that only Coterie or the body of a workflow calls."""
+"""Public methods that `.sync` has no use for, such as declarations and calls in the body of a workflow."""
 OF_APP = {"lock", "read_write_lock", "semaphore", "election", "connect"}
 """The methods of an app that declare nothing."""
 BASES = {"BaseLedger", "BaseTopic", "MergedMap", "SharedRate", "_KeyOperations"}
@@ -151,9 +139,9 @@ def methods(cls: type) -> Iterator[Function]:
     """Yield the methods in the body of a class that users call."""
     classes = (each for each in source_of(cls.__module__).body if isinstance(each, ast.ClassDef))
     body = next(each.body for each in classes if each.name == cls.__name__)
-    left_out = {"sync", *LEFT_OUT.get(cls.__name__, "").split()}
+    left_out = {"sync", *WITHOUT_SYNC.get(cls.__name__, "").split()}
     for node in body:
-        if not isinstance(node, Function) or node.name in left_out:
+        if not isinstance(node, Function) or node.name in left_out or is_internal(cls.__name__, node.name):
             continue
         if node.name in SPECIAL or not node.name.startswith("_"):
             yield node

@@ -18,7 +18,7 @@ from .declarations import Join, Topic, View
 from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
 from .schema_formats import Avro, Protobuf
-from .topic import Subscription
+from .topic import Subscription, SubscriptionOptions
 from .views import Hopping, Latest, SessionWindow, Sliding, Tumbling, ViewStatus
 
 __all__ = [
@@ -35,6 +35,7 @@ __all__ = [
     "SessionWindow",
     "Sliding",
     "Subscription",
+    "SubscriptionOptions",
     "Topic",
     "TopicBlock",
     "Tumbling",

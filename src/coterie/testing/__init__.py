@@ -15,7 +15,8 @@ load the simulator or pytest.
 from .cluster import Cluster
 from .declarations import Simulation
 from .fixtures import cluster_fixture
+from .memory.network import MemoryNetwork
 from .replays import replay_workflows
 from .workflows import run_workflow
 
-__all__ = ["Cluster", "Simulation", "cluster_fixture", "replay_workflows", "run_workflow"]
+__all__ = ["Cluster", "MemoryNetwork", "Simulation", "cluster_fixture", "replay_workflows", "run_workflow"]

@@ -13,8 +13,8 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 import msgspec
 
+from coterie import App
 from coterie._core.codec.annotations import signature_of
-from coterie._core.kernel.declarations import Declarations
 from coterie._core.ranges import Range
 from coterie._ops.http.request import ASGIApp
 from coterie.errors import InvalidConfiguration, NotRunning
@@ -94,7 +94,7 @@ class Simulation:
     the simulator.
     """
 
-    def __init__(self, app: Declarations) -> None:
+    def __init__(self, app: App) -> None:
         self._declared = app.state(SimulationDeclarations)
 
     def simulated_database(self, function: S) -> S:

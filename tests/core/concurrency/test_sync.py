@@ -18,10 +18,10 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 from coterie import App, Principal, Retry, Transaction, acting_as, current_run, deadline, principal, receive
-from coterie._core.concurrency.synchronous.sync_types import BlockingHandle
 from coterie.errors import InvalidArgument, NotRunning
 from coterie.testing import Cluster, cluster_fixture
 from coterie.testing.sync_types import BlockingCluster
+from coterie.types import BlockingHandle
 
 app = App("shop")
 stock = app.map("stock", int)

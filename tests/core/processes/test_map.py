@@ -10,9 +10,9 @@ from crunching import app, filler, misbehave, noted, square
 
 from coterie import Workflow
 from coterie._core.tasks import chunks
-from coterie._core.tasks.batch import Progress
 from coterie.errors import InvalidArgument, TooLarge
 from coterie.testing import Cluster
+from coterie.types import Progress
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,6 @@ from virtual import FaultyCluster, entries, increment, on_cluster, simulate, unt
 
 from coterie import App, Retry, step
 from coterie._core.ports.context import current
-from coterie._core.tasks.batch import Progress
 from coterie.errors import (
     Cancelled,
     Conflict,
@@ -23,6 +22,7 @@ from coterie.errors import (
     RemoteError,
     TimedOut,
 )
+from coterie.types import Progress
 
 app = App("batches")
 booked = app.map("booked", int)

@@ -10,7 +10,6 @@ from sqlalchemy.orm import Session
 
 from coterie import App, Handle, Item, Lease, Retry, Tick, Transaction, step
 from coterie._core.concurrency.synchronous import Synchronous
-from coterie._core.concurrency.synchronous.sync_types import BlockingHandle, BlockingStoredSchedule
 from coterie.actors import Actor, actor
 from coterie.events import Event, Topic
 from coterie.ledger import Ledger, Receipt
@@ -18,6 +17,7 @@ from coterie.replicated import CausalMap, EventualMap, LargeMap, PNCounter
 from coterie.services import RateLimit, client, service
 from coterie.testing import Cluster
 from coterie.testing.sync_types import BlockingCluster
+from coterie.types import BlockingHandle, BlockingStoredSchedule
 
 
 @dataclass

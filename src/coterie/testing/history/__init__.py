@@ -8,20 +8,23 @@ system.
 Start with `operations`, which defines histories, and then `registry`, which lists the models.
 """
 
+from .evidence import Evidence
 from .jsonlines import decode_history, encode_history, merge_histories, read_history, write_history
 from .operations import NEVER, History, HistoryRecord, Interval
-from .recorder import Recorder
+from .recorder import Recorder, Running
 from .registry import MODELS, Model, check
 from .verdict import Verdict
 
 __all__ = [
     "MODELS",
     "NEVER",
+    "Evidence",
     "History",
     "HistoryRecord",
     "Interval",
     "Model",
     "Recorder",
+    "Running",
     "Verdict",
     "check",
     "decode_history",

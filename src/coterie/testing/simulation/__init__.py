@@ -41,8 +41,10 @@ Start with `world` and `tape`:
 from . import faults as faults
 from .errors import BudgetExhausted, Deadlock, ProcessFailed, Refused, SimulationError
 from .host.process import Host, Process
-from .network.links import Conditions
+from .network.links import Conditions, Cut
+from .storms import Fired, Storm
 from .tape import Edit, Edits, Tape
+from .trace import TraceEvent
 from .universes.decorator import universe
 from .universes.fork_server import Target, explore_pinned, run_pinned
 from .universes.forks import explore, run_forked
@@ -62,9 +64,11 @@ from .world import Members, World, run
 __all__ = [
     "BudgetExhausted",
     "Conditions",
+    "Cut",
     "Deadlock",
     "Edit",
     "Edits",
+    "Fired",
     "Host",
     "Inconclusive",
     "Members",
@@ -75,8 +79,10 @@ __all__ = [
     "Scenario",
     "Shrunk",
     "SimulationError",
+    "Storm",
     "Tape",
     "Target",
+    "TraceEvent",
     "UniverseRequest",
     "UniverseSettings",
     "Verdict",

@@ -23,7 +23,6 @@ from coterie._core.maps.fencing import Fencing
 from coterie._core.maps.strong_map import MapChange
 from coterie._core.maps.values import Item
 from coterie._core.node.status import NodeStatus
-from coterie._core.replay.commands import StepCall
 from coterie._core.runs.queues import Queue
 from coterie._core.runs.state import Status
 from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
@@ -128,8 +127,6 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
     @property
     def function(self) -> Callable[_P, Any]:
         """The undecorated function. Calling it involves no node, which suits unit tests."""
-    def step_of(self, arguments: bytes) -> StepCall:
-        """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
     def map(
@@ -296,8 +293,6 @@ class BlockingHandle(_Form, Generic[_R]):
     def id(self) -> str: ...
     def result(self) -> _R:
         """Wait for the run to end, and return its result."""
-    def result_for(self, digest: bytes) -> _R:
-        """Like `result`, but given a `digest`, raise `NotFound` if a run with other arguments has the id."""
     def status(self) -> RunStatus:
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
     def cancel(self) -> None:
