@@ -60,7 +60,7 @@ def test_importing_coterie_loads_no_extension() -> None:
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     ).stdout
     packages = {name.split(".")[1] for name in loaded.split() if name.startswith("coterie.")}
-    assert packages == {"_core", "_ops", "errors"}
+    assert packages == {"_core", "errors"}
 
 
 @pytest.mark.exhaustive

@@ -31,6 +31,7 @@ EXEMPT = {
     "_Rules",
     # Base classes, in parameters that take a `Topic` or an `App`.
     "BaseTopic",
+    "Declarations",
     "Extensible",
     # Only `coterie.testing` passes these to `Node`.
     "Block",

@@ -16,8 +16,8 @@ import agents.mcp
 import pydantic_ai
 import pytest
 from agent_adapters.unit.scripted import Turn, openai_model, pydantic_model
-from console.console_lab import chromium
 from fastmcp.client.transports import StdioTransport
+from ops.console.console_lab import chromium
 from playwright.sync_api import expect
 from pydantic_ai.mcp import MCPToolset
 

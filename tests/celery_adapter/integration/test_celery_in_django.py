@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from console.console_lab import chromium, wait_until
+from ops.console.console_lab import chromium, wait_until
 from playwright.sync_api import expect
 
 pytestmark = pytest.mark.slow
