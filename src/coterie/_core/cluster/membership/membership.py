@@ -25,6 +25,7 @@ from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, ChangeBatch, Check, Commit, Put, Store, version_of
 from ...storage.reading import follow
+from ...storage.retention import Retention
 from ..leases import StoreLease
 from ..members import EventKind, Member, MemberEvent, MemberState, MemberView
 from .absence import EngineOutages
@@ -94,6 +95,7 @@ class Membership:
         self._on_event = on_event
         self._on_renewal = on_renewal
         self._tombstones = prefix.removesuffix("/") + "-tombstone/"
+        self._retention = Retention(store, _TOMBSTONE_S)
         self._names = names
         self._is_named = is_named
         self._on_replaced = on_replaced
@@ -153,14 +155,15 @@ class Membership:
         if old_lease is None or self.me is None:
             return
         short_lease = await StoreLease.grant(self._store, self._clock, seconds)
-        puts = [await self._tombstone(self.me.id)]  # It takes effect when the record is gone.
+        puts = []
         checks = []
         for key in (self._prefix + self.me.id, self._names + self.me.name):
             entry = await self._store.get(key)
             if entry is not None and entry.lease == old_lease.id:
                 puts.append(Put(key, entry.value, short_lease.id))
                 checks.append(Check(key, entry.version))
-        await self._store.commit(Commit(tuple(puts), (), tuple(checks)))
+        # The tombstone takes effect when the record is gone.
+        await self._commit_with_tombstone(self.me.id, Commit(tuple(puts), (), tuple(checks)))
 
     async def close(self) -> None:
         """Stop without leaving, as a crash would. Idempotent."""
@@ -185,6 +188,8 @@ class Membership:
         """
         key = self._prefix + id_
         marked_version = await self._mark_as_doubted(key)
+        if marked_version == ABSENT and await self.has_tombstone(id_):
+            return False  # The node has left, or was evicted.
         await asyncio.sleep(max(grace_s, _REFUTE_S))
         if recheck is not None and not await recheck():
             return False
@@ -217,19 +222,23 @@ class Membership:
         if held is not None and _decode(held.value).id == member.id:
             with suppress(Conflict):
                 await self._store.commit(Commit((), (held.key,), (Check(held.key, held.version), *checks)))
-        tombstone = await self._tombstone(member.id)
-        await self._store.commit(Commit((tombstone,), (self._prefix + member.id,), checks))
+        await self._commit_with_tombstone(member.id, Commit((), (self._prefix + member.id,), checks))
 
     async def record_death(self, id_: str, *checks: Check) -> None:
         """Write the tombstone of a node that has stopped all work. The node removes it if it joins again."""
-        await self._store.commit(Commit((await self._tombstone(id_),), (), checks))
+        await self._commit_with_tombstone(id_, Commit(checks=checks))
 
     async def has_tombstone(self, id_: str) -> bool:
         """Return whether a node is known to have stopped all work."""
         return await self._store.get(self._tombstones + id_) is not None
 
-    async def _tombstone(self, id_: str) -> Put:
-        return Put(self._tombstones + id_, b"", await self._store.grant(_TOMBSTONE_S))
+    async def _commit_with_tombstone(self, id_: str, commit: Commit) -> None:
+        tombstone = Put(self._tombstones + id_, b"", await self._retention.lease())
+        try:
+            await self._store.commit(Commit((tombstone, *commit.puts), commit.deletes, commit.checks))
+        except LeaseLost:
+            self._retention.forget()
+            raise
 
     async def get(self, id_: str) -> Member:
         """Read a member's record from the Store. Raises `NotFound`."""
