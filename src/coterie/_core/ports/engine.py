@@ -97,7 +97,7 @@ class Lifeline(Protocol):
     """How long a node whose lock was released gets to show that it is alive."""
 
     async def hold(self) -> None:
-        """Take this node's lock, unless it is held. If that is not possible, there is just no evidence."""
+        """Take this node's lock, unless it is held. Raises `Unavailable` if that is not possible."""
         ...
 
     async def keep_alive(self, lease: int) -> None:

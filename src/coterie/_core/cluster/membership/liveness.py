@@ -8,7 +8,8 @@ Moving the runs of a healthy node repeats their steps, which is worse than waiti
   a short membership lease, so they also keep a heartbeat entry under a long lease.
 * During an outage of the engine all leases expire, which says nothing about the nodes. So a node believes in
   another's silence only if it has itself been in contact with the engine for all of `takeover_s`. That also
-  holds for a node that has just started, since it cannot know whether there was an outage.
+  holds for a node that has just started, since it cannot know whether there was an outage. A node whose
+  contact keeps breaking waits until its periods of contact add up to twice `takeover_s`.
 
 See decision 94.
 """
@@ -83,6 +84,7 @@ class Liveness:
         self._heartbeat_lease: StoreLease | None = None
         self._background = Background(ports.entropy.random)
         self._lifeline: Lifeline | None = None
+        self._has_lifeline_failed = False
         self._member_joined = asyncio.Event()
         self._missed_at: dict[str, float] = {}
         """For each silent node, `EngineContact.total_s` when this node began to wait for it."""
@@ -98,7 +100,7 @@ class Liveness:
         engine = runtime.ports.store_engine
         if isinstance(engine, HasLifelines):
             self._lifeline = engine.lifeline(runtime.app.name, runtime.id)
-            await self._lifeline.hold()
+            await self._hold(self._lifeline)
             self._background.run("watching for crashed nodes", partial(self._watch, self._lifeline))
             keep_alive = partial(self._keep_alive, self._lifeline)
             self._background.every("extending the lease of this node", _KEEP_ALIVE_S, keep_alive)
@@ -136,6 +138,9 @@ class Liveness:
             self._lifeline.forget(self._runtime.id)
         if self._heartbeat_lease is not None:
             await self._heartbeat_lease.revoke()
+        if self._lifeline is not None and self._membership.me is not None:
+            # Otherwise each node that sees the lifeline end would try to evict this one.
+            await self._membership.record_death(self._runtime.id)
 
     async def close(self) -> None:
         """Stop as a crash would. Idempotent."""
@@ -157,6 +162,19 @@ class Liveness:
             except LeaseLost:
                 await self._write_heartbeat()
 
+    async def _hold(self, lifeline: Lifeline) -> None:
+        """Try to take the lifeline, and log the first of a series of failures."""
+        try:
+            await lifeline.hold()
+        except CoterieError as error:
+            if not self._has_lifeline_failed:
+                _log.warning(
+                    "if this node crashes, its runs may wait for %g s: %s", self._runtime.takeover_s, error
+                )
+            self._has_lifeline_failed = True
+        else:
+            self._has_lifeline_failed = False
+
     async def _keep_alive(self, lifeline: Lifeline) -> None:
         lease = self._heartbeat_lease or self._membership.lease
         if lease is not None:
@@ -165,7 +183,7 @@ class Liveness:
     async def _watch(self, lifeline: Lifeline) -> NoReturn:
         while True:
             self._member_joined.clear()
-            await lifeline.hold()
+            await self._hold(lifeline)
             for id_ in await lifeline.find_broken(self._membership.view.members):
                 if id_ not in self._doubted:
                     self._doubted.add(id_)

@@ -25,7 +25,6 @@ __all__ = [
     "connect_errors",
     "connect_options",
     "error_of",
-    "is_pooled",
     "set_up",
     "tag_of",
     "text_of",
@@ -57,6 +56,11 @@ _NOT_PREPARED = ("26000", "42P05")
 """SQLSTATEs of a missing or duplicate prepared statement, which mean that a pooler switched backends."""
 
 
+class _Connection(asyncpg.Connection):  # type: ignore[misc]
+    is_pooled: bool
+    """Whether the connection leads to a pooler. `set_up` finds out."""
+
+
 async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
     """Make one attempt to connect, and return the connection and a diagnostic message.
 
@@ -81,12 +85,13 @@ async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
 async def set_up(connection: Any) -> None:
     """Adjust a new connection, before it runs any other statement."""
     keep_transport_from_children(connection._transport)  # noqa: SLF001 - asyncpg has no other way
-    if await is_pooled(connection):
+    connection.is_pooled = await _is_pooled(connection)
+    if connection.is_pooled:
         # This has the effect of `statement_cache_size=0`, without connecting a second time.
         connection._stmt_cache_enabled = False  # noqa: SLF001
 
 
-async def is_pooled(connection: Any) -> bool:
+async def _is_pooled(connection: Any) -> bool:
     """Return whether `connection` leads to a pooler, which reports a made-up process id to its clients."""
     # Without parameters, `execute` sends a single message and prepares nothing, so any pooler can pass it on.
     status: str = await connection.execute(f"SELECT 1 WHERE pg_backend_pid() = {connection.get_server_pid()}")
@@ -103,6 +108,7 @@ def connect_options(config: PostgresConfig) -> dict[str, Any]:
     several = "," in config.dsn.partition("//")[2].partition("/")[0]
     return {
         "dsn": config.dsn,
+        "connection_class": _Connection,
         "statement_cache_size": 100 if config.prepared else 0,
         **({"target_session_attrs": "read-write"} if several else {}),
     }

@@ -26,7 +26,6 @@ from typing import Any
 from ...concurrency.background import cancel_and_wait, wait_at_most
 from ...errors import CoterieError
 from ...ports.entropy import Entropy
-from .connection import is_pooled
 from .database import PostgresDatabase
 
 __all__ = ["EVERYWHERE", "Hints", "checksum"]
@@ -139,7 +138,7 @@ class Hints:
 
     async def _listen(self, connection: Any) -> None:
         # A pooler would accept LISTEN, but then hand the server session to other clients.
-        self._pooled = await is_pooled(connection)
+        self._pooled = connection.is_pooled
         if not self._pooled:
             await connection.add_listener(self._database.config.schema, self._on_notification)
             connection.add_termination_listener(lambda _: self.on_hint({EVERYWHERE}))

@@ -18,9 +18,9 @@ from typing import Any
 
 import asyncpg
 
-from ...errors import CoterieError
+from ...errors import CoterieError, Unavailable
 from .config import PostgresConfig
-from .connection import connect, is_pooled
+from .connection import connect, text_of
 
 __all__ = ["SessionLifeline"]
 
@@ -53,7 +53,6 @@ class SessionLifeline:
         self._time = asyncio.get_running_loop().time
         self._connection: Any = None
         self._in_use = asyncio.Lock()
-        self._is_pooled = False
         self._seen_holding: set[str] = set()
         """The nodes whose lock this session has seen held."""
 
@@ -64,8 +63,9 @@ class SessionLifeline:
             self._seen_holding.clear()
             try:
                 await self._connect()
-            except _ERRORS:
+            except _ERRORS as error:
                 self.close()
+                raise Unavailable(f"cannot take the node's advisory lock: {text_of(error)}") from error
 
     @property
     def _is_connected(self) -> bool:
@@ -75,8 +75,7 @@ class SessionLifeline:
         deadline = self._time() + self._config.operation_timeout_s
         self._connection, _ = await connect(self._config, deadline)
         async with asyncio.timeout_at(deadline):
-            self._is_pooled = await is_pooled(self._connection)
-            if not self._is_pooled:
+            if not self._connection.is_pooled:
                 await self._connection.execute("SET idle_session_timeout = 0")  # A blocked node is idle.
                 await self._connection.execute(_LOCK.replace("@", self._config.schema), self._node_id)
 
@@ -96,7 +95,7 @@ class SessionLifeline:
         began = self._time()
         async with self._in_use:
             others = self._seen_holding.union(members) - {self._node_id}
-            if not others or self._is_pooled or not self._is_connected:
+            if not others or not self._is_connected or self._connection.is_pooled:
                 return ()
             try:
                 statement = _FREE.replace("@", self._config.schema)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...concurrency.forks import keep_from_children, return_to_children
+from ...errors import Unavailable
 
 __all__ = ["FileLifeline"]
 
@@ -38,8 +39,9 @@ class FileLifeline:
             keep_from_children(self._descriptor)
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             unlisted.rename(self._folder / self._node_id)
-        except OSError:
+        except OSError as error:
             self.close()
+            raise Unavailable(f"cannot lock a file in {self._folder}: {error}") from error
 
     async def keep_alive(self, lease: int) -> None:
         """Do nothing, because only the writer of the database can extend a lease."""
