@@ -13,8 +13,8 @@ import httpx
 import pytest
 
 from coterie import App
-from coterie._core.cluster.membership import block
 from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.kernel import runtime
 from coterie._core.kernel.runtime import Ports
 from coterie._core.node import Node, NodeConfig, connect
 from coterie._core.system import SystemClock, SystemEntropy
@@ -113,7 +113,7 @@ async def namesakes(store: MemoryStore) -> None:
 @pytest.fixture
 def apart(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each node believe that the others are on other machines."""
-    monkeypatch.setattr(block, "this_machine", lambda: str(random.random()))
+    monkeypatch.setattr(runtime, "this_machine", lambda: str(random.random()))
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_two_nodes_of_one_name_are_never_both_ready(seed: int) -> None:
 
 def test_a_simulated_member_says_nothing_about_the_real_machine() -> None:
     async def scenario(_store: MemoryStore) -> None:
-        assert block.this_machine() == socket.gethostname()
+        assert runtime.this_machine() == socket.gethostname()
 
     simulate(scenario)
 

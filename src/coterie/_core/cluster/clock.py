@@ -149,8 +149,9 @@ class ClusterClock:
         runtime, began = self._runtime, self._local.boottime()
         if member.id == runtime.id:
             return self._own
-        with suppress(CoterieError):
-            time = await _TIME.ask_member(runtime, member, None, timeout_s=_ASK_S)
+        with suppress(CoterieError, TimeoutError):
+            async with asyncio.timeout(_ASK_S):  # A slow delivery would make the reading useless.
+                time = await _TIME.ask_member(runtime, member, None, timeout_s=_ASK_S)
             ended = self._local.boottime()
             if ended - began <= 2 * _ASK_S:  # Otherwise this process was paused.
                 return _clamp(self._own, time - ended, time - began)

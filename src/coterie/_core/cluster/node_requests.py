@@ -17,7 +17,7 @@ import msgspec
 from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 from ..kernel.inbox import DELIVERY_S
 from ..kernel.runtime import Runtime
-from ..kernel.settings.addresses import is_loopback, this_machine
+from ..kernel.settings.addresses import is_loopback
 from ..ports.wire import Channel, Failure, Wire
 from .members import Member, members_of
 
@@ -86,27 +86,25 @@ class NodeRequest(Generic[Q, A]):
         return await self._decode_response(responding, channel.address)
 
     async def ask_member(self, runtime: Runtime, member: Member, body: Q, *, timeout_s: float) -> A:
-        """Like `ask`, but for any member. The request goes through the engine unless it is a peer."""
-        if _is_reachable_peer(runtime, member):
-            return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
-        return await self._ask_through_engine(runtime, member, body, timeout_s)
+        """Like `ask`, but for any member.
 
-    async def _ask_through_engine(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
-        responding = runtime.inbox.request(member.id, self.target, _encode(body), timeout_s=timeout_s)
-        return await self._decode_response(responding, member.name)
-
-    async def _ask_by_any_route(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
-        """Like `ask_member`, but allow for a slow delivery, and use the engine if the network fails."""
+        Unless the member is a peer, the request goes through the engine, and gets extra time for delivery.
+        """
         if not _is_reachable_peer(runtime, member):
-            return await self._ask_through_engine(runtime, member, body, timeout_s + DELIVERY_S)
+            return await self._ask_through_engine(runtime, member, body, timeout_s)
         try:
             return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
         except (Unavailable, DeadlineExceeded) as error:
             # Nodes report a broken network between them. A command may just be running outside that network.
             if not runtime.node and error.outcome is Outcome.NOT_APPLIED:
                 with suppress(CoterieError):
-                    return await self._ask_through_engine(runtime, member, body, timeout_s + DELIVERY_S)
+                    return await self._ask_through_engine(runtime, member, body, timeout_s)
             raise
+
+    async def _ask_through_engine(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
+        wait_s = timeout_s + DELIVERY_S
+        responding = runtime.inbox.request(member.id, self.target, _encode(body), timeout_s=wait_s)
+        return await self._decode_response(responding, member.name)
 
     async def _decode_response(self, responding: Awaitable[bytes], sender: str) -> A:
         try:
@@ -139,7 +137,7 @@ class NodeRequest(Generic[Q, A]):
 
         async def one(member: Member) -> A | CoterieError:
             try:
-                return await self._ask_by_any_route(runtime, member, body, wait_s)
+                return await self.ask_member(runtime, member, body, timeout_s=wait_s)
             except CoterieError as error:
                 return error
 
@@ -160,7 +158,7 @@ def _is_reachable_peer(runtime: Runtime, member: Member) -> bool:
     if not runtime.has_peers or not member.address or member.unreachable:
         return False
     # The loopback address of another container leads nowhere, or to the wrong node.
-    return not is_loopback(member.address) or member.machine == this_machine()
+    return not is_loopback(member.address) or member.machine == runtime.machine
 
 
 PING = NodeRequest[None, str]("ping")

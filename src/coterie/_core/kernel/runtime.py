@@ -33,6 +33,7 @@ from .declarations import Declarations
 from .inbox import Inbox
 from .operations import Observer, Operations
 from .requirement import Requirement
+from .settings.addresses import this_machine
 from .settings.config import NodeConfig
 
 __all__ = ["Block", "Ports", "Runtime"]
@@ -121,6 +122,8 @@ class Runtime:
         """How long a silent node keeps its locks and leaderships. By default, longer than a failover."""
         self.takeover_s: float = config.lease_s or max(_TAKEOVER_S, self.lease_s)
         """How long a silent node keeps its runs, unless there is evidence that it has died."""
+        self.machine: str = this_machine()
+        """Published as `Member.machine`."""
         self.addresses: dict[str, str] = {}
         """Published as `Member.addresses`."""
         self.announced: dict[str, Any] = {}
@@ -237,7 +240,10 @@ class Runtime:
         self.threads.close()
         # Otherwise another node would repeat the work of these threads while they are still running.
         if self.node and self.threads.attempts:
-            _log.warning("threads are still running, so other nodes take over only in %g s", self.lease_s)
+            _log.warning(
+                "threads are still running, so other nodes wait up to %g s for this process to exit",
+                self.lease_s,
+            )
             await _within(_LEAVE_S, self._leave_later())
         else:
             await _within(_LEAVE_S, self._leave())

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from ...kernel.runtime import Block, Runtime
-from ...kernel.settings.addresses import this_machine
 from ...ports.store import Put
 from ...storage.versions import format_key
 from ...telemetry import Family, counter, gauge
@@ -86,7 +85,7 @@ class MembershipBlock(Block):
         A missing response does not prove that the member is gone, since it may be busy.
         """
         runtime = self.runtime
-        is_local = member.machine == this_machine()
+        is_local = member.machine == runtime.machine
         if is_local and not _process_exists(member.pid):
             await self.membership.evict(member)
             return
@@ -124,7 +123,7 @@ class MembershipBlock(Block):
             version=__version__,
             pid=os.getpid(),
             host=socket.gethostname(),
-            machine=this_machine(),
+            machine=runtime.machine,
             zone=runtime.config.zone,
             identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
         )
