@@ -50,6 +50,9 @@ class TablesBinding:
         self.errors: ErrorRegistry = runtime.app.errors
         self._threads = Threads(4, "coterie-tables")
         self._engine: EngineIdentity | None = None
+        self._record = EngineRecord(connector, source)
+        # Each test has a new engine, and may reuse its database.
+        self._ignores_record = runtime.ports.is_for_tests
 
     async def call(self, work: Callable[[], T]) -> T:
         """Run blocking code on threads that user code cannot occupy. Raises `Unavailable` on a timeout."""
@@ -64,38 +67,42 @@ class TablesBinding:
     async def execute(self, *statements: str, **parameters: object) -> SqlResult:
         """Commit each statement in turn, and return the result of the last. Statements may use `:source`."""
 
-        def execute() -> SqlResult:
-            with self.connector.connected() as sql, self.connector.needing_tables():
-                return [sql.execute(each, source=self.source, **parameters) for each in statements][-1]
+        def execute(sql: Sql) -> SqlResult:
+            return [sql.execute(each, source=self.source, **parameters) for each in statements][-1]
 
-        return await self.call(execute)
+        return await self._call_connected(execute)
 
     async def claim_outbox(self) -> None:
         """Record that this engine drains the outbox. Raises `InvalidConfiguration` if another one does."""
-        await self._use_record(EngineRecord(self.connector, self.source).claim)
+        if not self._ignores_record:
+            engine = await self._identity()
+            await self._call_connected(lambda sql: self._record.claim(sql, engine))
 
-    async def check_engine(self) -> None:
-        """Raise `InvalidConfiguration` if another engine drains the outbox."""
-        await self._use_record(EngineRecord(self.connector, self.source).check)
+    async def recorded_engine(self) -> EngineIdentity | None:
+        """Return the engine that drains the outbox, if one is recorded."""
+        if self._ignores_record:
+            return None
+        return await self._call_connected(self._record.read)
+
+    async def check_engine(self, recorded: EngineIdentity | None) -> None:
+        """Raise `InvalidConfiguration` if `recorded` is another engine than this one."""
+        if recorded is not None:
+            self._record.check(recorded, await self._identity())
 
     async def drain_condition(self) -> str:
         """Return a SQL condition that holds unless another engine drains the outbox."""
-        if self.runtime.ports.is_for_tests:
+        if self._ignores_record:
             return "1 = 1"
         engine = await self._identity()
         is_other = f"engine_id NOT IN {listed([engine.id])}"
         return f"NOT EXISTS (SELECT 1 FROM coterie_engine WHERE source = :source AND {is_other})"
 
-    async def _use_record(self, action: Callable[[Sql, EngineIdentity], None]) -> None:
-        if self.runtime.ports.is_for_tests:  # Each test has a new engine, and may reuse its database.
-            return
-        engine = await self._identity()
-
-        def run() -> None:
+    async def _call_connected(self, work: Callable[[Sql], T]) -> T:
+        def run() -> T:
             with self.connector.connected() as sql, self.connector.needing_tables():
-                action(sql, engine)
+                return work(sql)
 
-        await self.call(run)
+        return await self.call(run)
 
     async def _identity(self) -> EngineIdentity:
         if self._engine is None:
@@ -120,7 +127,7 @@ class TablesBinding:
         first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
         for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
             if is_plain_start(self.runtime.app.payload_hook, bytes(body)):
-                await self.check_engine()
+                await self.check_engine(await self.recorded_engine())
                 await apply_row(self.runtime, bytes(body))
 
     def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:

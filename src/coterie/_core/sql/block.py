@@ -46,7 +46,7 @@ class TablesBlock(Block):
             if (runs := runtime.bindings.get(Runs)) is not None:
                 runs.outboxes.append(binding)
             # The connections of an async database may belong to another event loop than a caller's.
-            if not (runtime.serves or runtime.ports.is_for_tests or tables.connector.is_async):
+            if not (runtime.serves or tables.connector.is_async):
                 await _check_callers_engine(binding)
 
     async def prepare(self) -> None:
@@ -69,8 +69,7 @@ async def _check_callers_engine(binding: TablesBinding) -> None:
     """
     try:
         async with asyncio.timeout(_CHECK_S):
-            recorded = await binding.execute("SELECT 1 FROM coterie_engine WHERE source = :source")
+            recorded = await binding.recorded_engine()
     except (CoterieError, TimeoutError):
         return
-    if recorded.rows:
-        await binding.check_engine()
+    await binding.check_engine(recorded)

@@ -50,7 +50,7 @@ async def engine_id(store: Store, app: str, entropy: Entropy) -> str:
 
 
 class EngineRecord:
-    """The row of one `source` in the table `coterie_engine`. All methods block."""
+    """The row of one `source` in the table `coterie_engine`. Methods that take `sql` block."""
 
     def __init__(self, connector: Connector, source: str) -> None:
         self._dialect = connector.dialect
@@ -64,9 +64,8 @@ class EngineRecord:
             return None
         return EngineIdentity(*rows[0])
 
-    def check(self, sql: Sql, engine: EngineIdentity) -> None:
-        """Raise `InvalidConfiguration` if another engine is recorded."""
-        recorded = self.read(sql)
+    def check(self, recorded: EngineIdentity | None, engine: EngineIdentity) -> None:
+        """Raise `InvalidConfiguration` if `recorded`, the result of `read`, is another engine."""
         if recorded is None or recorded.id == engine.id:
             return
         message = f"the outbox of {self._source} belongs to the engine {recorded}, and not to {engine}"
@@ -91,13 +90,13 @@ class EngineRecord:
             else:
                 insert += " ON CONFLICT DO NOTHING"
             sql.execute(insert, source=self._source, id=engine.id, url=engine.url)
-        self.check(sql, engine)
+        self.check(self.read(sql), engine)
 
     def check_move(self, sql: Sql, old: EngineIdentity, new: EngineIdentity) -> None:
         """Raise if a third engine is recorded. An interrupted copy may already have recorded `new`."""
         recorded = self.read(sql)
         if recorded is not None and recorded.id != new.id:
-            self.check(sql, old)
+            self.check(recorded, old)
 
     def move(self, sql: Sql, old: EngineIdentity, new: EngineIdentity) -> None:
         """Record `new` in place of `old`. Raises `InvalidConfiguration` if a third engine is recorded."""

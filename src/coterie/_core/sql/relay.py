@@ -113,8 +113,7 @@ class Relay:
         self._wakers.add(wake := partial(asyncio.get_running_loop().call_soon_threadsafe, self._wakeup.set))
         try:
             background.run("cleaning the records of steps", self._keep_cleaning)
-            if not self._runtime.ports.is_for_tests:
-                background.run("checking which engine drains the outbox", self._keep_checking_engine)
+            background.run("checking which engine drains the outbox", self._keep_checking_engine)
             if self._tables.connector.dialect is Dialect.POSTGRESQL:
                 background.run("listening for rows in the outbox", self._keep_listening)
             await self._keep_moving()
@@ -132,7 +131,7 @@ class Relay:
         while True:
             await asyncio.sleep(_CHECK_ENGINE_S)
             try:
-                await self._tables.check_engine()
+                await self._tables.check_engine(await self._tables.recorded_engine())
             except InvalidConfiguration as error:
                 _log.error("this node no longer drains the outbox: %s", error)
 
