@@ -31,7 +31,7 @@ from coterie._core.tasks.steps import encode_result
 from coterie._core.telemetry.failures import Failures
 from coterie._core.telemetry.logs import describe_error
 from coterie._core.telemetry.red import Meter
-from coterie.errors import CoterieError, InvalidConfiguration, Outcome, outcome_of
+from coterie.errors import InvalidConfiguration, Outcome, outcome_of
 
 from .binding import ServiceBinding
 from .clients import ClientMethod, client_method, send_call
@@ -186,7 +186,7 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
         if not isinstance(result, Standby):
             return result
         if result.error is not None:
-            here.bindings[Fallbacks].note_fallback(spec.target, result.error.message)
+            here.bindings[Fallbacks].note_fallback(spec.target, describe_error(result.error))
         if result.last_good is not None:
             return spec.decode_result(result.last_good)
         # The earlier attempt ran a version of the application that had a fallback function.
@@ -202,21 +202,18 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
     ) -> Any:
         """Return the call's result, or a `Standby` if the call failed and may fall back."""
         spec, answers = self.target.spec, here.bindings[Fallbacks]
-        key, asked_at = self._key(args, kwargs, here), answers.time()
-        if spec.is_harmless and (self.function or answers.recall(key, self.max_age_s) is not None):
+        key = self._key(args, kwargs, here)
+        if _needs_spare_time(self, answers, key):
             here = replace(here, deadline=_shortened(here.deadline))
-        try:
-            result = await send_call(binding, spec, args, kwargs, here)
-        except Exception as error:
-            if not isinstance(error, OUTAGES) or binding.errors.find(error) is not None:
-                answers.forget(key)
-            elif (standby := self._standby(error, answers.recall(key, self.max_age_s))) is not None:
-                return standby
-            raise
-        answers.note_answer(spec.target)
-        if key is not None:
-            answers.remember(key, spec.result.encode(result), asked_at)
-        return result
+
+        def is_outage(error: Exception) -> bool:
+            return isinstance(error, OUTAGES) and binding.errors.find(error) is None
+
+        send = partial(send_call, binding, spec, args, kwargs, here)
+        return await _try_call(self, answers, key, send, is_outage)
+
+    def encode(self, result: object) -> bytes:
+        return self.target.spec.result.encode(result)
 
     def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call) -> Hashable:
         """Return the cache key for a call's result, or None if the result is not cached."""
@@ -233,10 +230,6 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
             )
         except UNENCODABLE:
             return None
-
-    def _standby(self, error: CoterieError, last: bytes | None) -> Standby | None:
-        is_safe = error.outcome is Outcome.NOT_APPLIED or self.target.spec.is_harmless
-        return Standby(last, error) if is_safe and (last is not None or self.function is not None) else None
 
 
 describe_with(_MethodFallback.call, lambda declared: declared.target)
@@ -261,33 +254,67 @@ class _FunctionFallback(msgspec.Struct, frozen=True, eq=False):
     async def call(self, /, *args: Any, **kwargs: Any) -> Any:
         here = CURRENT.get(None)
         answers = (here and here.bindings.get(Fallbacks)) or self.without_a_node
-        key, asked_at = None, answers.time()
+        key = None
         if self.max_age_s:
             given = signature_of(self.target).bind(*args, **kwargs).arguments
             key = self.target, here and here.principal, digest_of(given)
-        last = answers.recall(key, self.max_age_s)
-        can_fall_back = last is not None or self.function is not None
-        entered = enter(_shortened(here.deadline)) if here and can_fall_back and self.is_harmless else None
+        entered = None
+        if here is not None and _needs_spare_time(self, answers, key):
+            entered = enter(_shortened(here.deadline))
+        send = partial(self.target, *args, **kwargs)
         try:
-            result = await self.target(*args, **kwargs)
-        except Exception as error:
-            if not (isinstance(error, (*OUTAGES, *self.also)) or is_network_error(error)):
-                answers.forget(key)
-                raise
-            if not (can_fall_back and (self.is_harmless or outcome_of(error) is Outcome.NOT_APPLIED)):
-                raise
-            answers.note_fallback(self.name, describe_error(error))
-        else:
-            answers.note_answer(self.name)
-            if key is not None:
-                answers.remember(key, encode_result(result_codec(self.target), result), asked_at)
-            return result
+            result = await _try_call(self, answers, key, send, self._is_outage)
         finally:
             if entered is not None:
                 leave(*entered)
-        if self.function is not None and last is None:
+        if not isinstance(result, Standby):
+            return result
+        if result.error is not None:
+            answers.note_fallback(self.name, describe_error(result.error))
+        if self.function is not None and result.last_good is None:
             return await self.function(*args, **kwargs)
-        return result_codec(self.target).decode(last or b"")
+        return result_codec(self.target).decode(result.last_good or b"")
+
+    def encode(self, result: object) -> bytes:
+        return encode_result(result_codec(self.target), result)
+
+    def _is_outage(self, error: Exception) -> bool:
+        return isinstance(error, (*OUTAGES, *self.also)) or is_network_error(error)
+
+
+def _needs_spare_time(
+    declared: _MethodFallback | _FunctionFallback, answers: Fallbacks, key: Hashable
+) -> bool:
+    """Return whether a call that times out could fall back."""
+    if not declared.is_harmless:
+        return False
+    return declared.function is not None or answers.recall(key, declared.max_age_s) is not None
+
+
+async def _try_call(
+    declared: _MethodFallback | _FunctionFallback,
+    answers: Fallbacks,
+    key: Hashable,
+    send: Callable[[], Awaitable[R]],
+    is_outage: Callable[[Exception], bool],
+) -> R | Standby:
+    """Return the result of `send` and cache it, or return a `Standby` if it fails and may fall back."""
+    asked_at = answers.time()
+    try:
+        result = await send()
+    except Exception as error:
+        if not is_outage(error):
+            answers.forget(key)
+            raise
+        last = answers.recall(key, declared.max_age_s)
+        is_safe = declared.is_harmless or outcome_of(error) is Outcome.NOT_APPLIED
+        if is_safe and (last is not None or declared.function is not None):
+            return Standby(last, error)
+        raise
+    answers.note_answer(declared.name)
+    if key is not None:
+        answers.remember(key, declared.encode(result), asked_at)
+    return result
 
 
 def _declared(method: Any) -> _MethodFallback | _FunctionFallback:

@@ -103,8 +103,9 @@ def is_network_error(error: BaseException | None) -> bool:
 
 
 def _status_of(error: BaseException) -> int:
-    """Return the HTTP status in an error of httpx, requests, aiohttp or urllib, or 0."""
-    status = getattr(getattr(error, "response", None), "status_code", getattr(error, "status", None))
+    """Return `error.response.status_code`, which the errors of httpx and requests have, or else 0."""
+    response = getattr(error, "response", None)
+    status = getattr(response, "status_code", None)
     return status if isinstance(status, int) else 0
 
 

@@ -35,7 +35,7 @@ class Standby(msgspec.Struct, frozen=True):
 
     last_good: bytes | None
     """The encoded answer to use. Without one, the fallback's function gives it."""
-    error: CoterieError | None = None
+    error: Exception | None = None
     """The outage. A replay has none."""
 
 
