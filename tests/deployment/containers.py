@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import httpx
 from lab.servers import linux
 from lab.servers.pooler import Pooler
 from requirements import program
@@ -68,6 +69,13 @@ class Container:
                 os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
 
+    def query_console(self, name: str) -> httpx.Response:
+        """Send a query to the container's console, as through a forwarded port."""
+        with Path(f"/proc/{self.process.pid}/ns/net").open("rb") as network, linux.entered(network.fileno()):
+            return httpx.post(
+                f"http://127.0.0.1:8400/console/api/{name}", json={}, timeout=None, trust_env=False
+            )
+
     def listening_ports(self) -> set[int]:
         table = Path(f"/proc/{self.process.pid}/net/tcp").read_text()
         rows = [line.split() for line in table.splitlines()[1:]]
@@ -92,8 +100,8 @@ class Platform:
         """Run a management command in a new container, and return its output."""
         return await self._start("command", "django", *arguments).wait()
 
-    async def start_worker(self) -> Container:
-        worker = self._start("worker", "django", "coterie", "run")
+    async def start_worker(self, *options: str) -> Container:
+        worker = self._start("worker", "django", "coterie", "run", *options)
         await worker.wait_for(lambda: "is ready" in worker.output.read_text())
         return worker
 

@@ -218,3 +218,25 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
             await deployment.web.stop()
             (folder / "finish").touch()
             check_outcomes(deployment, await deployment.final_statuses())
+
+
+TOUR = """
+from store.tasks import city, lines, tour
+
+run = tour.sync.start()
+run.signal(city, "Rome")
+for item in run.read(lines):
+    print(item.value)
+"""
+
+
+async def test_signals_outputs_and_the_console_work_across_containers(tmp_path: Path) -> None:
+    require_network_namespaces()
+    async with lab.start("postgres") as database, Pooler(database.addresses[0], size=20) as pooler:
+        with closing(Platform(tmp_path, pooler)) as platform:
+            await platform.manage("migrate", "--run-syncdb")
+            await platform.start_worker()
+            worker = await platform.start_worker("--console")
+            assert "Greetings from Rome" in await platform.manage("shell", "--command", TOUR)
+            nodes = worker.query_console("nodes").raise_for_status().json()
+            assert [node["answers"] for node in nodes] == [True, True]

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import asyncpg
@@ -18,6 +19,10 @@ import lab
 import pytest
 import servers
 from virtual import until
+
+from coterie import App
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie.testing import Cluster
 
 pytestmark = pytest.mark.slow
 
@@ -116,6 +121,35 @@ async def test_a_node_whose_session_is_ended_and_cannot_return_objects(nodes: No
         await admin.close()
         await asyncio.sleep(VERDICT_S)
     assert nodes.attempts() == 1
+
+
+@pytest.mark.servers("postgres")
+async def test_a_lifeline_extends_a_lease_unless_it_has_expired(postgres_url: str) -> None:
+    shorten = "UPDATE @.leases SET ends = now() + $2 * interval '1 minute' WHERE id = $1"
+    extended = "SELECT id FROM @.leases WHERE id = $1 AND ends > now() + interval '30 minutes'"
+    async with Cluster(App("jobs"), nodes=1, engine=postgres_url) as cluster:
+        engine = cluster.nodes[0].runtime.ports.store_engine
+        with closing(engine.lifeline("jobs", "busy")) as lifeline:
+            await lifeline.hold()
+            for minutes_left in (10, -10):
+                lease = await engine.store.grant(3600)
+                await engine.database.query(shorten, lease, minutes_left)
+                await lifeline.keep_alive(lease)
+                assert bool(await engine.database.query(extended, lease)) == (minutes_left > 0)
+
+
+async def test_a_node_that_has_left_is_not_evicted() -> None:
+    async with Cluster(App("jobs"), nodes=2, engine="sqlite") as cluster:
+        stopped = await cluster.stop(1)
+        membership = cluster.nodes[0].runtime.block(MembershipBlock).membership
+        assert not await membership.doubt(stopped.id, recheck=lambda: pytest.fail("the node was doubted"))
+
+
+async def test_a_node_without_a_lifeline_warns_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "engine.db-nodes-jobs").touch()  # A file is in the way of the folder.
+    async with Cluster(App("jobs"), nodes=1, engine=f"sqlite:///{tmp_path}/engine.db"):
+        await asyncio.sleep(0.5)
+    assert caplog.text.count("cannot lock a file") == 1
 
 
 @pytest.mark.servers("postgres", "pgbouncer")

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
+from contextlib import aclosing
 
 import pytest
 from virtual import FaultyCluster, entries, until, virtual
 
-from coterie import App, Retry, now
+from coterie import App, Retry, now, receive, step
 from coterie._core.system import SystemClock
 from coterie.errors import Cancelled
 from coterie.testing import Cluster
@@ -64,6 +66,53 @@ async def test_a_cancellation_reaches_the_running_task_promptly() -> None:
         await run.cancel()
         with pytest.raises(Cancelled):
             await asyncio.wait_for(run.result(), 0.2)
+
+
+@virtual
+async def test_a_signal_and_the_output_that_follows_arrive_promptly() -> None:
+    app = App("jobs")
+    city = app.signal("city", str)
+    lines = app.output("lines", str)
+
+    async def visit(name: str) -> None:
+        await lines.write(name)
+        await asyncio.Event().wait()
+
+    @app.workflow
+    async def tour() -> None:
+        await step(visit, await receive(city), key="only")
+
+    async with FaultyCluster(app, nodes=2, lease_s=30) as cluster, cluster.caller():
+        run = await tour.start()
+        await asyncio.sleep(10)
+        async with asyncio.timeout(0.5), aclosing(run.read(lines)) as items:
+            await run.signal(city, "Rome")
+            item = await anext(items)
+        assert item.value == "Rome"
+
+
+@pytest.mark.parametrize("new_host", ["first", "second"])
+@virtual
+async def test_a_node_that_restarts_under_its_name_takes_over_its_runs_promptly(
+    new_host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = App("jobs")
+    has_begun = asyncio.Event()
+
+    @app.task
+    async def export() -> None:
+        if not has_begun.is_set():
+            has_begun.set()
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(socket, "gethostname", lambda: "first")
+    async with FaultyCluster(app, nodes=1, lease_s=30) as cluster:
+        run = await export.start()
+        await has_begun.wait()
+        dead = await cluster.kill(0)
+        monkeypatch.setattr(socket, "gethostname", lambda: new_host)
+        await cluster.restart(dead)
+        await asyncio.wait_for(export.handle(run.id).result(), 5)
 
 
 @virtual

@@ -9,7 +9,7 @@ from pathlib import Path
 from celery import shared_task
 from django.db import transaction
 
-from coterie import step
+from coterie import receive, step
 from coterie.django import app, db
 
 from .models import Payment
@@ -100,6 +100,19 @@ def render(job: str) -> None:
             thread.start()
         for thread in threads:
             thread.join()
+
+
+city = app.signal("city", str)
+lines = app.output("lines", str)
+
+
+async def visit(name: str) -> None:
+    await lines.write(f"Greetings from {name}")
+
+
+@app.workflow
+async def tour() -> None:
+    await step(visit, await receive(city))
 
 
 CELERY = {"mail": mail, "charge": charge, "slow_charge": slow_charge, "long_import": long_import}
