@@ -25,7 +25,7 @@ from coterie._core.kernel.settings.config import OPTIONS, Option
 from coterie._core.node.settings import all_options
 from coterie._core.ports import LogGuarantees, StoreGuarantees, WireGuarantees
 from coterie._core.system import SystemEntropy
-from coterie._core.worker.block import WorkflowBlock
+from coterie._core.tasks.block import WorkflowBlock
 from coterie._ops.cli.extensions import installed_extensions
 from coterie._ops.cli.operators import commands
 from coterie.peers.tcp import TcpWire

@@ -18,7 +18,7 @@ INTERNAL = {
     "Connection": "__init__",
     "Declarations": "errors payload_hook presence authorizer state",
     "Extensible": "extensions",
-    "Handle": "staged result_for",
+    "Handle": "__init__ staged result_for",
     "Lease": "__init__ node_lease checks fences when_lost lose end",
     "Lockable": "__init__",
     "MapValues": "*",

@@ -166,5 +166,7 @@ class Desk:
         for left in (carts, app.declared(StrongMap)["Account"]):
             totals["left over"] += len([item async for item in left.scan()])
         for workflow in (checkout, mail, render):
-            totals["unfinished"] += len(await workflow.find("due", "running", "parked"))
+            totals["unfinished"] += len(
+                await workflow.find("scheduled", "queued", "retrying", "waiting", "running", "parked")
+            )
         return totals

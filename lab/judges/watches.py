@@ -8,9 +8,10 @@ from coterie._core.effects import TRIES
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.ports.store import ChangeBatch
+from coterie._core.runs.journal import START_SUFFIX, read_journal
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.payloads import is_verbatim
-from coterie._core.runs.state import START_SUFFIX, read_head, read_journal
+from coterie._core.runs.state import decode_run
 from coterie._core.schedules import TickStatus
 from coterie._core.schedules.policy import read_record
 from coterie._core.storage.names import unquoted
@@ -46,7 +47,7 @@ class Journal(MemoryWatch):
 
 
 class RunRecords(MemoryWatch):
-    """Notes the steps of runs whose record was replaced by another. A record is in the head, or in a page."""
+    """Notes the steps of runs whose record was replaced by another. A record is in the run, or in a page."""
 
     __slots__ = ("_keys", "_notebook", "_turns")
 
@@ -61,11 +62,11 @@ class RunRecords(MemoryWatch):
             if change.value is None:
                 continue
             if _HEAD.search(change.key):
-                head = read_head(change.value)
-                prefix = self._keys.journal(head.path, head.turn)
-                self._turns.setdefault(prefix, (head.path, {}))
-                self._note(prefix, head.journal)
-                if head.has_ended:
+                run = decode_run(change.value)
+                prefix = self._keys.journal(run.path, run.progress.generation)
+                self._turns.setdefault(prefix, (run.path, {}))
+                self._note(prefix, run.progress.journal)
+                if run.has_ended:
                     del self._turns[prefix]
             elif (prefix := change.key.rpartition("/")[0] + "/") in self._turns:
                 self._note(prefix, change.value)

@@ -31,13 +31,14 @@ from ._core.runs.queues import Queue
 from ._core.schedules import SchedulePolicy, Tick
 from ._core.tasks.batch import Batch
 from ._core.tasks.branches import first, gather, uninterrupted
+from ._core.tasks.handle import Handle
 from ._core.tasks.outputs import Output, OutputItem
 from ._core.tasks.queries import Query
 from ._core.tasks.signals import Signal
 from ._core.tasks.status import RunStatus
 from ._core.tasks.steps import current_run, now, patched, receive, sleep, step, step_key
 from ._core.tasks.task import Task
-from ._core.tasks.workflow import Handle, Workflow
+from ._core.tasks.workflow import Workflow
 from ._core.telemetry.log_output import LogFormatter, LogHandler
 from ._core.version import __version__ as __version__
 from .errors import CoterieError

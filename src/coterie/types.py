@@ -5,6 +5,8 @@ type of `Handle.sync`, and so on. The `Blocking` names are placeholders at run t
 work with them. An extension has its own in `sync_types`, as in `coterie.testing.sync_types.BlockingCluster`.
 """
 
+from typing import TYPE_CHECKING
+
 from ._core.codec import Codec
 from ._core.concurrency.synchronous.sync_types import (
     BlockingApp,
@@ -45,7 +47,9 @@ from ._core.tasks.batch import Progress
 from ._core.tasks.declarations import TaskOptions
 from ._core.tasks.updates import Request, Update
 from ._core.tasks.workflow import Starter
-from ._ops.mount import MountedNode
+
+if TYPE_CHECKING:
+    from ._ops.mount import MountedNode
 
 __all__ = [
     "AsyncTables",
@@ -101,3 +105,13 @@ __all__ = [
     "Transactional",
     "Update",
 ]
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> type:
+        """Import `MountedNode` on first use, so that other annotations do not load the operator's tools."""
+        if name != "MountedNode":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from ._ops.mount import MountedNode
+
+        return MountedNode

@@ -133,7 +133,7 @@ class Deployment:
     async def final_statuses(self) -> dict[str, str]:
         """Wait until no work is left, and return the status of each run as an operator sees it."""
         await until(lambda: not self.column("SELECT id FROM coterie_outbox"))
-        while await self.runs("due", "running"):
+        while await self.runs("scheduled", "queued", "retrying", "running", "waiting"):
             await asyncio.sleep(1)
         return await self.runs("done", "failed", "parked", "cancelled")
 

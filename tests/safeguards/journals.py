@@ -12,8 +12,8 @@ from coterie._core.effects.pages import Pages
 from coterie._core.ports.context import current
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit
-from coterie._core.runs import writer as ownership
-from coterie._core.runs.writer import read_records
+from coterie._core.runs import writer
+from coterie._core.runs.history import StoredJournal, load_journal
 from coterie._core.sql.relay import Relay
 from coterie._core.sql.steps import SqlStep
 
@@ -38,10 +38,10 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
         pages.records.clear()
         pages._stored = pages._number = 0
 
-    async def no_records(*given: Any) -> tuple[dict[str, Any], list[Any]]:
-        return {}, (await read_records(*given))[1]
+    async def no_records(*given: Any) -> StoredJournal:
+        return (await load_journal(*given))._replace(records={})
 
-    patch.setattr(ownership, "read_records", no_records)
+    patch.setattr(writer, "load_journal", no_records)
     patch.setattr(Journal, "read", nothing)
     patch.setattr(Journal, "records", property(lambda _: {}))
     patch.setattr(Journal, "conditions", only_the_owner)

@@ -6,8 +6,8 @@ import pytest
 
 from coterie._core.cluster.leases import StoreLease
 from coterie._core.ports.store import Put
-from coterie._core.runs.writer import OwnedRun
-from coterie._core.worker.rescuer import Requeuer
+from coterie._core.runs.writer import RunWriter
+from coterie._core.worker.rescuer import Rescuer
 
 from .switches import safeguard
 from .wrapping import await_nothing
@@ -22,7 +22,7 @@ def believe_for_ever(patch: pytest.MonkeyPatch) -> None:
 @safeguard("takeover")
 def never_take_over(patch: pytest.MonkeyPatch) -> None:
     """The runs of a dead node stay its own."""
-    patch.setattr(Requeuer, "_release_all_of", await_nothing)
+    patch.setattr(Rescuer, "_release_all_of", await_nothing)
 
 
 @safeguard("takeover of calls")
@@ -48,4 +48,4 @@ def believes_too_long(patch: pytest.MonkeyPatch) -> None:
 @safeguard("workflows: asking who owns a run")
 def never_ask(patch: pytest.MonkeyPatch) -> None:
     """A node that has lost a run wakes from a sleep or a pause, and starts the next attempt or step."""
-    patch.setattr(OwnedRun, "check_owned", await_nothing)
+    patch.setattr(RunWriter, "check_owned", await_nothing)

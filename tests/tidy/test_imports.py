@@ -16,7 +16,7 @@ MAX_MODULES = 382
 MAX_OWN_MODULES = 214
 
 APP = """
-    import coterie
+    import coterie.types
 
     app = coterie.App("shop")
 """

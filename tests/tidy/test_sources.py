@@ -45,11 +45,12 @@ NEEDS_SPARK = "coterie.integrations.spark"
 LATE_IMPORTS = {
     "_core/engines/__init__.py": {"importlib.metadata"},
     "_core/node/app.py": {"coterie._ops.mount"},
-    "_core/node/blocks.py": {"sql.block"},
+    "_core/node/blocks.py": {"sql.block", "worker.block"},
     "_core/node/connection.py": {"opening"},
     "_core/node/extensions.py": {"coterie._ops.doctor", "coterie._ops.http"},
     "_core/node/node.py": {"coterie._ops.http", "coterie._ops.node", "opening"},
     "_core/sql/declarations.py": {"tables"},
+    "types.py": {"_ops.mount"},
     "django/admin.py": {"coterie._ops.admin.schedules", "coterie._ops.admin.workflows"},
 }
 """What each file imports late or only for types, because many processes never use it. See test_imports.py."""
@@ -212,7 +213,7 @@ def test_one_module_patches_python() -> None:
         if not name.startswith(("testing/", "_core/concurrency/patches.py"))
         for patch in patching.findall(text)
     }
-    assert found <= {("_core/replay/event_loop.py", "atexit.register")}
+    assert not found
 
 
 def test_no_mutant_patches_source_text() -> None:

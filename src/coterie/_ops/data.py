@@ -35,7 +35,7 @@ from coterie._core.storage.commits import erase, items_per_commit, piece_bytes
 from coterie._core.storage.retention import Retention
 from coterie._core.storage.versions import check_format
 from coterie._core.system import SystemClock, SystemEntropy
-from coterie._core.worker.block import WorkflowBlock
+from coterie._core.tasks.block import WorkflowBlock
 
 __all__ = ["Copied", "copy_data"]
 

@@ -10,7 +10,7 @@ from typing import Any
 from coterie import Output, Retry, current_run, step
 from coterie._core.concurrency.synchronous.plain import as_async
 from coterie._core.effects.supervisor import RetryPolicy
-from coterie._core.replay.commands import FinalError
+from coterie._core.tasks.running_step import FinalError
 from coterie._core.tasks.steps import running_step_key
 from coterie.errors import CoterieError
 

@@ -20,8 +20,9 @@ from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.context import current
 from coterie._core.processes.link import is_worker_process
 from coterie._core.ranges import DAY_S
-from coterie._core.runs.client import Runs, Start
+from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import ImplicitQueues, run_queues_of
+from coterie._core.runs.starting import Start
 from coterie._core.sql.outbox import apply_row, of_start
 from coterie._core.sql.tables import AnyWorkflow
 from coterie.errors import CoterieError, InvalidArgument

@@ -92,7 +92,7 @@ class CeleryConsumer:
     async def consume(self, message: CeleryMessage) -> str:
         """Execute a message and return its final Celery state. Raises `CeleryTaskError` if it fails."""
         task, step = self.app.tasks[message.task], step_here("a Celery task")
-        is_orphaned = step.run.head.is_orphaned
+        is_orphaned = step.run.record.ownership.was_interrupted
         delivery = CeleryDelivery(message, self.hostname, is_redelivered=is_orphaned or step.attempt > 1)
         if is_orphaned and not task.acks_late and transaction_of(task) is None:
             lost = WorkerLostError(f"the node that had begun {message.task} has died or stopped")

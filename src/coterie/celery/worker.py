@@ -21,7 +21,7 @@ from coterie._core.node.extensions import Extension
 from coterie._core.ports.context import current
 from coterie._core.processes import Job, Workers
 from coterie._core.processes.link import is_worker_process
-from coterie._core.worker.capacity import THREADS, WORKERS
+from coterie._core.runs.ready_queues import THREADS, WORKERS
 from coterie.errors import InvalidConfiguration
 
 from . import requests

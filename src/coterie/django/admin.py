@@ -24,8 +24,9 @@ from django.urls import URLPattern, path
 from coterie import StrongMap
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
+from coterie._core.runs import control
 from coterie._core.runs.client import Runs
-from coterie._core.runs.state import Status
+from coterie._core.runs.state import PENDING, Status
 from coterie.errors import CoterieError, NotFound
 
 from .models import Run, Schedule
@@ -34,7 +35,7 @@ from .project import app
 __all__ = ["RunAdmin", "ScheduleAdmin"]
 
 _ROWS = 100
-_ACTIONS = {"retry": Runs.retry, "resume": Runs.resume, "cancel": Runs.cancel}
+_ACTIONS = {"retry": control.retry, "resume": control.resume, "cancel": control.cancel}
 _TIMES = ("started", "due", "ended", "next", "at")
 
 
@@ -87,7 +88,7 @@ class RunAdmin(_EngineAdmin):
             return HttpResponseRedirect(request.get_full_path())
         detail = _ask(show_run, run)
         actions = [each.action for each in detail.choices if each.action in _ACTIONS]
-        if detail.status in {Status.DUE, Status.RUNNING}:
+        if detail.status in {*PENDING, Status.RUNNING}:
             actions.append("cancel")
         actions = actions if self.has_change_permission(request) else []
         return "run", {"title": run, "run": _for_template(detail), "actions": actions}

@@ -28,12 +28,12 @@ from django.utils.json import normalize_json
 from coterie import Handle, Queue
 from coterie._core.concurrency.synchronous.plain import in_thread
 from coterie._core.ports.context import current
+from coterie._core.runs.ready_queues import THREADS
 from coterie._core.runs.state import Status
 from coterie._core.sql.outbox import arguments_in, lane_of
 from coterie._core.system.clock import SystemClock
 from coterie._core.system.entropy import SystemEntropy
 from coterie._core.tasks.steps import step_here
-from coterie._core.worker.capacity import THREADS
 from coterie.errors import CoterieError, InvalidArgument, NotFound
 
 from .models import Outbox
@@ -95,7 +95,7 @@ async def django_task(call: _Call) -> str:
         raise LookupError(f"this node has not imported a task {call.path}; define it in a tasks.py")
     step = step_here("a task of Django")
     # Read the attempts directly, because `Query.reported` may replay a stale value.
-    earlier = await step.run.reported(step.key, _attempts.name)
+    earlier = await step.run.writer.reported(step.key, _attempts.name)
     attempts = [] if earlier is None else _attempts.codec.decode(earlier)
     attempts[_KEPT_ATTEMPTS - 1 :] = [_Attempt(current().node, _now())]
     await _attempts.report(attempts)
@@ -184,16 +184,16 @@ def declare_queues() -> None:
 async def _look_up(run: Handle[str]) -> tuple[Any, ...]:
     """Read a run from the engine, and return the arguments for `_result`."""
     runs = django_task.runs()
-    head = await runs.read(run.path)
-    call = _decode_call(await runs.payloads(run.path).read(head.arguments))
+    record = await runs.read(run.path)
+    call = _decode_call(await runs.payloads(run.path).read(record.request.arguments))
     attempts = await run.query(_attempts) or []
-    if not head.is_settled:
-        is_running = head.status is Status.RUNNING
+    if not record.is_settled:
+        is_running = record.status is Status.RUNNING
         return call, TaskResultStatus.RUNNING if is_running else TaskResultStatus.READY, attempts
-    ended = datetime.fromtimestamp(head.ended, UTC) if head.has_ended else None
-    head = msgspec.structs.replace(head, result=await runs.payloads(run.path).read(head.result))
+    ended = datetime.fromtimestamp(record.outcome.ended, UTC) if record.has_ended else None
+    record = msgspec.structs.replace(record, result=await runs.payloads(run.path).read(record.outcome.result))
     try:
-        return call, TaskResultStatus.SUCCESSFUL, attempts, ended, django_task.result_of(head)
+        return call, TaskResultStatus.SUCCESSFUL, attempts, ended, django_task.result_of(record)
     except (TaskFailed, CoterieError) as error:  # The run may also be parked or cancelled.
         return call, TaskResultStatus.FAILED, attempts, ended, _failure(error)
 

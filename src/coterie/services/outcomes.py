@@ -6,7 +6,10 @@ import asyncio
 import errno
 import logging
 import socket
+import sys
 from collections.abc import AsyncGenerator, Awaitable
+from contextlib import suppress
+from operator import attrgetter
 from typing import Any
 
 from coterie import CoterieError
@@ -36,6 +39,13 @@ _log = logging.getLogger("coterie.services")
 
 _MAX_CAUSES = 10
 _SERVER_TROUBLE = frozenset({429, 500, 502, 503, 504})
+_STATUS_ERRORS = {
+    ("aiohttp", "ClientResponseError"): "status",
+    ("httpx", "HTTPStatusError"): "response.status_code",
+    ("requests", "HTTPError"): "response.status_code",
+    ("urllib.error", "HTTPError"): "code",
+}
+"""The errors that HTTP clients raise for a response, and where each has the status."""
 _NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 
 OUTAGE_LOGGER = "coterie.outages"
@@ -103,10 +113,13 @@ def is_network_error(error: BaseException | None) -> bool:
 
 
 def _status_of(error: BaseException) -> int:
-    """Return `error.response.status_code`, which the errors of httpx and requests have, or else 0."""
-    response = getattr(error, "response", None)
-    status = getattr(response, "status_code", None)
-    return status if isinstance(status, int) else 0
+    """Return the HTTP status in one of the `_STATUS_ERRORS`, or else 0."""
+    for (module, name), attribute in _STATUS_ERRORS.items():
+        # A library that is not loaded has raised no error.
+        if isinstance(error, getattr(sys.modules.get(module), name, ())):
+            with suppress(AttributeError):  # The error was created without a response.
+                return int(attrgetter(attribute)(error))
+    return 0
 
 
 def unreachable(name: str, error: BaseException) -> CoterieError:

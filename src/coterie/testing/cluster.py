@@ -26,7 +26,8 @@ from coterie._core.node.moved_log import serve_moved_log
 from coterie._core.ports import Clock, Durability, Engine, Log, Store
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
-from coterie._core.runs.state import read_head
+from coterie._core.replay.definition import Definitions
+from coterie._core.runs.state import decode_run
 from coterie._core.sql.block import TablesBlock
 from coterie._core.storage.reading import read_all
 from coterie._core.system import SystemClock, SystemEntropy
@@ -59,14 +60,16 @@ class _LinkedLog:
 
 
 async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]]:
-    # Read all run heads, because a search by status could miss a run whose status changes meanwhile.
+    # Read all run records, because a search by status could miss a run whose status changes meanwhile.
     runs, found = task.runs(), []
-    entries = await read_all(runs.store, f"{runs.keys.heads}{task.base}/")
-    heads = [read_head(each.value) for each in entries if each.key.endswith("/")]
-    for head in sorted(heads, key=attrgetter("created")):
-        if head.chunk is None:
-            encoded = await runs.payloads(head.path).read(head.arguments)
-            found.append(asdict(runs.workflows.get(head.workflow, task).arguments.decode(encoded)))
+    entries = await read_all(runs.store, f"{runs.keys.records}{task.base}/")
+    records = [decode_run(each.value) for each in entries if each.key.endswith("/")]
+    for run in sorted(records, key=attrgetter("request.created")):
+        if run.request.chunk is None:
+            encoded = await runs.payloads(run.path).read(run.request.arguments)
+            found.append(
+                asdict(runs.runtime.bindings[Definitions].get(run.workflow, task).arguments.decode(encoded))
+            )
     return found
 
 

@@ -15,9 +15,11 @@ import msgspec
 from coterie._core.effects import StepRecord
 from coterie._core.node import App
 from coterie._core.replay.compatibility import replay
+from coterie._core.runs.causes import Cause
 from coterie._core.runs.client import Runs
-from coterie._core.runs.search import read_run
-from coterie._core.runs.state import Cause, RunHead, Status, StepDetail, encode, read_detail
+from coterie._core.runs.history import read_history
+from coterie._core.runs.journal import StepDetail, read_detail
+from coterie._core.runs.state import RunOutcome, RunProgress, RunRecord, RunRequest, Status, encode
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import InvalidArgument, Outcome
 
@@ -88,16 +90,16 @@ class RecordedRuns(msgspec.Struct, frozen=True, kw_only=True):
 
 async def record_run(runs: Runs, path: str) -> RecordedRun:
     """Return the data needed to replay a run; raise `NotFound` if the run does not exist."""
-    head, records = await read_run(runs, path)
+    run, records = await read_history(runs, path)
     return RecordedRun(
         run=path,
-        workflow=head.workflow,
-        status=head.status,
-        began=head.began,
-        patches=head.patches,
-        arguments=_readable(head.arguments),
+        workflow=run.workflow,
+        status=run.status,
+        began=run.progress.began,
+        patches=run.request.patches,
+        arguments=_readable(run.request.arguments),
         steps=tuple(_step(position, record) for position, record in records.items()),
-        error=_error(head.cause),
+        error=_error(run.outcome.cause),
     )
 
 
@@ -189,18 +191,17 @@ async def replay_run(app: App, run: RecordedRun) -> str:
         )
         for step in run.steps
     }
-    head = RunHead(
+    record = RunRecord(
         workflow=run.workflow,
         id=id_,
         status=run.status,
-        arguments=_encoded(run.arguments),
-        digest=b"",
-        created=run.began,
-        began=run.began,
-        patches=run.patches,
-        cause=_cause(run.error),
+        request=RunRequest(
+            arguments=_encoded(run.arguments), digest=b"", created=run.began, patches=run.patches
+        ),
+        progress=RunProgress(began=run.began),
+        outcome=RunOutcome(cause=_cause(run.error)),
     )
-    return replay(app.declared(Workflow), app.errors, head, records).problem
+    return replay(app.declared(Workflow), app.errors, record, records).problem
 
 
 async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar, TypeVarTuple, cast
+from typing import Any, NoReturn, TypeVar, TypeVarTuple
 
 import msgspec
 
@@ -17,15 +17,17 @@ from coterie._core.node import App
 from coterie._core.ports import Store
 from coterie._core.ports.store import Commit
 from coterie._core.runs.client import Runs
+from coterie._core.runs.mailbox import send_signal
 from coterie._core.runs.options import RunOptions
 from coterie._core.runs.search import Filter, find_runs
-from coterie._core.runs.state import Status
+from coterie._core.runs.starting import start_run
+from coterie._core.runs.state import ON_TIMER
 from coterie._core.storage.reading import read_all
 from coterie._core.system import SystemClock
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
 from coterie._core.tasks.workflow import Workflow
-from coterie._core.worker.worker import Runner
+from coterie._core.worker.block import WorkerBlock
 from coterie.errors import Conflict, CoterieError, InvalidArgument
 
 from .cluster import Cluster
@@ -203,7 +205,7 @@ class _Trial(Cluster):
         workflow = self._workflow
         start = workflow.to_start(self._args, {}, RunOptions(id=_ID, queue=workflow.queue), None, _ID)
         # Each trial has an empty engine, so the id is new and `step_key()` is the same in all trials.
-        await workflow.runs().start(msgspec.structs.replace(start, is_unique=True))
+        await start_run(workflow.runs(), msgspec.structs.replace(start, is_unique=True))
         return await workflow.handle(_ID).result()
 
     async def _replace_node(self) -> None:
@@ -221,36 +223,39 @@ class _Trial(Cluster):
             await asyncio.sleep(0.002)
             if not self.nodes:
                 continue
-            runner = cast("Runner", self.nodes[0].call.bindings[Runs])
+            runs = self.nodes[0].call.bindings[Runs]
             try:
-                await runner.read(path)  # The run cannot receive a signal until it exists.
-                due = await find_runs(runner, Filter(statuses=(Status.DUE,)), limit=1)
+                await runs.read(path)  # The run cannot receive a signal until it exists.
+                on_timer = await find_runs(runs, Filter(statuses=ON_TIMER))
             except CoterieError:
                 continue
             if unsent:
                 signal, value = unsent.pop(0)
                 with suppress(Conflict):  # The run has already finished without this signal.
-                    await self._uncounted_runs(runner).signal(
-                        path, signal.message(signal.request(value) if isinstance(signal, Update) else value)
+                    await send_signal(
+                        self._uncounted_runs(runs),
+                        path,
+                        signal.message(signal.request(value) if isinstance(signal, Update) else value),
                     )
                 continue
-            # A run that waits for a child is not due, but the child may be.
-            for waiting in due:
-                left_s = waiting.due - self._clock.time()
+            # A run that waits for a child has no timer, but the child may have one.
+            if on_timer:
+                waiting = min(on_timer, key=lambda run: run.wait.wake_at)
+                left_s = waiting.wait.wake_at - self._clock.time()
                 if left_s <= _FOREVER_S:
                     self._clock.ahead_s += max(0.0, left_s)
-                    runner.check_timers()
+                    runs.runtime.block(WorkerBlock).worker.check_timers()
                 elif waiting.path == path:
                     raise InvalidArgument(
-                        f"the run waits for the signal {waiting.signals[0]!r}, and nobody sends it",
+                        f"the run waits for the signal {waiting.wait.signals[0]!r}, and nobody sends it",
                         hint="run_workflow(..., signals=[(signal, value)]) does",
                     )
 
-    def _uncounted_runs(self, runner: Runner) -> Runs:
-        """Return a copy of `runner` on the unwrapped Store, whose writes do not count towards the crash."""
+    def _uncounted_runs(self, runs: Runs) -> Runs:
+        """Return a copy of `runs` on the unwrapped Store, whose writes do not count towards the crash."""
         assert self._engine is not None  # noqa: S101 - the cluster runs
         assert self._engine.store is not None  # noqa: S101 - it has started
-        outside = copy.copy(runner)
+        outside = copy.copy(runs)
         outside.store = self._engine.store
         return outside
 

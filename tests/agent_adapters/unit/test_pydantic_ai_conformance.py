@@ -11,8 +11,8 @@ from pydantic_ai import Agent
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 from coterie import App, Retry, receive
-from coterie._core.runs.search import read_run
-from coterie._core.runs.state import read_detail, step_numbers
+from coterie._core.runs.history import read_history
+from coterie._core.runs.journal import read_detail, step_numbers
 from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import CoterieError
 from coterie.testing import Cluster
@@ -50,7 +50,7 @@ class Engine:
         return await self._finish(await chat.start(prompt))
 
     async def _fork(self, run: EngineRun, after: int | None) -> EngineRun:
-        _, records = await read_run(chat.runs(), chat.handle(run.id).path)
+        _, records = await read_history(chat.runs(), chat.handle(run.id).path)
         numbers = step_numbers(records)
         done = [
             at for at in numbers if "__" in records[at].name and not read_detail(records[at].detail).cause
@@ -64,7 +64,7 @@ class Engine:
             found = EngineRun(run.id, await run.result())
         except CoterieError as error:
             found = EngineRun(run.id, error)
-        for record in (await read_run(chat.runs(), run.path))[1].values():
+        for record in (await read_history(chat.runs(), run.path))[1].values():
             if "__" in record.name:
                 units = found.failed if read_detail(record.detail).cause else found.units
                 units.append(record.name.removeprefix(agents[-1].name or ""))

@@ -145,7 +145,12 @@ def test_ping_inspect_and_revoke(shop: Any) -> None:
     assert "add" in inspect.registered()["celery@one"]
     assert running.id in [each["id"] for each in inspect.active()["celery@one"]]
     running.revoke(terminate=True)
-    until(lambda: not inspect.active()["celery@one"] and not runs_of(shop, "note", "due", "running"))
+    until(
+        lambda: (
+            not inspect.active()["celery@one"]
+            and not runs_of(shop, "note", "scheduled", "queued", "retrying", "running")
+        )
+    )
     assert (waiting.state, running.state, shop.lines("revoked")) == ("REVOKED", "REVOKED", [])
     with pytest.raises(Unsupported, match="pool_grow"):
         shop.celery.control.pool_grow()
@@ -157,7 +162,12 @@ def test_tasks_start_workflows_and_are_their_steps(shop: Any) -> None:
 
 def test_a_transaction_and_its_callback_happen_once_if_its_process_dies_after_the_commit(shop: Any) -> None:
     result = shop.sell.apply_async(["tea"], link=shop.note.si("sold"))
-    until(lambda: runs_of(shop, "sell", "done") and not runs_of(shop, "note", "due", "running"))
+    until(
+        lambda: (
+            runs_of(shop, "sell", "done")
+            and not runs_of(shop, "note", "scheduled", "queued", "retrying", "running")
+        )
+    )
     with shop.engine.connect() as connection:
         assert connection.scalars(sa.select(shop.sales.c.item)).all() == ["tea"]
     assert (result.get(**WAIT), len(shop.lines("tea")), len(shop.lines("sold"))) == ("tea sold", 1, 1)
@@ -167,7 +177,7 @@ def test_an_unknown_task_waits_and_holds_up_no_other(shop: Any) -> None:
     unknown = shop.celery.send_task("elsewhere.resize")
     assert shop.add.apply_async((1, 1), queue="never-declared").get(**WAIT) == 2
     assert shop.add.delay(1, 1).get(**WAIT) == 2
-    assert (unknown.state, len(runs_of(shop, "elsewhere.resize", "due"))) == ("PENDING", 1)
+    assert (unknown.state, len(runs_of(shop, "elsewhere.resize", "queued"))) == ("PENDING", 1)
 
 
 def test_pickle_is_refused_unless_it_is_accepted(shop: Any) -> None:
@@ -216,6 +226,6 @@ def test_beat_continues_from_the_last_tick_of_a_dead_node(project: Any, nodes: N
         shop.worker.last_runs.sync.put("tick", an_hour_earlier)
         nodes.ensure(SHOP_EVERY_S="3600")
         until(lambda: shop.worker.last_runs.sync.get("tick").has_run and shop.lines("tick"))
-        until(lambda: not runs_of(shop, "note", "due", "running"))
+        until(lambda: not runs_of(shop, "note", "scheduled", "queued", "retrying", "running"))
         nodes.kill()
     assert len(shop.lines("tick")) == 1

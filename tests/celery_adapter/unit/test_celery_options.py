@@ -49,7 +49,7 @@ async def test_a_client_that_would_block_the_loop_of_its_node_is_refused() -> No
 
 
 async def queue_of(path: str) -> str:
-    return (await current().bindings[Runs].read(path)).queue
+    return (await current().bindings[Runs].read(path)).routing.queue
 
 
 def test_a_topic_exchange_routes_by_its_bindings() -> None:

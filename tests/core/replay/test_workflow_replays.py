@@ -113,7 +113,7 @@ def test_exported_runs_replay_on_unchanged_code_without_repeating_effects(tmp_pa
     assert [(run["run"], run["status"], len(run["steps"])) for run in runs] == [
         ("checkout/0", "done", 5),
         ("checkout/1", "failed", 4),
-        ("checkout/2", "due", 5),
+        ("checkout/2", "waiting", 5),
     ]
     assert runs[0]["arguments"] == {"sku": "tea", "cents": 5}
     assert runs[1]["steps"][1]["error"]["message"] == "too much"

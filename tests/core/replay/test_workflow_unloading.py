@@ -180,7 +180,7 @@ async def test_a_body_is_unwound_although_a_losing_branch_propagates_its_cancel(
     async with FaultyCluster(app):
         run = await outrun.start()
         await asyncio.sleep(RENTAL_S / 2)
-        assert (effects, (await run.status()).status) == (["unwound"], "due")
+        assert (effects, (await run.status()).status) == (["unwound"], "waiting")
         await run.result()
 
 

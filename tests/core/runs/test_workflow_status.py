@@ -106,9 +106,9 @@ async def test_an_application_can_read_the_status_of_its_runs(cluster: Cluster) 
     with pytest.raises(Parked):
         await errand.options(id="p").run("mistake")
     status = await waiting.status()
-    assert (status.id, status.status, status.waits_for, status.ended) == ("w", "due", ("go",), None)
-    assert await errand.find(attributes={"who": "ada"}) == await errand.find("due") == [status]
-    assert (await run_counts(cluster.nodes[0].runtime)).counts["due"] == 1
+    assert (status.id, status.status, status.waits_for, status.ended) == ("w", "waiting", ("go",), None)
+    assert await errand.find(attributes={"who": "ada"}) == await errand.find("waiting") == [status]
+    assert (await run_counts(cluster.nodes[0].runtime)).counts["waiting"] == 1
     assert sorted(each.id for each in await errand.find()) == ["d", "p", "w"]
     assert ["KeyError" in each.error for each in await errand.find("parked", "failed")] == [True]
     assert len(await errand.find(limit=2)) == 2

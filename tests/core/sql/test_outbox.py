@@ -130,7 +130,7 @@ async def test_a_run_in_the_outbox_has_the_status_due(urls: Urls) -> None:
         run = await call("start", shop.note, "early")
         await call("commit")
     async with shop.app.connect("memory:"):
-        assert (await run.status()).status == "due"
+        assert (await run.status()).status == "queued"
     async with shop.running():
         assert await run.result() == "early"
 

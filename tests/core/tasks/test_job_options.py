@@ -9,6 +9,8 @@ import pytest
 from virtual import FaultyCluster, deploy, entries, increment, until, virtual
 
 from coterie import App, Retry, Transaction
+from coterie._core.runs.control import cancel
+from coterie._core.runs.watching import wait_until_settled
 from coterie.errors import InvalidArgument, InvalidConfiguration, KeyReused, NodeLost, NotFound, RemoteError
 
 DAY_S = 86400.0
@@ -294,5 +296,6 @@ async def test_a_run_of_an_unknown_task_can_be_cancelled() -> None:
         run = await job.options(after_s=30).start(1)
         await deploy(cluster, new)
         await asyncio.sleep(40)
-        await (runs := other.runs()).cancel(run.path)
-        assert (await asyncio.wait_for(runs.wait(run.path), 20)).status == "cancelled"
+        runs = other.runs()
+        await cancel(runs, run.path)
+        assert (await asyncio.wait_for(wait_until_settled(runs, run.path), 20)).status == "cancelled"

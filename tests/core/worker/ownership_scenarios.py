@@ -198,7 +198,7 @@ async def a_replaced_owner_does_not_retry(world: World, program: Program, show: 
 @on_nodes(2)
 async def a_replaced_owner_starts_no_other_step(world: World, program: Program, show: Show) -> None:
     # The interruption of a lost run may come too late, so the fence must do it alone.
-    pytest.MonkeyPatch().setattr("coterie._core.worker.worker.Runner.refresh", await_nothing)
+    pytest.MonkeyPatch().setattr("coterie._core.worker.rescuer.Rescuer.refresh", await_nothing)
     assert await replace_the_owner(world, program, show, "naps") == []
 
 
@@ -229,11 +229,11 @@ async def a_gather_that_only_waits_leaves_memory(world: World, program: Program,
     run = await program.run.start("waits_in_branches")
     await asyncio.sleep(5)
     shown = await show(run)
-    assert (shown.status, shown.signals) == ("due", ("go",)), shown
+    assert (shown.status, shown.signals) == ("waiting", ("go",)), shown
     await run.signal(program.go, 7)
     await asyncio.sleep(5)
     shown = await show(run)
-    assert (shown.status, shown.signals, program.effects) == ("due", (), ["mail"]), shown
+    assert (shown.status, shown.signals, program.effects) == ("queued", (), ["mail"]), shown
     assert await run.result() == 7
     assert program.effects == ["mail", "mail"], program.effects
 
@@ -263,8 +263,7 @@ async def a_waiting_branch_does_not_hide_a_bug_in_another(world: World, program:
 async def parents_that_fill_a_node_make_room_for_their_children(
     world: World, program: Program, show: Show
 ) -> None:
-    for module in ("capacity", "worker"):
-        pytest.MonkeyPatch().setattr(f"coterie._core.worker.{module}.MAX_RUNS", 5)
+    pytest.MonkeyPatch().setattr("coterie._core.worker.capacity.MAX_RUNS", 5)
     await asyncio.gather(*(program.run("parent") for _ in range(12)))
     assert program.effects == ["mail"] * 12, program.effects
 

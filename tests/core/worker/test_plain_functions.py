@@ -246,7 +246,7 @@ async def test_a_node_claims_only_as_many_runs_as_it_has_threads() -> None:
     async with Cluster(app, nodes=2, lease_s=30) as cluster:
         runs = [await wait.start(number) for number in range(100)]
         await until(lambda: len(began) == 64)
-        assert (len(await wait.find("running")), len(await wait.find("due"))) == (64, 36)
+        assert (len(await wait.find("running")), len(await wait.find("queued"))) == (64, 36)
         await cluster.add()
         await until(lambda: len(began) == 96)
         may_end.set()

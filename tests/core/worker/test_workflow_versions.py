@@ -55,7 +55,7 @@ async def test_a_version_knows_whether_it_can_continue_a_run(
         await deploy(cluster, ours)
         await asyncio.sleep(20)
         shown = await show_run(cluster.nodes[0].runtime, run.path)
-    assert shown.status == ("due" if says else "done")
+    assert shown.status == ("queued" if says else "done")
     assert says in shown.problem if says else shown.problem is None
 
 
@@ -113,7 +113,7 @@ async def test_a_run_stays_with_its_version_and_its_patches() -> None:
         await old_part.handle("3").signal(go_on, True)
         await asyncio.sleep(20)
         shown = await show_run(cluster.nodes[0].runtime, waits.path)
-        assert shown.status == "due", "the old version leaves it alone"
+        assert shown.status == "queued", "the old version leaves it alone"
 
 
 @virtual

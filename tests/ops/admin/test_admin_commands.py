@@ -22,7 +22,7 @@ COMMANDS = commands(installed_extensions())
 SAMPLES = {
     "value": '"it\'s $(x)"',
     "kind": "election",
-    "statuses": ("parked", "due"),
+    "statuses": ("parked", "waiting"),
     "attributes": {"a": "b c"},
 }
 

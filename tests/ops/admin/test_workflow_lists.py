@@ -71,7 +71,7 @@ async def test_a_queue_shows_its_oldest_run_even_if_that_is_not_the_next_one(clu
     assert list(await listed(cluster, "light")) == ["load/elsewhere"]
     assert (await listed(cluster, "heavy"))["load/new"].took_s is None
     counts = (await run_counts(cluster.nodes[0].runtime)).workflows
-    assert [counts["load"][each] for each in ("due", "running", "done")] == [2, 2, 1]
+    assert [counts["load"][each] for each in ("queued", "running", "done")] == [2, 2, 1]
     assert not any(counts["send"].values())
 
 

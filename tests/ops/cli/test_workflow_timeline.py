@@ -7,7 +7,17 @@ import pytest
 
 from coterie._core.effects import StepRecord
 from coterie._core.replay.compatibility import Replayed
-from coterie._core.runs.state import Cause, RunHead, Status, StepDetail, encode
+from coterie._core.runs.causes import Cause
+from coterie._core.runs.journal import StepDetail
+from coterie._core.runs.state import (
+    RunOutcome,
+    RunProgress,
+    RunRecord,
+    RunRequest,
+    Status,
+    Wait,
+    encode,
+)
 from coterie._ops.admin.timeline import steps_of
 from coterie._ops.cli.workflow_timeline import lines
 from coterie.errors import Outcome
@@ -15,10 +25,11 @@ from coterie.errors import Outcome
 BEGAN = 1_000_000_000.0
 
 
-def head(status: Status, **facts: object) -> RunHead:
-    return RunHead(
-        workflow="trip", id="1", status=status, arguments=b"", digest=b"", created=BEGAN, began=BEGAN, **facts
-    )  # type: ignore[arg-type]
+def run_in(status: Status, **parts: object) -> RunRecord:
+    request = RunRequest(arguments=b"", digest=b"", created=BEGAN)
+    return RunRecord(
+        workflow="trip", id="1", status=status, request=request, progress=RunProgress(began=BEGAN), **parts
+    )
 
 
 def record(
@@ -43,7 +54,9 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
         "charge.1-undo": record("undo charge", 35, 5),
         "reserve.1-undo": record("undo reserve", 40),
     }
-    steps = steps_of(head(Status.FAILED, ended=BEGAN + 40), records, Replayed(), BEGAN + 99)
+    steps = steps_of(
+        run_in(Status.FAILED, outcome=RunOutcome(ended=BEGAN + 40)), records, Replayed(), BEGAN + 99
+    )
     assert [click.unstyle(line) for line in lines(steps, 80)] == [
         "step              began        took  40.0 s in all",
         "1  reserve        01:46:40           █",
@@ -61,22 +74,22 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
 @pytest.mark.parametrize(
     ("at", "replayed", "expected"),
     [
-        (head(Status.RUNNING), Replayed(open=[("000002", "charge")]), ("charge", "in progress", 4.0, 5.0)),
+        (run_in(Status.RUNNING), Replayed(open=[("000002", "charge")]), ("charge", "in progress", 4.0, 5.0)),
         (
-            head(Status.DUE, signals=("ok",)),
+            run_in(Status.WAITING, wait=Wait(signals=("ok",))),
             Replayed(open=[("000002", "signal ok")]),
             ("signal ok", "waits", 4.0, 5.0),
         ),
-        (head(Status.PARKED), Replayed(open=[("000002", "charge")]), ("charge", "next", None, None)),
+        (run_in(Status.PARKED), Replayed(open=[("000002", "charge")]), ("charge", "next", None, None)),
         (
-            head(Status.RUNNING, cause=Cause("Declined", "", "", Outcome.UNKNOWN)),
+            run_in(Status.RUNNING, outcome=RunOutcome(cause=Cause("Declined", "", "", Outcome.UNKNOWN))),
             Replayed(undo=["reserve", "greet"]),
             ("undo reserve", "in progress", None, None),
         ),
     ],
 )
 def test_the_timeline_shows_the_current_step_after_the_recorded_steps(
-    at: RunHead, replayed: Replayed, expected: tuple[object, ...]
+    at: RunRecord, replayed: Replayed, expected: tuple[object, ...]
 ) -> None:
     last = steps_of(at, {"000001": record("reserve", 4, 1)}, replayed, BEGAN + 9)[-1]
     began = None if last.began is None else last.began - BEGAN
@@ -87,7 +100,9 @@ def test_a_long_timeline_is_cut_and_one_of_several_days_has_dates() -> None:
     records = {f"{number:06}": record(f"step {number}", number * 3600) for number in range(1, 151)}
     shown = [
         click.unstyle(line)
-        for line in lines(steps_of(head(Status.DONE, ended=1), records, Replayed(), 0), 80)
+        for line in lines(
+            steps_of(run_in(Status.DONE, outcome=RunOutcome(ended=1)), records, Replayed(), 0), 80
+        )
     ]
     assert len(shown) == 102
     assert shown[0] == "(the last 100 of 150 steps; --json prints all)"

@@ -20,7 +20,15 @@ from coterie._core.node.target import load_app
 from coterie._core.ports.context import current
 from coterie._core.ports.store import ABSENT
 from coterie._core.runs.client import Runs
-from coterie._core.runs.state import RunHead, Status
+from coterie._core.runs.state import (
+    Ownership,
+    Routing,
+    RunOutcome,
+    RunProgress,
+    RunRecord,
+    RunRequest,
+    Status,
+)
 from coterie._ops.admin.workflows import notes_of
 from coterie.testing import Cluster
 
@@ -117,7 +125,7 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     resumed = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}}
     assert run("resume", target, "buy/13", "buy/5", "--json") == {"resume": resumed}
     assert run("retry", target, "buy/500") == "buy/500 runs again\n"
-    assert {each["status"] for each in run(target, "--json")["runs"]} == {"due"}
+    assert {each["status"] for each in run(target, "--json")["runs"]} == {"waiting"}
     Path("limit-lifted").touch()
     settle()
     assert run("show", target, "buy/13", "--json")["result"] == "receipt 13"
@@ -175,7 +183,7 @@ def test_the_signal_command_wakes_a_waiting_run(run: Run) -> None:
     async def work(*, until_done: bool) -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
             handle = await app.declared(Workflow)["ask"].options(id="1").start()
-            while not until_done and (await handle.status()).status != "due":
+            while not until_done and (await handle.status()).status != "waiting":
                 await asyncio.sleep(0.01)
             if until_done:
                 assert await handle.result() is True
@@ -197,16 +205,15 @@ def park(count: int, **facts: Any) -> None:
         async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
             runs = current().bindings[Runs]
             heads = (
-                RunHead(
+                RunRecord(
                     workflow="buy",
                     id=f"{number:04}",
                     status=Status.PARKED,
-                    arguments=msgspec.msgpack.encode({"cents": number}),
-                    digest=b"",
-                    created=1e9,
-                    began=1e9,
-                    error="the bank is away",
-                    **facts,
+                    request=RunRequest(
+                        arguments=msgspec.msgpack.encode({"cents": number}), digest=b"", created=1e9
+                    ),
+                    progress=RunProgress(began=1e9, **facts),
+                    outcome=RunOutcome(error="the bank is away"),
                 )
                 for number in range(count)
             )
@@ -298,9 +305,18 @@ async def test_the_note_of_a_run_says_why_it_is_waiting() -> None:
         runs: Runs = cluster.nodes[0].call.bindings[Runs]
         now = runs.clock.time()
 
-        async def note(status: Status, **facts: Any) -> str:
-            facts = {"workflow": "buy", "began": now} | facts
-            head = RunHead(id="1", status=status, arguments=b"", digest=b"", created=now - 900, **facts)
+        async def note(
+            status: Status, workflow: str = "buy", began: float = now, queue: str = "", **ownership: str
+        ) -> str:
+            head = RunRecord(
+                workflow=workflow,
+                id="1",
+                status=status,
+                request=RunRequest(arguments=b"", digest=b"", created=now - 900),
+                routing=Routing(queue=queue),
+                ownership=Ownership(**ownership),
+                progress=RunProgress(began=began),
+            )
             return (await notes_of(runs, [head]))["buy/1"]
 
         while not runs.nodes:
@@ -309,13 +325,13 @@ async def test_the_note_of_a_run_says_why_it_is_waiting() -> None:
         assert await note(Status.RUNNING, owner=owner) == ""
         assert await note(Status.RUNNING, owner=owner, began=now - 300) == "no step has ended for 5 min"
         assert "its node old is gone" in await note(Status.RUNNING, owner="x", node="old")
-        assert await note(Status.DUE, due=now) == ""
+        assert await note(Status.WAITING) == ""
         assert (
-            await note(Status.DUE, workflow="buy@2")
+            await note(Status.QUEUED, workflow="buy@2")
             == "waits for a node with buy version 2: deploy that version, or terminate the run"
         )
         assert (
-            await note(Status.DUE, queue="mails", ready=True)
+            await note(Status.QUEUED, queue="mails")
             == "waits in the queue 'mails', which is not declared: declare it, or cancel the run"
         )
 

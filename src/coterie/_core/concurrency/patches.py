@@ -24,6 +24,7 @@ from .synchronous.presence import disconnect_all, forget_all
 from .threads import ProgramThreads, executor_for, with_current_execution
 
 __all__ = [
+    "freeze_garbage_at_exit",
     "patch_run_in_executor",
     "patch_thread_pool_submit",
     "replace_last_resort",
@@ -94,6 +95,11 @@ def replace_last_resort(handler: logging.Handler) -> None:
 def run_in_forked_children(hook: Callable[[], object]) -> None:
     """Make every child that is forked from now on call `hook`, after the hooks below."""
     os.register_at_fork(after_in_child=hook)
+
+
+def freeze_garbage_at_exit() -> None:
+    """Keep the interpreter from collecting reference cycles while it shuts down."""
+    atexit.register(gc.freeze)
 
 
 atexit.register(disconnect_all)

@@ -12,7 +12,7 @@ from ..locks.block import CoordinationBlock
 from ..maps.block import StateBlock
 from ..schedules.block import ScheduleBlock
 from ..sql.connector import Connectors
-from ..worker.block import WorkflowBlock, definitions_of
+from ..tasks.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
 
@@ -51,5 +51,9 @@ def blocks_of_process(
         blocks.insert(0, LifespanBlock)
     for extension in app.extensions:
         blocks = extension.arrange(blocks, config, ports, node=node)
+    if node and WorkflowBlock in blocks:
+        from ..worker.block import WorkerBlock
+
+        blocks.insert(blocks.index(WorkflowBlock) + 1, WorkerBlock)
     blocks.sort(key=attrgetter("order"))
     return [*blocks, *extra]

@@ -90,7 +90,7 @@ class Node:
             fail=self._fail,
         )
         runtime = self.runtime = await self._stack.enter_async_context(opening)
-        self._http = NodeHttp(runtime, self.ready)
+        self._http = NodeHttp(runtime, lambda: self.ready())  # noqa: PLW0108 - `ready` may be replaced
         self._started = True
         try:
             if not self._member:

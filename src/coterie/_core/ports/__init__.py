@@ -5,9 +5,7 @@ A port is a protocol that an engine implements. The main ports are `Store` (vers
 through ports, so the same code runs on every engine and in the simulator. Each port has its own module, which
 states the port's contract and holds its value types.
 
-This is the lowest layer of the core, so it also holds what both engines and blocks need: the codec (`codec`),
-the context of the current call (`context`), background tasks, thread pools and the validation of settings
-(`ranges`).
+The context of the current call (`context.py`) is here too, because the `Wire` carries it between nodes.
 
 Read `store.py` first, then `context.py`.
 """

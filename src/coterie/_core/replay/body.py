@@ -20,11 +20,11 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidArgument
 from ..ports.bindings import Bindings, Key
 from ..ports.context import CURRENT, Call
-from ..runs.state import FOREVER_S, RunHead
-from ..tasks.signals import Signal
+from ..runs.exceptions import MustPark
+from ..runs.state import FOREVER_S, RunRecord
 from ..telemetry.logs import ErrorGroups
-from .commands import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
-from .event_loop import DeterministicLoop, HeldFuture, MustPark, Timer
+from .commands import Coro, Recorded, SignalType, SleepCall, StepCall, UndoCall, WaitCall
+from .event_loop import DeterministicLoop, HeldFuture, Timer
 from .positions import Positions
 
 __all__ = ["UNDO_SCOPES", "Body", "Continue", "Ended", "body_here", "is_in_body"]
@@ -74,7 +74,7 @@ class Body:
         function: Callable[[], Coro[Any]],
         *,
         node: str,
-        head: RunHead,
+        run: RunRecord,
         patches: Mapping[str, bool],
         answers: dict[str, bytes],
         errors: ErrorRegistry,
@@ -95,8 +95,8 @@ class Body:
         """For each patch that the workflow declares, whether the run began with that patch."""
         self.answers: dict[str, bytes] = answers
         """The run's answers to queries, by name."""
-        self.loop: DeterministicLoop = DeterministicLoop(head.began)  # type: ignore[abstract] # it refuses the rest
-        self._path = head.path
+        self.loop: DeterministicLoop = DeterministicLoop(run.progress.began)  # type: ignore[abstract] # it refuses the rest
+        self._path = run.path
         self._errors = errors
         self._positions = positions
         self._turn = 0  # How many records the body has received.
@@ -106,7 +106,7 @@ class Body:
         self._leftovers: list[asyncio.Task[Any]] = []
         context = copy_context()
         context.run(CURRENT.set, Call(node, _NoHandles(), execution=self))
-        with self.loop.advance(head.began):
+        with self.loop.advance(run.progress.began):
             self._main = self.loop.create_task(_call(function), context=context)
         self._end_turn()
 
@@ -201,7 +201,7 @@ class Body:
         if call.position in self.undoable and call.position not in self.open:
             await self._wait_for(UndoCall(call.position, f"undo {call.name}", call))
 
-    async def receive(self, signal: Signal[Any], timeout_s: float | None) -> Any:
+    async def receive(self, signal: SignalType, timeout_s: float | None) -> Any:
         """Wait for a signal."""
         position = self._positions.of_wait(signal.name)
         return await self._wait_for(WaitCall(position, f"signal {signal.name}", signal, timeout_s))

@@ -11,12 +11,12 @@ import msgspec
 from ..effects import StepRecord
 from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidArgument
-from ..runs.state import TASK_STEP, UNDO, RunHead, Status, step_numbers
-from ..tasks.task import Task
+from ..runs.exceptions import MustPark
+from ..runs.journal import TASK_STEP, UNDO, step_numbers
+from ..runs.state import RunRecord, Status
 from .body import Continue
 from .definition import WorkflowDefinition
-from .event_loop import MustPark
-from .replayer import Playback
+from .replayer import Replayer
 
 __all__ = ["Replayed", "replay"]
 
@@ -35,30 +35,31 @@ class Replayed(msgspec.Struct):
 def replay(
     workflows: Mapping[str, WorkflowDefinition[..., Any]],
     errors: ErrorRegistry,
-    head: RunHead,
+    run: RunRecord,
     records: Mapping[str, StepRecord],
 ) -> Replayed:
     """Replay the body of a run as far as its records go.
 
-    `head.arguments` must be the arguments themselves, not their stored payload. `records` holds the results,
-    in the order of `ordered_records`.
+    `run` and `records` have the form that `read_history` returns.
     """
-    if head.workflow not in workflows:
-        return Replayed(f"the program does not declare {head.title} any more")
+    if run.workflow not in workflows:
+        return Replayed(f"the program does not declare {run.title} any more")
     try:
-        workflow = workflows[head.workflow].of(head)
-        workflow.check(head.arguments, head.patches)
-        if isinstance(workflow, Task):
+        workflow = workflows[run.workflow].of(run)
+        workflow.check(run.request.arguments, run.request.patches)
+        if not workflow.has_body:
             return Replayed(open=[] if TASK_STEP in records else [(TASK_STEP, workflow.base)])
-        make_body = partial(workflow.body, head, head.arguments, node="replay", answers={}, errors=errors)
-        playback = Playback(make_body, errors, head, records)
+        make_body = partial(
+            workflow.body, run, run.request.arguments, node="replay", answers={}, errors=errors
+        )
+        replayer = Replayer(make_body, errors, run, records)
     except InvalidArgument as error:
-        return Replayed(f"{head.title} cannot continue it: {error}")
-    body = playback.body
-    for call in playback.begun():
-        playback.note_effect(call)
+        return Replayed(f"{run.title} cannot continue it: {error}")
+    body = replayer.body
+    for call in replayer.begun():
+        replayer.mark_undoable(call)
     replayed = Replayed(
-        _problem(workflow, head, playback) or _missing_undo(playback, records),
+        _problem(workflow, run, replayer) or _missing_undo(replayer, records),
         [(call.position, call.name) for call in body.open.values()],
         [call.name for call in body.to_undo() if f"{call.position}{UNDO}" not in records],
     )
@@ -66,27 +67,27 @@ def replay(
     return replayed
 
 
-def _problem(workflow: WorkflowDefinition[..., Any], head: RunHead, playback: Playback) -> str:
+def _problem(workflow: WorkflowDefinition[..., Any], run: RunRecord, replayer: Replayer) -> str:
     """Return why the body does not match a run's records or outcome, or an empty string."""
-    if (stuck := playback.problem) is not None:
+    if (stuck := replayer.problem) is not None:
         return str(stuck)
-    if (ended := playback.body.ended) is None or isinstance(ended.value, Continue):
+    if (ended := replayer.body.ended) is None or isinstance(ended.value, Continue):
         return ""
     if (error := ended.error) is not None:
         now = f"{type(error).__name__}: {error}"
-        return f"it had succeeded, but now fails with {now}" if head.status is Status.DONE else ""
+        return f"it had succeeded, but now fails with {now}" if run.status is Status.DONE else ""
     try:
-        if head.cause is None:
-            workflow.ending(head, ended.value)
+        if run.outcome.cause is None:
+            workflow.encode_result(ended.value)
     except MustPark as unfit:
         return str(unfit)
     return ""
 
 
-def _missing_undo(playback: Playback, records: Mapping[str, StepRecord]) -> str:
+def _missing_undo(replayer: Replayer, records: Mapping[str, StepRecord]) -> str:
     """Describe a step that the run has undone but that has no `undo` now, or return an empty string."""
-    for position in playback.undone:
-        if position not in playback.body.undoable:
+    for position in replayer.undone:
+        if position not in replayer.body.undoable:
             name = records[position + UNDO].name.removeprefix("undo ")
             return f"step {step_numbers(records)[position]}, {name!r}, was undone, but has no undo now"
     return ""

@@ -25,15 +25,16 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.declarations import checked_function, checked_name
 from ..ranges import Range
+from ..runs.exceptions import MustPark
+from ..runs.journal import StepDetail
 from ..runs.options import RunOptions
 from ..runs.queues import Queue
-from ..runs.state import RunHead, StepDetail
+from ..runs.state import RunRecord
 from .body import Body
 from .commands import Coro
-from .event_loop import MustPark
 from .positions import Positions
 
-__all__ = ["WorkflowDefinition"]
+__all__ = ["Definitions", "WorkflowDefinition"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -47,6 +48,8 @@ class WorkflowDefinition(Generic[P, R]):
 
     kind = "workflow"
     """The word for this kind of definition in messages."""
+    has_body = True
+    """Whether the function is replayed. The function of a task is its only step instead."""
     pool = ""
     """The per-node pool in which each run needs a slot, if any."""
     expires: float | None = None
@@ -106,13 +109,13 @@ class WorkflowDefinition(Generic[P, R]):
     def _check_function(self) -> None:
         checked_function("a workflow", self._function)
 
-    def of(self, head: RunHead) -> WorkflowDefinition[..., Any]:
-        """Return the definition that applies to the run `head`. A task has another for its chunks."""
+    def of(self, run: RunRecord) -> WorkflowDefinition[..., Any]:
+        """Return the definition that applies to `run`. A task has another for its chunks."""
         return self
 
     def body(
         self,
-        head: RunHead,
+        run: RunRecord,
         arguments: bytes,
         recorded: Mapping[str, StepDetail],
         *,
@@ -124,8 +127,8 @@ class WorkflowDefinition(Generic[P, R]):
         return Body(
             functools.partial(self._function, **self._decode(arguments)),
             node=node,
-            head=head,
-            patches={name: name in head.patches for name in self.patches},
+            run=run,
+            patches={name: name in run.request.patches for name in self.patches},
             answers=answers,
             errors=errors,
             positions=Positions(recorded),
@@ -151,14 +154,18 @@ class WorkflowDefinition(Generic[P, R]):
         # Computed lazily, because a model may refer to types that are defined later.
         return field_finder(self.arguments.info)
 
-    def ending(self, head: RunHead, value: R) -> dict[str, Any]:
-        """Return the head fields for a run that returned `value`. Raises `MustPark` if its type is wrong."""
+    def encode_result(self, value: R) -> bytes:
+        """Encode the value that a body has returned. Raises `MustPark` if its type is wrong."""
         try:
             encoded = self.result.encode(value)
             self.result.decode(encoded)
         except (*UNENCODABLE, InvalidArgument) as error:
             raise MustPark(f"the result of the run cannot be stored: {error}") from error
-        return {"result": encoded}
+        return encoded
+
+    def failed_inputs(self, value: R) -> int:
+        """Return how many inputs have failed, if `value` is the result of a chunk of a batch."""
+        return 0
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a call for storage; raise `InvalidArgument` if they do not fit."""
@@ -221,3 +228,7 @@ class WorkflowDefinition(Generic[P, R]):
                     f"the {self.kind} {self.name}: {error.message}", hint=error.hint
                 ) from error
         return codec
+
+
+class Definitions(dict[str, WorkflowDefinition[..., Any]]):
+    """The tasks and workflows of the app that runs here, by name. A runtime's bindings hold them."""

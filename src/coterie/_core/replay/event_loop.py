@@ -10,8 +10,6 @@ It uses the four functions that Python documents in "Extending asyncio" for thir
 from __future__ import annotations
 
 import asyncio
-import atexit
-import gc
 import itertools
 import logging
 import sys
@@ -21,7 +19,10 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
-__all__ = ["DeterministicLoop", "HeldFuture", "MustPark", "Timer", "Unloaded"]
+from ..concurrency.patches import freeze_garbage_at_exit
+from ..runs.exceptions import MustPark
+
+__all__ = ["DeterministicLoop", "HeldFuture", "Timer", "Unloaded"]
 
 T = TypeVar("T")
 
@@ -43,13 +44,6 @@ _MAX_NEW_TASKS = 10_000
 
 _abandoned: list[object] = []
 """Coroutines that refused to finish. If they were freed, Python would resume them outside their run."""
-
-
-class MustPark(BaseException):
-    """Parks the run, because a person must intervene. The message says why, and what to do.
-
-    This class is not an `Exception`, so `except Exception` in a body cannot swallow it.
-    """
 
 
 class Unloaded(BaseException):
@@ -373,5 +367,5 @@ def _abandon(coroutines: list[object]) -> None:
     )
     if not _abandoned:
         _abandoned.append(_abandoned)  # A frozen reference cycle outlasts the shutdown of the interpreter.
-        atexit.register(gc.freeze)
+        freeze_garbage_at_exit()
     _abandoned.extend(coroutines)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from ..runs.state import StepDetail
+from ..runs.journal import StepDetail
 
 __all__ = ["Positions"]
 

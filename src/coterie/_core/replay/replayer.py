@@ -9,12 +9,14 @@ from typing import Any
 from ..effects import StepRecord, deserialize_error
 from ..effects.error_registry import ErrorRegistry
 from ..errors import Diverged, InvalidArgument
-from ..runs.state import CANCEL, UNDO, Cause, RunHead, StepDetail, read_detail, step_numbers
+from ..runs.causes import Cause
+from ..runs.exceptions import MustPark
+from ..runs.journal import CANCEL, UNDO, StepDetail, read_detail, step_numbers
+from ..runs.state import RunRecord
 from .body import Body
 from .commands import Recorded, StepCall, UndoCall, WaitCall
-from .event_loop import MustPark
 
-__all__ = ["Playback"]
+__all__ = ["Replayer"]
 
 _UNFINISHED_STEP_ADVICE = (
     "It had only begun, but may have had an effect. Bring back the code or the item, and resume. In a new "
@@ -24,7 +26,7 @@ _UNFINISHED_STEP_ADVICE = (
 """The advice for users when the start record of a step does not match the body."""
 
 
-class Playback:
+class Replayer:
     """A body that has been fed the `records` of its run, as far as they match its calls.
 
     `records` maps positions to records, in the order of `ordered_records`. `make_body` is called with the
@@ -35,12 +37,12 @@ class Playback:
         self,
         make_body: Callable[[Mapping[str, StepDetail]], Body],
         errors: ErrorRegistry,
-        head: RunHead,
+        run: RunRecord,
         records: Mapping[str, StepRecord],
     ) -> None:
         details = {position: read_detail(record.detail) for position, record in records.items()}
         self.body: Body = make_body(details)
-        self.past_pivot: bool = False
+        self.is_past_pivot: bool = False
         """Whether a pivot step has succeeded."""
         self.divergence: MustPark | None = None
         """Describes the first record that does not match the body. Once this is set, no call may begin."""
@@ -53,7 +55,7 @@ class Playback:
         self.last: int = max((detail.number for detail in details.values()), default=0)
         """The highest sequence number among the records."""
         self._errors = errors
-        self._head = head
+        self._run = run
         self._records = records
         for position, record in records.items():
             self._match(position, record, details[position])
@@ -68,7 +70,7 @@ class Playback:
         calls = self.body.open.values()
         return [call for call in calls if isinstance(call, StepCall) and call.position in self._records]
 
-    def note_effect(self, call: StepCall) -> None:
+    def mark_undoable(self, call: StepCall) -> None:
         """Mark a step as possibly having had an effect, so that its `undo` runs if the run is undone."""
         if call.undo is not None:
             self.body.undoable[call.position] = call
@@ -79,15 +81,15 @@ class Playback:
         Raises `MustPark` if the result does not fit its type.
         """
         if position == CANCEL:
-            self.body.cancel(detail.at, interrupt=detail.interrupted)
+            self.body.cancel(detail.at, interrupt=detail.interrupts_all)
             return
         call = self.body.open[position]
         if isinstance(call, UndoCall):
             del self.body.undoable[position]
         elif isinstance(call, StepCall) and (not detail.copied or self._has_copied_undo(position)):
             if call.may_have_acted(detail.cause):
-                self.note_effect(call)
-            self.past_pivot |= call.pivot and detail.cause is None
+                self.mark_undoable(call)
+            self.is_past_pivot |= call.pivot and detail.cause is None
         self._answer(call, record, detail)
 
     def _has_copied_undo(self, position: str) -> bool:
@@ -108,16 +110,17 @@ class Playback:
 
     def _match(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Deliver a record, or note how it diverges. Later records may still match and need an undo."""
-        body, target = self.body, position.removesuffix(UNDO)
+        body = self.body
+        target = position.removesuffix(UNDO)
         call = body.open.get(target)
         try:
             if position != target and not isinstance(call, UndoCall):
                 self.undone.append(target)
             elif call is None and position != CANCEL:
                 if not (detail.until and position in body.withdrawn):
-                    self._note_unmatched(position, record, detail)
+                    self._record_unmatched(position, record, detail)
             elif detail.interrupted and call is not None and target not in body.to_interrupt:
-                self._note_difference(
+                self._record_difference(
                     position, f", {record.name!r}, was cancelled, but the body waits for it now"
                 )
             elif not detail.until:
@@ -125,23 +128,24 @@ class Playback:
         except MustPark as stuck:
             self.divergence = self.divergence or stuck
 
-    def _note_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
-        """Note a record that matches no open call. A call that differs only in arguments still gets it."""
+    def _record_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
+        """Handle a record that matches no open call. A call that differs only in arguments still gets it."""
         unrecorded = [call for call in self.body.open.values() if call.position not in self._records]
         similar = next((call for call in unrecorded if call.name == record.name), None)
         if isinstance(similar, StepCall):
-            self._note_difference(position, f" is {record.name!r} now, but had other arguments when it ran")
+            self._record_difference(position, f" is {record.name!r} now, but had other arguments when it ran")
             if not detail.until:
                 self._answer(similar, record, detail)
         elif unrecorded and similar is None:
-            self._note_difference(
+            self._record_difference(
                 position, f" is {unrecorded[0].name!r} now, but was {record.name!r} when it ran"
             )
         else:
-            self._note_difference(position, f", {record.name!r}, is recorded, but the body skips it now")
+            self._record_difference(position, f", {record.name!r}, is recorded, but the body skips it now")
 
-    def _note_difference(self, position: str, difference: str) -> None:
-        head, record = self._head, self._records[position]
+    def _record_difference(self, position: str, difference: str) -> None:
+        run = self._run
+        record = self._records[position]
         detail = read_detail(record.detail)
         is_stranded = detail.needs_undo and not detail.copied and position + UNDO not in self._records
         if self.divergence is not None and not is_stranded:
@@ -152,8 +156,8 @@ class Playback:
             self.stranded.append(f"{step}, {record.name!r}{doubt}")
         if self.divergence is None:
             remedy = (
-                f"If the code of {head.title} has changed, restore it and declare the new code with "
-                f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
+                f"If the code of {run.title} has changed, restore it and declare the new code with "
+                f"version={run.version + 1}. Otherwise move clocks, random numbers and reads into steps"
             )
             stuck = MustPark(f"{step}{difference}. {_UNFINISHED_STEP_ADVICE if detail.is_start else remedy}")
             self.divergence = self.body.programming_error or stuck

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any
 
 import msgspec
 
@@ -36,7 +35,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     unique: bool = False
 
     def __post_init__(self) -> None:
-        at, queue = self.at, self.queue
+        at = self.at
+        queue = self.queue
         if not _is_time(self.after_s) or (self.after_s and at is not None):
             raise InvalidArgument(
                 f"after_s must be 0 or more seconds, and cannot be combined with at; got {self.after_s!r}"
@@ -62,7 +62,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         if self.timeout_s is not None and not (_is_time(self.timeout_s) and 0 < self.timeout_s <= FOREVER_S):
             raise InvalidArgument(f"timeout_s must be above 0 s and up to 100 years, not {self.timeout_s!r}")
         expires = self.expires
-        if not (expires is None or (expires.tzinfo if isinstance(expires, datetime) else _is_time(expires))):
+        has_time_zone = isinstance(expires, datetime) and expires.tzinfo is not None
+        if not (expires is None or has_time_zone or _is_time(expires)):
             raise InvalidArgument(f"expires takes seconds, or a time with a time zone, not {expires!r:.60}")
         if self.unique and (not self.id or self.debounce_s):
             raise InvalidArgument(
@@ -73,7 +74,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         check_attributes(self.attributes)
 
     def _check_debouncing(self) -> None:
-        wait_s, longest_s = self.debounce_s, self.longest_s
+        wait_s = self.debounce_s
+        longest_s = self.longest_s
         if not _is_time(wait_s) or not longest_s >= wait_s:
             raise InvalidArgument(
                 f"debounce_s must be 0 or more seconds, and longest_s no shorter, "
@@ -87,19 +89,21 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         if longest_s != math.inf and not wait_s:
             raise InvalidArgument("longest_s limits how long debounce_s may delay a run: add debounce_s")
 
-    def due(self, now: float) -> float:
+    def begins_at(self, now: float) -> float:
         """Return when the run may begin, in seconds since 1970."""
-        due = now + self.after_s if self.at is None else self.at.timestamp()
-        if due >= LATEST:
+        begins_at = now + self.after_s
+        if self.at is not None:
+            begins_at = self.at.timestamp()
+        if begins_at >= LATEST:
             raise InvalidArgument(f"a run must begin before {datetime.fromtimestamp(LATEST, UTC):%Y}")
-        return due
+        return begins_at
 
 
 def _is_time(seconds: object) -> bool:
     return isinstance(seconds, int | float) and 0 <= seconds < math.inf
 
 
-def check_attributes(attributes: Any) -> None:
+def check_attributes(attributes: object) -> None:
     """Raise `InvalidArgument` unless the attributes of a run are valid as parts of Store keys."""
     if not isinstance(attributes, Mapping) or len(attributes) > _MAX_ATTRIBUTES:
         raise InvalidArgument(f"a run has up to {_MAX_ATTRIBUTES} attributes, not {attributes!r:.60}")
@@ -111,7 +115,7 @@ def check_attributes(attributes: Any) -> None:
         _check_text(f"the attribute {name}", value)
 
 
-def _check_text(what: str, value: Any) -> None:
+def _check_text(what: str, value: object) -> None:
     if type(value) is not str or not value.isprintable() or not 0 < len(value.encode()) <= _MAX_NAME:
         raise InvalidArgument(f"{what} must have 1 to {_MAX_NAME} printable bytes, not {value!r:.60}")
 

@@ -1,9 +1,9 @@
 """How the outputs of a run are stored, written and read.
 
 All outputs of a run share one append-only log. The owner writes each batch of items as a page, under the
-run's fence. The same commit updates the `OutputState`, whose key is under the head's key, so that a watch of
-the head wakes the readers. Readers then fetch the pages from the Store, so a slow reader costs the run
-nothing. When the run ends, the pages are merged into one archive, which expires with the head.
+run's fence. The same commit updates the `OutputState`, whose key is under that of the run's record, so that
+one watch wakes the readers. Readers then fetch the pages from the Store, so a slow reader costs the run
+nothing. When the run ends, the pages are merged into one archive, which expires with the run.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ from ..ports.store import ABSENT, Check, Put
 from ..storage.reading import pages
 from .client import Runs
 from .payloads import INLINE_BYTES
-from .state import encode, read_head
+from .state import decode_run, encode
+from .watching import watch_changes
 
 __all__ = [
     "OutputRecord",
     "OutputState",
     "OutputWriter",
     "follow_output",
+    "last_items",
     "read_items",
     "read_output_state",
-    "stored_items",
 ]
 
 _MAX_BYTES = 16 * 1024 * 1024
@@ -90,7 +91,9 @@ class OutputWriter:
         self.state: OutputState = state
         """The state as it was last stored."""
         self._run = run
-        self._last, self._size, self._open = state.last, state.size, dict.fromkeys(state.open)
+        self._last = state.last
+        self._size = state.size
+        self._open = dict.fromkeys(state.open)
         self._pending: list[OutputRecord] = []
         self._batched_size = state.size
         self._batch: asyncio.Task[None] | None = None  # The latest batch, which awaits the previous one.
@@ -112,18 +115,24 @@ class OutputWriter:
         self._open[output, step] = None
         self._append(output, step, value)
 
-    async def retract(self, step: str = "") -> None:
-        """Store a retraction in each output that `step` wrote to. By default, for every unfinished step."""
-        for output, writer in list(self._open):
-            if writer == step if step else not self._run.is_finished(writer):
-                del self._open[output, writer]
-                self._append(output, writer, None)
+    async def retract(self, *steps: str) -> None:
+        """Store a retraction in each output that one of `steps` has written to."""
+        for output, step in list(self._open):
+            if step in steps:
+                del self._open[output, step]
+                self._append(output, step, None)
         await self.flush()
+
+    async def retract_unfinished(self) -> None:
+        """Retract the items of all steps that will run again."""
+        await self.retract(*(step for _, step in self._open if not self._run.is_finished(step)))
 
     async def begin_again(self, archived: Iterable[OutputRecord]) -> None:
         """Retract and delete the items of a run that had ended, and is now being retried."""
         self.state = OutputState(last=self._last, dropped=self._last)
-        self._open, self._size, self._batched_size = {}, 0, 0
+        self._open = {}
+        self._size = 0
+        self._batched_size = 0
         for output, step in dict.fromkeys((item.output, item.step) for item in archived):
             self._append(output, step, None)
         await self.flush()
@@ -148,15 +157,20 @@ class OutputWriter:
         self._pending.append(OutputRecord(self._last, output, step, value))
 
     async def _store_batch(self, previous: asyncio.Task[None] | None) -> None:
-        run, runs, loop = self._run, self._run.runs, asyncio.get_running_loop()
+        run = self._run
+        runs = run.runs
+        loop = asyncio.get_running_loop()
         if previous is not None:
             await previous
-        if (pause_s := self._next_batch_at - loop.time()) > 0:
+        pause_s = self._next_batch_at - loop.time()
+        if pause_s > 0:
             await wait_at_most(self._flush_requested, pause_s)
         self._flush_requested.clear()
         self._next_batch_at = loop.time() + _BATCH_S
-        items, self._pending, self._batched_size = self._pending, [], self._size
-        self._open = {each: None for each in self._open if not run.is_finished(each[1])}
+        items = self._pending
+        self._pending = []
+        self._batched_size = self._size
+        self._open = {(output, step): None for output, step in self._open if not run.is_finished(step)}
         state = OutputState(self._last, self._size, tuple(self._open), self.state.dropped)
         page = Put(runs.keys.output_page(run.path, state.last), runs.payload_hook.encode(encode(items)))
         # The check rejects a delayed duplicate of this commit, which would restore an older state.
@@ -173,7 +187,8 @@ async def read_items(runs: Runs, path: str, state: OutputState, after: int = 0) 
         items = _read_page(await runs.payloads(path).read(state.archive))
         return [item for item in items if item.id > after]
     after = max(after, state.dropped)
-    prefix, start = runs.keys.output_pages(path), runs.keys.output_page(path, after)
+    prefix = runs.keys.output_pages(path)
+    start = runs.keys.output_page(path, after)
     async for entries in pages(runs.store, prefix, after=start):
         for entry in entries:
             page = _read_page(runs.payload_hook.decode(entry.value))
@@ -183,19 +198,22 @@ async def read_items(runs: Runs, path: str, state: OutputState, after: int = 0) 
     return items
 
 
-async def stored_items(runs: Runs, path: str) -> list[OutputRecord]:
-    """Return the items that a run has written so far."""
+async def last_items(runs: Runs, path: str, count: int) -> list[OutputRecord]:
+    """Return the last `count` items that a run has written, to any of its outputs."""
     entry = await runs.store.get(runs.keys.output_state(path))
-    return [] if entry is None else await read_items(runs, path, read_output_state(entry.value))
+    if entry is None:
+        return []
+    state = read_output_state(entry.value)
+    return await read_items(runs, path, state, after=max(0, state.last - count))
 
 
 async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[OutputRecord], None]:
     """Yield the items after the id `after` as they are stored, until the run ends or is parked."""
-    async with aclosing(runs.changes(path)) as changes:
+    async with aclosing(watch_changes(runs, path)) as changes:
         async for change in changes:
             if change.value is None:
                 continue
-            if change.key == runs.keys.head(path) and read_head(change.value).is_settled:
+            if change.key == runs.keys.record(path) and decode_run(change.value).is_settled:
                 return
             if change.key != runs.keys.output_state(path):
                 continue
@@ -203,5 +221,6 @@ async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[lis
             if state.last > after:
                 read = partial(read_items, runs, path, state, after)
                 items = await retry_during_outage(read, runs.entropy.random)
-                after = items[-1].id if items else after
+                if items:
+                    after = items[-1].id
                 yield items

@@ -1,7 +1,7 @@
-"""How a run's values are stored: encoded by the payload codec, and split into pieces if they are large.
+"""How a run's values are stored: encoded by the payload codec, and split into parts if they are large.
 
-The pieces are separate Store entries, so a large value is not sent again with every write of the record or
-the head that it belongs to.
+Such a value is a *blob*. Its parts are separate Store entries, so it is not sent again with every write of
+the record that it belongs to.
 """
 
 from __future__ import annotations
@@ -15,38 +15,42 @@ from ..codec import PLAIN_PAYLOADS, PayloadHook, record_decoder
 from ..effects import Journal, Owner, StepRecord, read_record
 from ..errors import CorruptData, TooLarge
 from ..ports import Store
-from ..ports.store import Commit, Put
+from ..ports.store import Check, Commit, Put
+from ..storage.reading import pages
 from .keys import RunKeys
 
-__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "check_size", "is_verbatim", "pieces_of"]
+__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "blob_prefix", "check_size", "is_verbatim"]
 
 MAX_BYTES = 64 * 1024 * 1024
 """The size limit for an argument or a result."""
 INLINE_BYTES = 32 * 1024
-"""Values larger than this are stored in separate pieces."""
-_PIECE_BYTES = 256 * 1024
-_PIECES = b"\xc1p"
-"""The prefix that marks a reference to pieces. No MessagePack value begins with these bytes."""
+"""Values larger than this are stored in separate parts."""
+_PART_BYTES = 256 * 1024
+_PARTS_PER_PAGE = 8
+_BLOB = b"\xc1p"
+"""The prefix that marks a reference to a blob. No MessagePack value begins with these bytes."""
 
 
-class _Pieces(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A reference to the pieces of a large value."""
+class _Blob(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A reference to the parts of a large value."""
 
     prefix: str
     count: int
 
 
-_read = record_decoder(_Pieces, "a large value of a workflow")
+_read = record_decoder(_Blob, "a large value of a workflow")
 
 
-def pieces_of(kept: bytes) -> str:
-    """Return the key prefix of a stored value's pieces, or an empty string if it has none."""
-    return _read(kept[len(_PIECES) :]).prefix if kept.startswith(_PIECES) else ""
+def blob_prefix(stored: bytes) -> str:
+    """Return the key prefix of a stored value's parts, or an empty string if it has none."""
+    if not stored.startswith(_BLOB):
+        return ""
+    return _read(stored[len(_BLOB) :]).prefix
 
 
-def is_verbatim(kept: bytes) -> bool:
+def is_verbatim(stored: bytes) -> bool:
     """Return whether a value was stored unchanged, so that there is no need to call `Payloads.read`."""
-    return not kept.startswith(b"\xc1")
+    return not stored.startswith(b"\xc1")
 
 
 def check_size(value: bytes) -> None:
@@ -59,10 +63,10 @@ def check_size(value: bytes) -> None:
 
 
 class Payloads:
-    """Stores and reads the values of the run `path`. Writes of pieces are fenced by `owner`."""
+    """Stores and reads the values of the run `path`. Writes of parts are fenced by `owner`."""
 
-    has_pieces: bool = False
-    """Whether the run may have a value that is stored in pieces."""
+    has_blobs: bool = False
+    """Whether the run may have a blob."""
 
     def __init__(
         self, store: Store, keys: RunKeys, path: str, hook: PayloadHook, owner: Owner | None
@@ -80,41 +84,55 @@ class Payloads:
         return not self._hook.is_active and len(value) <= INLINE_BYTES
 
     async def keep(self, value: bytes, lease: int = 0, under: str = "") -> bytes:
-        """Return the stored form of a value, first writing its pieces if it is large.
+        """Return the stored form of a value, first writing its parts if it is large.
 
-        The pieces belong to this run, unless `under` gives another key prefix. Raises `TooLarge` above 64
+        The parts belong to this run, unless `under` gives another key prefix. Raises `TooLarge` above 64
         MiB.
         """
-        # Compare the size before encoding, because callers rely on that size to know that no pieces are
+        # Compare the size before encoding, because callers rely on that size to know that no parts are
         # needed.
         if len(value) <= INLINE_BYTES:
             return self._hook.encode(value)
         check_size(value)
-        kept, self.has_pieces = self._hook.encode(value), True
-        prefix = (
-            f"{under or self._keys.pieces(self._path)}{hashlib.blake2b(kept, digest_size=12).hexdigest()}/"
-        )
-        size = min(_PIECE_BYTES, self._store.guarantees.max_value_bytes)
-        starts = range(0, len(kept), size)
+        stored = self._hook.encode(value)
+        self.has_blobs = True
+        digest = hashlib.blake2b(stored, digest_size=12).hexdigest()
+        prefix = f"{under or self._keys.blob_parts(self._path)}{digest}/"
+        size = min(_PART_BYTES, self._store.guarantees.max_value_bytes)
+        starts = range(0, len(stored), size)
         for number, start in enumerate(starts):
-            put = Put(f"{prefix}{number:06}", kept[start : start + size], lease)
-            await self._store.commit(Commit((put,), (), () if self._owner is None else self._owner.checks))
-        return _PIECES + msgspec.msgpack.encode(_Pieces(prefix, len(starts)))
+            put = Put(f"{prefix}{number:06}", stored[start : start + size], lease)
+            await self._store.commit(Commit((put,), checks=self._fence()))
+        return _BLOB + msgspec.msgpack.encode(_Blob(prefix, len(starts)))
 
-    async def read(self, kept: bytes) -> bytes:
+    def _fence(self) -> tuple[Check, ...]:
+        if self._owner is None:
+            return ()
+        return self._owner.checks
+
+    async def read(self, stored: bytes) -> bytes:
         """Return the original value for a result of `keep`. Raises `UndecodablePayload`."""
-        if is_verbatim(kept):
-            return kept
-        if kept.startswith(_PIECES):
-            self.has_pieces = True
-            pieces, parts = _read(kept[len(_PIECES) :]), []
-            for number in range(pieces.count):
-                entry = await self._store.get(f"{pieces.prefix}{number:06}")
+        if is_verbatim(stored):
+            return stored
+        if stored.startswith(_BLOB):
+            self.has_blobs = True
+            blob = _read(stored[len(_BLOB) :])
+            parts = []
+            for number in range(blob.count):
+                entry = await self._store.get(f"{blob.prefix}{number:06}")
                 if entry is None:
                     raise CorruptData(f"a part of a large value of the run {self._path} is gone")
                 parts.append(entry.value)
-            kept = b"".join(parts)
-        return self._hook.decode(kept)
+            stored = b"".join(parts)
+        return self._hook.decode(stored)
+
+    async def unused_parts(self, *stored: bytes) -> list[str]:
+        """Return the keys of the run's blob parts that belong to none of the `stored` values."""
+        needed = tuple(blob_prefix(value) for value in stored if value.startswith(_BLOB))
+        unused: list[str] = []
+        async for page in pages(self._store, self._keys.blob_parts(self._path), size=_PARTS_PER_PAGE):
+            unused.extend(entry.key for entry in page if not entry.key.startswith(needed))
+        return unused
 
 
 class RunJournal(Journal):
@@ -125,8 +143,8 @@ class RunJournal(Journal):
         self._payloads = payloads
 
     async def put(self, key: str, record: StepRecord, lease: int = 0) -> Put:
-        kept = await self._payloads.keep(record.result)
-        return await super().put(key, msgspec.structs.replace(record, result=kept), lease)
+        stored = await self._payloads.keep(record.result)
+        return await super().put(key, msgspec.structs.replace(record, result=stored), lease)
 
     async def open(self, value: bytes) -> StepRecord:
         record = read_record(value)

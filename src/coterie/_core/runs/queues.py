@@ -46,7 +46,8 @@ class Queue:
         per_node: int | None = None,
     ) -> None:
         self.name: str = checked_name("a queue", name)
-        slots, of = Range(1, _MAX_SLOTS, unit="runs at once"), f"of the queue {name!r}"
+        slots = Range(1, _MAX_SLOTS, unit="runs at once")
+        of = f"of the queue {name!r}"
         slots.whole(f"concurrency {of}", concurrency)
         if per_key is not None:
             slots.whole(f"per_key {of}", per_key)
@@ -57,7 +58,9 @@ class Queue:
         self.concurrency: int = concurrency
         self.per_key: int | None = per_key
         self.per_node: int | None = per_node
-        self.rate: Rate | None = None if per_s is None else Rate(rate=per_s, burst=max(1, round(per_s)))
+        self.rate: Rate | None = None
+        if per_s is not None:
+            self.rate = Rate(rate=per_s, burst=max(1, round(per_s)))
 
     def __repr__(self) -> str:
         return f"<queue {self.name}>"
@@ -86,10 +89,12 @@ class _AnyQueues(Mapping[str, Queue]):
     """A mapping that creates a queue for any valid name on demand, but iterates only over `declared`."""
 
     def __init__(self, declared: Mapping[str, Queue], implicit: ImplicitQueues) -> None:
-        self._declared, self._implicit = declared, implicit
+        self._declared = declared
+        self._implicit = implicit
 
     def __getitem__(self, name: str) -> Queue:
-        if (queue := self._declared.get(name) or self._implicit.get(name)) is not None:
+        queue = self._declared.get(name) or self._implicit.get(name)
+        if queue is not None:
             return queue
         if not name[:1].isalpha() or len(self._implicit) >= _MAX_IMPLICIT:
             raise KeyError(name)
@@ -108,10 +113,15 @@ class _AnyQueues(Mapping[str, Queue]):
 def run_queues_of(app: Declarations) -> Mapping[str, Queue]:
     """Return an app's queues: the declared queues, `TICKS` if it is needed, and any implicit queues."""
     own = {task.queue.name: task.queue for task in app.state(OwnDeclarations).values() if task.queue}
-    declared, implicit = {**app.declared(Queue), **own}, app.state(ImplicitQueues)
-    return _AnyQueues(declared, implicit) if implicit.are_allowed else declared
+    declared = {**app.declared(Queue), **own}
+    implicit = app.state(ImplicitQueues)
+    if implicit.are_allowed:
+        return _AnyQueues(declared, implicit)
+    return declared
 
 
 def served_as(queue: str) -> str:
     """Return the name by which the setting `queues` selects the runs of `queue`, which may be empty."""
-    return DEFAULT if queue in {"", TICKS.name} else queue
+    if queue in {"", TICKS.name}:
+        return DEFAULT
+    return queue

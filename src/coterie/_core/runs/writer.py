@@ -1,61 +1,53 @@
-"""How the owning node stores a run: normally as one entry, the head, with the journal inside it.
+"""How the owning node stores a run: normally as one entry, the run's record, with the journal inside it.
 
-The version of the head is the fence. A node that has been replaced, or whose run has been cancelled, holds an
-old version and therefore cannot write.
+The version of that entry is the fence. A node that has been replaced, or whose run has been cancelled, holds
+an old version and therefore cannot write.
 
-New records are buffered in memory until the next commit. The run commits before an external effect, before a
-wait, and when it ends. A transaction step is itself such a commit, and carries everything that is buffered,
-even the creation of the run.
+New journal records are buffered in memory until the next commit. The run commits before an external effect,
+before a wait, and when it ends. A transaction step is itself such a commit, and carries everything that is
+buffered, even the creation of the run.
 
-A commit writes all records into the head as long as they are small and no other call is in progress. (Calls
-in progress depend on the head's version, which such a commit would change.) Otherwise the journal spills:
-from then on, each commit writes its new records to a separate entry, a page, and leaves the head alone. The
-journal is the union of the records in the head and in all pages.
+A commit writes the whole journal into the run's record as long as it is small and no other call is in
+progress. (Calls in progress depend on the record's version, which such a commit would change.) Otherwise the
+journal spills: from then on, each commit writes its new journal records to a separate entry, a page. The
+journal is the union of what is in the run's record and in all pages.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
-
-from msgspec.structs import replace
+from itertools import islice
+from typing import NamedTuple, TypeVar
 
 from ..cluster.claims import Lost
-from ..effects import OUTAGES, Journal, StepRecord, is_cancelled, read_record, retry_during_outage
+from ..effects import OUTAGES, Journal, StepRecord, is_cancelled, retry_during_outage
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Unavailable
-from ..ports.store import ABSENT, Check, Commit, Entry, Fence, Put, Store, version_of
-from ..replay.event_loop import MustPark
-from ..storage.commits import erase, joined, size_of
-from ..storage.reading import pages, read_all
+from ..ports.store import ABSENT, Check, Commit, Entry, Fence, Put, version_of
+from ..storage.commits import erase, joined
+from ..storage.reading import read_all
+from . import transitions
+from .answers import read_answers
 from .client import Runs
-from .keys import RunKeys
-from .output_log import OutputState, OutputWriter, read_items, read_output_state
-from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim, pieces_of
-from .state import (
-    START_SUFFIX,
-    Parent,
-    RunHead,
-    Status,
-    encode,
-    ordered_records,
-    read_answers,
-    read_head,
-    read_journal,
-    read_signals,
-)
+from .exceptions import MustPark
+from .history import load_journal
+from .journal import START_SUFFIX, ordered_records, read_journal
+from .mailbox import Mailbox, read_mailbox
+from .output_log import OutputWriter, read_items, read_output_state
+from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim
+from .state import RunRecord, decode_run, encode
+from .transitions import Transition
 
-__all__ = ["OwnedRun", "read_records", "stale_pieces"]
+__all__ = ["NewRecord", "RunWriter"]
 
 _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
 _MAX_INLINE_BYTES = 1500
-"""The limit on the arguments plus the journal in a head. PostgreSQL compresses rows of over 2 kB."""
+"""The limit on the arguments plus the journal in a run's record. PostgreSQL compresses rows of over 2 kB."""
 _MANY_RECORDS = 10_000
 """A node that takes over a run needs about a second to read this many records."""
 _REPORT = "-report/"
@@ -65,31 +57,38 @@ These entries are deleted with the journal's pages, but the slash keeps them fro
 """
 
 
+class NewRecord(NamedTuple):
+    """A journal record that counts only if its commit succeeds, and is therefore not buffered."""
+
+    position: str
+    record: StepRecord
+
+
 class _Write(NamedTuple):
-    """A commit that stores `records`, and also `head` unless that is None."""
+    """A commit that stores journal `records`, and also `run` unless that is None."""
 
     commit: Commit
-    head: RunHead | None
+    run: RunRecord | None
     records: Mapping[str, StepRecord]
 
 
-class OwnedRun:
-    """The owner's copy of a run's stored state. If `version` is `ABSENT`, the first commit creates it."""
+class RunWriter:
+    """The owner's copy of a run's stored state. If `version` is `ABSENT`, the first commit creates the run.
+
+    The methods wait out outages of the engine. Those that write raise `Lost` if the run has another owner.
+    """
 
     fences: tuple[Fence, ...] = ()
-    is_branching: bool = False
-    """Whether calls are in progress in separate asyncio tasks."""
-    output: OutputWriter | None = None
-    """The writer for the run's outputs. None until a step has written to an output."""
-    _has_warned = False
 
-    def __init__(self, runs: Runs, head: RunHead, version: int) -> None:
+    def __init__(self, runs: Runs, run: RunRecord, version: int) -> None:
         self.runs: Runs = runs
-        self.path: str = head.path
-        self.key: str = runs.keys.head(self.path)
-        self.head: RunHead = head
-        """The run's current state. If this object is not `stored`, the next commit stores it."""
-        self.stored: RunHead | None = head if version else None
+        self.path: str = run.path
+        self.key: str = runs.keys.record(self.path)
+        self.run: RunRecord = run
+        """The run's current record. If this object is not `stored`, the next commit stores it."""
+        self.stored: RunRecord | None = None
+        if version != ABSENT:
+            self.stored = run
         self.version: int = version
         self.checks: tuple[Check, ...] = (Check(self.key, version),)
         """The fence: checks that only the current owner's commits pass."""
@@ -97,186 +96,225 @@ class OwnedRun:
         """The records of the body's calls and their undos, by position."""
         self.answers: dict[str, bytes] = {}
         """The run's answers to queries, by name."""
-        self.writing: asyncio.Lock = asyncio.Lock()
-        """Held while this node stores records or the head, or checks whether it still owns the run."""
+        self.output: OutputWriter | None = None
+        """The writer for the run's outputs. None until a step has written to an output."""
+        self.branches: Sized = ()
+        """The calls that are in progress in separate asyncio tasks."""
+        self.lock: asyncio.Lock = asyncio.Lock()
+        """Held while this node stores the run, or checks whether it still owns the run."""
         self.created: asyncio.Future[bool] | None = None
         """Tells the caller that starts an unstored run whether it was created. False: nothing was stored."""
         self.is_in_doubt: bool = False
-        """Whether a write of the head got no response, and so may still be applied."""
+        """Whether a write of the run's record got no response, and so may still be applied."""
         self.has_stray_keys: bool = False
         """Whether a failed attempt may have left entries that are missing from `journal.keys`."""
         self.payloads: Payloads = runs.payloads(self.path, self)
         self.journal: Journal = self._open_journal()
         """The journal in which the executions of steps store their own pages."""
-        self._unstored: dict[str, StepRecord] = {}
-        self._pages = 0  # How many pages this owner has drafted, or 1 if only earlier owners spilled.
+        self._buffered: dict[str, StepRecord] = {}
+        self._pages = 0  # How many pages this owner has prepared, or 1 if only earlier owners spilled.
         self._stored_answers: Mapping[str, bytes] = {}
+        self._has_warned = False
 
     def _open_journal(self) -> Journal:
-        prefix = self.runs.keys.journal(self.path, self.head.turn)
+        prefix = self.runs.keys.journal(self.path, self.run.progress.generation)
         return RunJournal(self.runs.store, prefix, owner=self, payloads=self.payloads)
 
-    async def load(self) -> None:
+    # Reading.
+
+    async def retry_outages(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Call `request` and return its result, retrying for as long as the Store is unavailable."""
+        return await retry_during_outage(request, self.runs.entropy.random)
+
+    async def get(self, key: str) -> Entry | None:
+        """Read an entry."""
+        return await self.retry_outages(partial(self.runs.store.get, key))
+
+    async def keys_under(self, prefix: str) -> list[str]:
+        """Return the keys of all entries under a prefix."""
+        entries = await self.retry_outages(partial(read_all, self.runs.store, prefix))
+        return [entry.key for entry in entries]
+
+    async def read_payload(self, stored: bytes) -> bytes:
+        """Return the original value for its stored form."""
+        if is_verbatim(stored):
+            return stored
+        return await self.retry_outages(partial(self.payloads.read, stored))
+
+    async def read_mailbox(self) -> Mailbox:
+        """Read the signals that the run has not received yet."""
+        return await self.retry_outages(partial(read_mailbox, self.runs, self.path))
+
+    async def load_journal(self) -> None:
         """Read the records that earlier owners have stored."""
-        self.payloads.has_pieces = True
-        self.records, entries = await self.retry_outages(partial(read_records, self.runs, self.head))
-        self.journal.keys.update(entry.key for entry in entries)
-        self._pages = int(any(_is_page(entry, self.journal.prefix) for entry in entries))
+        self.payloads.has_blobs = True
+        stored = await self.retry_outages(partial(load_journal, self.runs, self.run))
+        self.records = stored.records
+        self.journal.keys.update(stored.page_keys, stored.step_keys)
+        if stored.page_keys:
+            self._pages = 1
 
-    async def arguments(self) -> bytes:
-        """Return the encoded arguments of the run."""
-        kept = self.head.arguments
-        return kept if is_verbatim(kept) else await self.retry_outages(partial(self.payloads.read, kept))
+    async def check_owned(self) -> None:
+        """Raise `Lost` if this node does not own the run any more."""
+        expected = self.version
+        entry = await self.get(self.key)
+        # If this owner has committed during the read, a different version proves nothing.
+        if version_of(entry) != expected and expected == self.version:
+            raise Lost
 
-    # Records.
+    # Storing transitions and journal records.
 
     @property
     def is_saved(self) -> bool:
-        """Whether the head and all records in memory have been committed to the Store."""
-        return not self._unstored and self.head is self.stored
+        """Whether the run's record and all journal records in memory have been committed."""
+        return not self._buffered and self.run is self.stored
 
     def add(self, position: str, record: StepRecord) -> None:
         """Buffer a record for the next commit. It replaces the call's start record."""
-        self.records[position] = self._unstored[position] = record
+        self._buffered[position] = record
+        self.records[position] = record
         self.records.pop(position + START_SUFFIX, None)
 
     async def save(self) -> None:
-        """Commit the head and all buffered records. Raises `Lost` if this node is not the owner."""
+        """Commit the run's record and all buffered records."""
         if not self.is_saved:
-            await self.store({})
+            await self.apply(None)
 
-    async def update_head(self, **changes: Any) -> None:
-        """Change fields of the head, and commit it with all buffered records."""
-        await self.store(changes)
-
-    async def store(
-        self,
-        changes: Mapping[str, Any],
-        also: Commit | None = None,
-        new: tuple[str, StepRecord] | None = None,
+    async def apply(
+        self, transition: Transition | None, *, also: Commit | None = None, new: NewRecord | None = None
     ) -> bool:
-        """Like `update_head`, but commit `also` and a `new` record too. Return False if a check fails.
+        """Commit a transition together with all buffered records, with `also`, and with a `new` record.
 
-        If a check fails, nothing has changed. A `new` record is rejected if a transaction has already
-        committed a record at its position.
+        Returns False, and changes nothing, if a check in `also` fails, or if a transaction has already
+        committed a record at the position of `new`.
         """
-        async with self.writing:
+        async with self.lock:
             if self.is_in_doubt:
-                await self._resolve_doubt()
-            if new is not None and new[0] in self.records:
+                await self.resolve_doubt()
+            if new is not None and new.position in self.records:
                 return False
-            if not (changes or also or new) and self.is_saved:  # Another branch has already saved.
-                return True
-            write = await self._draft(replace(self.head, **changes) if changes else self.head, new)
-            version = await self._commit_with_retries(
-                write.commit if also is None else joined(write.commit, also)
-            )
-            if version is not None:
-                self._note_stored(write, version)
-            return version is not None
+            run = self.run
+            if transition is not None:
+                run = transition(run)
+            elif also is None and new is None and self.is_saved:
+                return True  # Another branch has already saved.
+            write = await self._prepare(run, new)
+            commit = write.commit
+            if also is not None:
+                commit = joined(commit, also)
+            version = await self.commit_with_retries(commit)
+            if version is None:
+                return False
+            self._mark_stored(write, version)
+            return True
 
-    async def transact(
-        self, position: str, record: StepRecord, send: Callable[[Commit], Awaitable[int]]
-    ) -> int:
+    async def transact(self, new: NewRecord, send: Callable[[Commit], Awaitable[int]]) -> int:
         """Store a transaction's record. `send` adds the transaction's own writes and commits once."""
-        # The head does not change, so transactions can commit concurrently.
-        if self._pages and self.is_saved and not self.head.takeovers:
-            return await self._transact(position, record, send)
-        async with self.writing:
-            return await self._transact(position, record, send)
+        # The run's record does not change, so transactions can commit concurrently.
+        if self._pages and self.is_saved and not self.run.ownership.takeovers:
+            return await self._transact(new, send)
+        async with self.lock:
+            return await self._transact(new, send)
 
-    async def _transact(
-        self, position: str, record: StepRecord, send: Callable[[Commit], Awaitable[int]]
-    ) -> int:
-        write = await self._draft(self.head, (position, record))
+    async def _transact(self, new: NewRecord, send: Callable[[Commit], Awaitable[int]]) -> int:
+        write = await self._prepare(self.run, new)
         try:
             version = await send(write.commit)
         except Conflict:
             raise
         except BaseException as error:
-            self.is_in_doubt |= write.head is not None
+            if write.run is not None:
+                self.is_in_doubt = True
             if self.stored is None and isinstance(error, OUTAGES):
-                raise self._fail_to_create(error) from error
+                self._report_failed_creation(error)
+                raise Lost from error
             raise
-        self._note_stored(write, version)
+        self._mark_stored(write, version)
         return version
 
-    async def committed(self, position: str) -> StepRecord | None:
-        """Return the record of a transaction that committed although its response was lost, or None."""
-        if self.is_in_doubt:
-            async with self.writing:
-                await self._resolve_doubt()
-        if self._pages and position not in self.records:
-            entry = await self.retry_outages(partial(self.runs.store.get, self.journal.prefix + position))
-            if entry is not None:
-                self.records |= read_journal(
-                    await self.retry_outages(partial(self.payloads.read, entry.value))
-                )
-        return self.records.get(position)
-
-    async def _draft(self, head: RunHead, new: tuple[str, StepRecord] | None) -> _Write:
-        """Build the commit that stores `head`, the buffered records, and a `new` record."""
-        records, change = dict(self._unstored), self.runs.keys.change
+    async def _prepare(self, run: RunRecord, new: NewRecord | None) -> _Write:
+        """Build the commit that stores `run`, the buffered records, and a `new` record."""
+        records = dict(self._buffered)
         if new is not None:
-            records[new[0]] = new[1]
+            records[new.position] = new.record
         if not records:
-            return _Write(change(self.stored, self.version, head), head, records)
-        if head.takeovers and not all(position.endswith(START_SUFFIX) for position in records):
-            head = replace(head, takeovers=0)  # A step has finished, so the run is making progress.
-        if not self._pages and not self.is_branching:
+            return _Write(self._replacement_by(run), run, records)
+        if run.ownership.takeovers and not all(position.endswith(START_SUFFIX) for position in records):
+            run = transitions.with_takeovers(run, 0, run.ownership.entries_at_limit)  # A step has finished.
+        if not self._pages and not self.branches:
             journal = encode(self.records | records)
-            if len(journal) + len(head.arguments) <= _MAX_INLINE_BYTES:
-                has_moved, head = (
-                    head is not self.stored,
-                    replace(head, journal=self.payloads.encode(journal)),
-                )
-                if has_moved:
-                    return _Write(change(self.stored, self.version, head), head, records)
-                return _Write(Commit((Put(self.key, encode(head)),), (), self.checks), head, records)
-        self._pages += 1
-        # The page for a `new` record is named after its position, so that at most one such page is stored.
-        key = self.journal.prefix + (f"{head.claims}-{self._pages}" if new is None else new[0])
-        self.journal.keys.add(key)
-        page = Put(key, await self._keep(encode(records), "the results of the run's steps"))
-        commit = Commit((page,), (), (*self.checks, Check(key, ABSENT)))
-        if head is self.stored:
-            return _Write(commit, None, records)
-        return _Write(joined(change(self.stored, self.version, head), commit), head, records)
+            if len(journal) + len(run.request.arguments) <= _MAX_INLINE_BYTES:
+                return self._prepare_inline(run, records, journal)
+        return await self._prepare_page(run, records, new)
 
-    def _note_stored(self, write: _Write, version: int) -> None:
+    def _prepare_inline(self, run: RunRecord, records: Mapping[str, StepRecord], journal: bytes) -> _Write:
+        with_journal = transitions.with_journal(run, self.payloads.encode(journal))
+        if run is self.stored:  # The index entries stay as they are.
+            commit = Commit((Put(self.key, encode(with_journal)),), checks=self.checks)
+        else:
+            commit = self._replacement_by(with_journal)
+        return _Write(commit, with_journal, records)
+
+    async def _prepare_page(
+        self, run: RunRecord, records: Mapping[str, StepRecord], new: NewRecord | None
+    ) -> _Write:
+        self._pages += 1
+        if new is None:
+            key = f"{self.journal.prefix}{run.ownership.claims}-{self._pages}"
+        else:  # Named after the position, so that at most one page with this record is stored.
+            key = self.journal.prefix + new.position
+        self.journal.keys.add(key)
+        page = await self.store_payload(encode(records), "the results of the run's steps")
+        commit = Commit((Put(key, page),), checks=(*self.checks, Check(key, ABSENT)))
+        if run is self.stored:
+            return _Write(commit, None, records)
+        return _Write(joined(self._replacement_by(run), commit), run, records)
+
+    def _replacement_by(self, run: RunRecord) -> Commit:
+        return self.runs.keys.change(self.stored, self.version, run)
+
+    def _mark_stored(self, write: _Write, version: int) -> None:
         for position, record in write.records.items():
-            if self._unstored.pop(position, None) is None and not position.endswith(START_SUFFIX):
+            if position in self._buffered:
+                del self._buffered[position]
+            elif not position.endswith(START_SUFFIX):
                 self.records[position] = record
-        if write.head is not None:
-            self.adopt(write.head, version)
+        if write.run is not None:
+            self.adopt(write.run, version)
         elif len(self.records) >= _MANY_RECORDS and not self._has_warned:
             self._has_warned = True
             text = "the run %s has %d records: continue_as_new would speed up its recovery"
             _log.warning(text, self.path, _MANY_RECORDS)
 
-    def adopt(self, head: RunHead, version: int) -> None:
-        """Record that the Store has `head` at `version`, and that this node still owns the run."""
-        self.head = self.stored = head
-        self.version, self.checks = version, (Check(self.key, version),)
+    def adopt(self, run: RunRecord, version: int) -> None:
+        """Record that the Store has `run` at `version`, and that this node may go on writing."""
+        self.run = run
+        self.stored = run
+        self.version = version
+        self.checks = (Check(self.key, version),)
+        if run.has_ended:
+            self._buffered.clear()  # The final record has all of the journal that is retained.
         if self.created is not None and not self.created.done():
             self.created.set_result(True)
 
     # Commits whose response was lost.
 
-    async def _commit_with_retries(self, commit: Commit) -> int | None:
-        """Commit, retrying for as long as an outage lasts. Return the revision, or None if a check failed.
+    async def commit_with_retries(self, commit: Commit) -> int | None:
+        """Commit, and return the revision, or None if a check failed. The caller holds `lock`.
 
         The commit must include `self.checks`. After a lost response, its first write is read back to tell
-        whether it was applied. Raises `Lost` if the run has another owner.
+        whether it was applied.
         """
         try:
             return await self.runs.store.commit(commit)  # The first attempt almost always succeeds.
         except (asyncio.CancelledError, CoterieError) as error:
             if is_cancelled():
-                self.is_in_doubt |= bool(commit.puts) and commit.puts[0].key == self.key
+                if commit.puts and commit.puts[0].key == self.key:
+                    self.is_in_doubt = True
                 raise
             if self.stored is None:
-                raise self._fail_to_create(error) from error
+                self._report_failed_creation(error)
+                raise Lost from error
             if not isinstance(error, (asyncio.CancelledError, Conflict, *OUTAGES)):
                 raise
         return await self.retry_outages(partial(self._commit_again, commit))
@@ -284,148 +322,83 @@ class OwnedRun:
     async def _commit_again(self, commit: Commit) -> int | None:
         with suppress(Conflict):  # The conflict may be with an earlier attempt whose response was lost.
             return await self.runs.store.commit(commit)
-        key, value = (commit.puts[0].key, commit.puts[0].value) if commit.puts else (commit.deletes[0], None)
-        entry = await self.runs.store.get(key)
-        has_landed = (entry and entry.value) == value
-        if not has_landed or key != self.key:
+        if commit.puts:
+            key = commit.puts[0].key
+            entry = await self.runs.store.get(key)
+            was_applied = entry is not None and entry.value == commit.puts[0].value
+        else:
+            key = commit.deletes[0]
+            entry = await self.runs.store.get(key)
+            was_applied = entry is None
+        if not was_applied or key != self.key:
             await self.check_owned()
-        return version_of(entry) if has_landed else None
+        if not was_applied:
+            return None
+        return version_of(entry)
 
-    def _fail_to_create(self, error: BaseException) -> Lost:
+    def _report_failed_creation(self, error: BaseException) -> None:
         """Report an outage to the starter, rather than wait it out with a run that exists only here."""
-        if not isinstance(error, Conflict | InvalidArgument | LeaseLost):
-            self.is_in_doubt = True
-            if self.created is not None and not self.created.done():
-                self.created.set_exception(
-                    error if isinstance(error, CoterieError) else Unavailable(repr(error))
-                )
-        return Lost()
+        if isinstance(error, Conflict | InvalidArgument | LeaseLost):
+            return
+        self.is_in_doubt = True
+        if not isinstance(error, CoterieError):
+            error = Unavailable(repr(error))
+        if self.created is not None and not self.created.done():
+            self.created.set_exception(error)
 
-    async def _resolve_doubt(self) -> None:
-        """Bump the head's version, so that a write in doubt has either been applied or never will be."""
-        store, stored = self.runs.store, self.stored
-        while (
-            entry := await self.retry_outages(partial(store.get, self.key))
-        ) and entry.version == self.version:
+    async def resolve_doubt(self) -> None:
+        """Bump the record's version, so that a write in doubt has either been applied or never will be."""
+        stored = self.stored
+        entry = await self.get(self.key)
+        while entry is not None and entry.version == self.version:
+            bump = Commit((Put(self.key, entry.value),), checks=self.checks)
             with suppress(Conflict):
-                await self.retry_outages(
-                    partial(store.commit, Commit((Put(self.key, entry.value),), (), self.checks))
-                )
+                await self.retry_outages(partial(self.runs.store.commit, bump))
+            entry = await self.get(self.key)
         if entry is None or stored is None:
             raise Lost
-        head, pivot = read_head(entry.value), self.head.pivot
-        if not head.has_claim_of(stored) or head.cause != stored.cause:
+        run = decode_run(entry.value)
+        if not run.has_claim_of(stored) or run.outcome.cause != stored.outcome.cause:
             raise Lost
-        if head.journal:
-            self.records = (
-                read_journal(await self.retry_outages(partial(self.payloads.read, head.journal)))
-                | self.records
-            )
-        self.adopt(head, entry.version)
+        pivot = self.run.progress.pivot
+        if run.progress.journal:
+            committed = read_journal(await self.read_payload(run.progress.journal))
+            self.records = committed | self.records
+        self.adopt(run, entry.version)
         self.is_in_doubt = False
-        if pivot != head.pivot:
-            self.head = replace(head, pivot=pivot)
+        if pivot != run.progress.pivot:
+            self.run = transitions.set_pivot(run, step=pivot)
 
-    async def check_owned(self) -> None:
-        """Raise `Lost` if this node does not own the run any more."""
-        version = self.version
-        stored = version_of(await self.retry_outages(partial(self.runs.store.get, self.key)))
-        # If this owner has committed during the read, a different version proves nothing.
-        if stored != version and version == self.version:
-            raise Lost
-
-    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
-        """Await the end of the child run that is the step at `position`."""
-        return await waiting
-
-    async def retry_outages(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Call `ask` and return its result, retrying for as long as the Store is unavailable."""
-        return await retry_during_outage(ask, self.runs.entropy.random)
+    async def committed(self, position: str) -> StepRecord | None:
+        """Return the record of a transaction that committed although its response was lost, or None."""
+        if self.is_in_doubt:
+            async with self.lock:
+                await self.resolve_doubt()
+        if self._pages and position not in self.records:
+            entry = await self.get(self.journal.prefix + position)
+            if entry is not None:
+                page = await self.read_payload(entry.value)
+                self.records.update(read_journal(page))
+        return self.records.get(position)
 
     # Other entries.
 
     async def commit(self, puts: tuple[Put, ...], *checks: Check) -> bool:
-        """Write entries other than the head. Return False if one of `checks` fails. Raises `Lost`."""
+        """Write entries other than the run's record. Return False if one of `checks` fails."""
         await self.save()
-        async with self.writing:
-            return await self._commit_with_retries(Commit(puts, (), (*self.checks, *checks))) is not None
+        async with self.lock:
+            version = await self.commit_with_retries(Commit(puts, checks=(*self.checks, *checks)))
+        return version is not None
 
     async def delete(self, keys: Sequence[str]) -> None:
-        """Delete entries. Raises `Lost` if this node is not the owner, since the new owner may need them."""
+        """Delete entries under the fence, because a new owner may need them."""
         try:
             await self.retry_outages(partial(erase, self.runs.store, keys, self.checks))
         except Conflict:
             raise Lost from None
 
-    async def store_answers(self, *extra: Put) -> None:
-        """Store the run's answers to queries, if they have changed or there are `extra` writes."""
-        if extra or self.answers != self._stored_answers:
-            await self.save()
-            async with self.writing:
-                answers = dict(self.answers)
-                await self._commit_with_retries(Commit((self._put_answers(), *extra), (), self.checks))
-                self._stored_answers = answers
-
-    async def report(self, key: str, query: str, answer: bytes) -> None:
-        """Store the answer to a query, and record that it came from the step with this key."""
-        put = await self.journal.put(f"{key}{_REPORT}{query}", StepRecord(query, answer))
-        self.answers[query] = answer
-        await self.store_answers(put)
-
-    async def reported(self, key: str, query: str) -> bytes | None:
-        """Return the last answer that the step with this key has given to a query."""
-        entry = await self.retry_outages(partial(self.runs.store.get, f"{key}{_REPORT}{query}"))
-        return None if entry is None else (await self.journal.open(entry.value)).result
-
-    async def load_answers(self) -> None:
-        """Read the stored query answers. A replay cannot rebuild answers set by steps or earlier turns."""
-        entry = await self.retry_outages(partial(self.runs.store.get, self.runs.keys.answers(self.path)))
-        if entry is not None:
-            self.answers = {
-                name: self.runs.payload_hook.decode(kept) for name, kept in read_answers(entry.value).items()
-            }
-
-    def _put_answers(self, lease: int = 0) -> Put:
-        encoded = {name: self.runs.payload_hook.encode(value) for name, value in self.answers.items()}
-        return Put(self.runs.keys.answers(self.path), encode(encoded), lease)
-
-    async def load_output(self) -> None:
-        """Reopen the run's outputs, and retract the items of unfinished steps. Call `load` first."""
-        entry = await self.retry_outages(partial(self.runs.store.get, self.runs.keys.output_state(self.path)))
-        if entry is not None:
-            state = read_output_state(entry.value)
-            self.output = OutputWriter(self, state)
-            if state.archive:
-                await self.output.begin_again(
-                    await self.retry_outages(partial(read_items, self.runs, self.path, state))
-                )
-            else:
-                await self.output.retract()
-
-    def step_id(self, position: str) -> str:
-        """Return the id that identifies a step in the run's outputs."""
-        return f"{self.head.turn}:{position}"
-
-    def is_finished(self, step: str) -> bool:
-        """Return whether the step with this `step_id` will not run again, even after a crash."""
-        turn, _, position = step.partition(":")
-        return int(turn) != self.head.turn or (position in self.records and position not in self._unstored)
-
-    async def _archive_output(self, state: OutputState, lease: int) -> Put:
-        """Return the write that stores all of the run's outputs as one value that expires with `lease`."""
-        keys = self.runs.keys
-        items = await self.retry_outages(partial(read_items, self.runs, self.path, state))
-        archive = await self._keep(encode(items), "the output", lease, keys.output_archive(self.path))
-        return Put(keys.output_state(self.path), encode(replace(state, open=(), archive=archive)), lease)
-
-    async def mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
-        """Return the pending signals, and a check that fails if they change."""
-        key = self.runs.keys.mail(self.path)
-        entry = await self.retry_outages(partial(self.runs.store.get, key))
-        return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
-
-    async def _keep(self, value: bytes, what: str, lease: int = 0, under: str = "") -> bytes:
-        """Return the stored form of a value; raise `MustPark` if the value is too large."""
+    async def store_payload(self, value: bytes, what: str, lease: int = 0, under: str = "") -> bytes:
+        """Return the stored form of a value. Raises `MustPark` if the value is too large."""
         if self.payloads.is_plain(value):
             return value
         try:
@@ -435,149 +408,95 @@ class OwnedRun:
         except Conflict:
             raise Lost from None
 
-    # Ending a turn, and ending the run.
+    # Answers to queries.
 
-    async def next_turn(self, **changes: Any) -> None:
-        """Start the next turn, with an empty journal."""
-        arguments = changes["arguments"] = await self._keep(changes["arguments"], "the new arguments")
-        old, began = await self._garbage(arguments), self.runs.clock.time()
-        self._unstored.clear()
-        await self.update_head(
-            turn=self.head.turn + 1, began=began, journal=b"", pivot="", takeovers=0, recorded=0, **changes
-        )
-        self.records, self._pages, self.journal = {}, 0, self._open_journal()
-        await self.delete(old)
+    async def load_answers(self) -> None:
+        """Read the stored answers. A replay cannot rebuild those of steps, or of earlier generations."""
+        self.answers = await self.retry_outages(partial(read_answers, self.runs, self.path))
 
-    def history(self) -> bytes:
-        """Return the encoded journal for a finished run's head, truncated if it is huge."""
-        journal, count = encode(self.records), len(self.records)
+    async def store_answers(self, *extra: Put) -> None:
+        """Store the run's answers to queries, if they have changed or there are `extra` writes."""
+        if not extra and self.answers == self._stored_answers:
+            return
+        await self.save()
+        async with self.lock:
+            answers = dict(self.answers)
+            await self.commit_with_retries(Commit((self.put_answers(), *extra), checks=self.checks))
+            self._stored_answers = answers
+
+    def put_answers(self, lease: int = 0) -> Put:
+        """Return the write that stores the run's answers."""
+        encoded = {name: self.runs.payload_hook.encode(value) for name, value in self.answers.items()}
+        return Put(self.runs.keys.answers(self.path), encode(encoded), lease)
+
+    async def report(self, key: str, query: str, answer: bytes) -> None:
+        """Store the answer to a query, and record that it came from the step with this key."""
+        put = await self.journal.put(f"{key}{_REPORT}{query}", StepRecord(query, answer))
+        self.answers[query] = answer
+        await self.store_answers(put)
+
+    async def reported(self, key: str, query: str) -> bytes | None:
+        """Return the last answer that the step with this key has given to a query."""
+        entry = await self.get(f"{key}{_REPORT}{query}")
+        if entry is None:
+            return None
+        record = await self.journal.open(entry.value)
+        return record.result
+
+    # Outputs.
+
+    async def load_output(self) -> None:
+        """Reopen the run's outputs, and retract the items of unfinished steps. Call `load_journal` first."""
+        entry = await self.get(self.runs.keys.output_state(self.path))
+        if entry is None:
+            return
+        state = read_output_state(entry.value)
+        self.output = OutputWriter(self, state)
+        if state.archive:
+            items = await self.retry_outages(partial(read_items, self.runs, self.path, state))
+            await self.output.begin_again(items)
+        else:
+            await self.output.retract_unfinished()
+
+    def step_id(self, position: str) -> str:
+        """Return the id that identifies a step in the run's outputs."""
+        return f"{self.run.progress.generation}:{position}"
+
+    def is_finished(self, step: str) -> bool:
+        """Return whether the step with this `step_id` will not run again, even after a crash."""
+        generation, _, position = step.partition(":")
+        if int(generation) != self.run.progress.generation:
+            return True
+        return position in self.records and position not in self._buffered
+
+    # The end of a generation.
+
+    async def next_generation(self, transition: Transition, arguments: bytes) -> None:
+        """Apply `continue_as_new`, and delete the old journal. `arguments` is the new stored form."""
+        garbage = await self.garbage(arguments)
+        self._buffered.clear()
+        await self.apply(transition)
+        self.records = {}
+        self._pages = 0
+        self.journal = self._open_journal()
+        await self.delete(garbage)
+
+    def final_journal(self) -> bytes:
+        """Return the encoded journal for a finished run's record, truncated if it is huge."""
+        journal = encode(self.records)
+        count = len(self.records)
         while len(journal) > MAX_BYTES // 2:
-            journal = encode(dict(ordered_records(self.records)[: (count := count // 2)]))
+            count //= 2
+            first_records = islice(ordered_records(self.records).items(), count)
+            journal = encode(dict(first_records))
         return journal
 
-    async def end(self, **changes: Any) -> None:
-        """Store the run's outcome in a head that expires, and delete the run's pages."""
-        runs = self.runs
-        mailbox = Check(runs.keys.mail(self.path), ABSENT)  # Most mailboxes are empty, so skip the read.
-        async with self.writing:
-            if self.is_in_doubt:
-                await self._resolve_doubt()
-            ended = replace(self.head, ended=runs.clock.time(), slot="", **changes)
-            while not await self._try_to_end(ended, mailbox):
-                mail, mailbox = await self.mailbox()
-                ended = replace(ended, unread=dict(Counter(name for name, _ in mail)))
-        if ended.unread:
-            _log.warning("the run %s %s", self.path, ended.left_unread)
-
-    async def _try_to_end(self, ended: RunHead, mailbox: Check) -> bool:
-        """Commit the final head. Return False if the mailbox has changed or the head's lease was lost."""
-        retention = self.runs.retention_of(ended)
-        try:
-            is_unwanted = ended.keep_s == 0 and ended.status is Status.DONE and self.output is None
-            if is_unwanted and (ending := await self._discard(mailbox)):
-                later: Sequence[str] = ()
-            else:
-                lease = retention.lease_nowait() or await self.retry_outages(retention.lease)
-                ended, ending, later = await self._retain(ended, mailbox, lease)
-            version = await self._commit_with_retries(ending)
-        except LeaseLost:
-            retention.forget()
-            return False
-        if version is None:
-            return False
-        self._unstored.clear()
-        self.adopt(ended, version)
-        if later:
-            await self.delete(later)
-        return True
-
-    async def _discard(self, mailbox: Check) -> Commit | None:
-        """Return a commit that deletes the whole run, or None if the run does not fit in one commit."""
-        keys = self.runs.keys
-        indexes = [] if self.stored is None else keys.indexes(self.stored, self.path)
-        others = [keys.answers(self.path)] * bool(self.answers) + [mailbox.key] * bool(mailbox.version)
-        commit = Commit((), (self.key, *indexes, *others, *await self._garbage()), (*self.checks, mailbox))
-        return commit if size_of(commit) <= self.runs.store.guarantees.max_commit_keys else None
-
-    async def _retain(
-        self, ended: RunHead, mailbox: Check, lease: int
-    ) -> tuple[RunHead, Commit, Sequence[str]]:
-        """Return the final head in stored form, its commit, and the keys to delete afterwards."""
-        keys, result, arguments = self.runs.keys, ended.result, ended.arguments
-        if pieces_of(arguments):
-            whole = await self.retry_outages(partial(self.payloads.read, arguments))
-            arguments = await self._keep(whole, "the arguments of the run", lease)
-        kept = await self._keep(result, "the result of the run", lease)
-        journal = ended.journal and await self._keep(ended.journal, "the journal", lease)
-        garbage = await self._garbage(arguments, kept, journal)
-        if self.output is not None:
-            entries = await self.retry_outages(
-                partial(read_all, self.runs.store, keys.output_pages(self.path))
-            )
-            garbage += (entry.key for entry in entries)
-        # While there may be pages to delete, `owner` stays set, so that the `own/` index entry can be found.
-        ended = replace(
-            ended, arguments=arguments, result=kept, journal=journal, owner=ended.owner if garbage else ""
-        )
-        ending = keys.change(self.stored, self.version, ended, lease=lease)
-        puts, deletes, checks = ending.puts, ending.deletes, (*ending.checks, mailbox)
-        if self.answers:
-            puts += (self._put_answers(lease),)
-        if self.output is not None:
-            puts += (await self._archive_output(self.output.state, lease),)
-        if mailbox.version != ABSENT:
-            deletes += (mailbox.key,)
-        if ended.parent is not None:
-            copy = await self.retry_outages(partial(self._copy_to_parent, ended.parent, ended, result))
-            puts, checks = puts + copy.puts, checks + copy.checks
-        room = self.runs.store.guarantees.max_commit_keys - len(puts) - len(deletes) - len(checks)
-        if len(garbage) <= room or self.stored is None:
-            return ended, Commit(puts, (*deletes, *garbage), checks), ()
-        # Delete the `own/` index entry last. While it exists, another node will finish the cleanup if this
-        # node dies.
-        return ended, Commit(puts, deletes[1:], checks), [*garbage, deletes[0]]
-
-    async def _copy_to_parent(self, parent: Parent, head: RunHead, result: bytes) -> Commit:
-        """Return the commit that copies the final head to the parent's journal, if the entry still exists."""
-        entry = await self.runs.store.get(parent.key)
-        if entry is None or read_record(entry.value).name != self.path:
-            return Commit()
-        kept = await self.payloads.keep(result, under=self.runs.keys.pieces(parent.path))
-        copy = StepRecord(self.path, b"", encode(replace(head, arguments=b"", journal=b"", result=kept)))
-        return Commit((Put(parent.key, encode(copy)),), (), (Check(parent.key, entry.version),))
-
-    async def _garbage(self, *kept: bytes) -> list[str]:
-        """Return the keys of this turn's pages, and of the pieces that no value in `kept` refers to."""
-        store, keys = self.runs.store, self.journal.keys
+    async def garbage(self, *needed: bytes) -> list[str]:
+        """Return the keys of this generation's pages, and of the blobs that are not among `needed`."""
         if self.has_stray_keys:
-            keys.update(
-                entry.key for entry in await self.retry_outages(partial(read_all, store, self.journal.prefix))
-            )
+            self.journal.keys.update(await self.keys_under(self.journal.prefix))
             self.has_stray_keys = False
-        if not self.payloads.has_pieces:
-            return sorted(keys)
-        pieces = await self.retry_outages(partial(stale_pieces, store, self.runs.keys, self.path, *kept))
-        return [*sorted(keys), *pieces]
-
-
-async def read_records(runs: Runs, head: RunHead) -> tuple[dict[str, StepRecord], list[Entry]]:
-    """Return the records of a run's latest turn by position, and all Store entries of its journal."""
-    payloads, prefix = runs.payloads(head.path), runs.keys.journal(head.path, head.turn)
-    entries = [] if head.has_ended else await read_all(runs.store, prefix)
-    records: dict[str, StepRecord] = {}
-    for kept in (head.journal, *(entry.value for entry in entries if _is_page(entry, prefix))):
-        if kept:
-            records |= read_journal(await payloads.read(kept))
-    return records, entries
-
-
-def _is_page(entry: Entry, prefix: str) -> bool:
-    """Return whether a journal entry is a page of the body's records. Keys within a step have a slash."""
-    return "/" not in entry.key[len(prefix) :]
-
-
-async def stale_pieces(store: Store, keys: RunKeys, path: str, *kept: bytes) -> list[str]:
-    """Return the keys of a run's large-value pieces that no value in `kept` refers to."""
-    needed = tuple(filter(None, map(pieces_of, kept)))
-    pieces = pages(store, keys.pieces(path), size=8)  # Each piece may be as large as 256 KiB.
-    return [entry.key async for page in pieces for entry in page if not entry.key.startswith(needed)]
+        keys = sorted(self.journal.keys)
+        if self.payloads.has_blobs:
+            keys += await self.retry_outages(partial(self.payloads.unused_parts, *needed))
+        return keys

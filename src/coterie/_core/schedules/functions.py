@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable
 from ..effects import Failed
 from ..effects.retry import Retry
 from ..locks.lease import Lease
-from ..replay.commands import Arguments, RunningStep, StepCall, StepKind
+from ..replay.commands import Arguments, StepCall
 from ..runs.queues import TICKS
 from ..storage.names import quoted
+from ..tasks.running_step import RunningStep, StepKind
 from ..tasks.task import Task
 from .policy import SchedulePolicy
 
@@ -80,9 +81,9 @@ class TickTask(Task[[float], None], StepKind):
         tick = Tick(
             self._schedule,
             given.keywords["due"],
-            attempt=run.head.interruptions + 1,
-            key=run.checks[0].key,
-            token=run.version,
+            attempt=run.record.interruptions + 1,
+            key=run.writer.key,
+            token=run.writer.version,
             # Runs that are allowed to overlap must not fence off each other's writes.
             fence=None if self.queue is None else f"{runtime.app.name}/{self.name}",
         )

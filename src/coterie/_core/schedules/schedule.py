@@ -30,11 +30,14 @@ from ..locks.names import checked_name
 from ..maps.draft import Draft
 from ..ports.context import Principal, current
 from ..runs.client import Runs
-from ..runs.search import restart, terminate
-from ..runs.state import RunHead, Status
+from ..runs.control import restart, resume, terminate
+from ..runs.starting import draft_start
+from ..runs.state import ON_TIMER, RunRecord, Status
+from ..runs.watching import wait_until_settled
 from ..storage.contention import Attempts
 from ..storage.names import quoted
-from ..tasks.workflow import Starter, Workflow, in_several_commits
+from ..tasks.handle import in_several_commits
+from ..tasks.workflow import Starter, Workflow
 from ..telemetry.logs import redact
 from ..telemetry.tracing import resumed_span
 from .cron import Timing, due
@@ -168,7 +171,7 @@ class Schedule(Synchronous):
         async def settle(_key: str, resent: bool) -> None:
             parked = [] if (record := await self.read()) is None else record.parked
             if paths := [run.run for run in parked if round(run.tick, 6) == round(tick, 6)]:
-                change = terminate if how == "end" else restart if how == "restart" else Runs.resume
+                change = terminate if how == "end" else restart if how == "restart" else resume
                 await change(self._runs, paths[0])
             elif not resent:
                 ticks = ", ".join(str(run.tick) for run in parked)
@@ -264,7 +267,7 @@ class Schedule(Synchronous):
             with acting_as(self.owner), resumed_span(None, f"schedule {self.label}", "internal", {}):
                 starter, args, kwargs = self.call_for(tick)
                 start = self.workflow.to_start(args, kwargs, starter.chosen, None, starter.chosen.id)
-                return _outcome(tick, await runs.draft_start(draft, start))
+                return _outcome(tick, await draft_start(runs, draft, start))
         except (InvalidArgument, KeyReused, PermissionDenied) as error:
             now, text = runs.clock.time(), f"{type(error).__name__}: {error}"[:_MAX_ERROR]
             return TickRecord(tick=tick, status=TickStatus.FAILED, started=now, ended=now, error=redact(text))
@@ -291,7 +294,7 @@ class Schedule(Synchronous):
     async def wait_for(self, run: TickRecord) -> None:
         """Wait until the run of a tick has finished or is parked."""
         with suppress(NotFound):
-            await self._runs.wait(run.run)
+            await wait_until_settled(self._runs, run.run)
 
 
 def time_of(tick: float) -> str:
@@ -299,22 +302,28 @@ def time_of(tick: float) -> str:
     return datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
 
 
-def _outcome(tick: float, head: RunHead) -> TickRecord:
-    """Build the `TickRecord` of a tick from the head of its run."""
-    if head.status in {Status.FAILED, Status.CANCELLED}:
-        status = TickStatus.CRASHED if head.cause and head.cause.code == NodeLost.code else TickStatus.FAILED
-    elif head.status is Status.DUE:
-        status = TickStatus.WAITING if head.ready else TickStatus.RUNNING
+def _outcome(tick: float, run: RunRecord) -> TickRecord:
+    """Build the `TickRecord` of a tick from the run of its run."""
+    if run.status in {Status.FAILED, Status.CANCELLED}:
+        status = (
+            TickStatus.CRASHED
+            if run.outcome.cause and run.outcome.cause.code == NodeLost.code
+            else TickStatus.FAILED
+        )
+    elif run.status is Status.QUEUED:
+        status = TickStatus.WAITING
+    elif run.status in ON_TIMER:
+        status = TickStatus.RUNNING
     else:
-        status = TickStatus(head.status)
+        status = TickStatus(run.status)
     return TickRecord(
         tick=tick,
         status=status,
-        node=head.node,
-        started=head.began or head.created,
-        ended=head.ended,
-        attempt=head.interruptions + 1,
-        tries=head.attempts,
-        error=redact(head.error or str(head.cause or ""))[:_MAX_ERROR],
-        run=head.path,
+        node=run.ownership.node,
+        started=run.progress.began or run.request.created,
+        ended=run.outcome.ended,
+        attempt=run.interruptions + 1,
+        tries=run.progress.attempts,
+        error=redact(run.outcome.error or str(run.outcome.cause or ""))[:_MAX_ERROR],
+        run=run.path,
     )

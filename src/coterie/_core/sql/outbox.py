@@ -21,11 +21,13 @@ from ..maps.staged import Destinations, Serialized
 from ..ports import Entropy
 from ..ports.context import CURRENT, Call, Carrier, Metadata
 from ..runs.client import Runs
+from ..runs.mailbox import SignalMessage
 from ..runs.options import RunOptions
 from ..runs.payloads import check_size
+from ..runs.starting import draft_start
 from ..system import SystemClock, SystemEntropy
-from ..tasks.signals import SignalMessage
-from ..tasks.workflow import Handle, Starter, Workflow, defer_as_caller
+from ..tasks.handle import Handle, defer_as_caller
+from ..tasks.workflow import Starter, Workflow
 from ..telemetry.tracing import forwarded_metadata, resumed
 
 __all__ = [
@@ -106,7 +108,7 @@ def of_start(
     starter.check_staged()
     check_size(arguments := workflow.encode_call(args, kwargs))
     now = datetime.fromtimestamp(SystemClock().time(), UTC)
-    options.due(now.timestamp())
+    options.begins_at(now.timestamp())
     at = now + timedelta(seconds=options.after_s) if options.after_s else options.at
     expires = options.expires
     if isinstance(expires, int | float):
@@ -196,5 +198,5 @@ def _stage_start(draft: Draft, workflow: Workflow[..., Any], start: _Start) -> H
     message = chosen.pop("message")
     given = asdict(workflow.arguments.decode(arguments))
     run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)
-    defer_as_caller(draft, partial(workflow.runs().draft_start, start=run))
+    defer_as_caller(draft, partial(draft_start, workflow.runs(), start=run))
     return Handle(workflow, start.id)

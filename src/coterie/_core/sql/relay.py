@@ -37,8 +37,8 @@ from ..errors import (
 )
 from ..maps.draft import Draft
 from ..ports.store import Entry
+from ..runs.causes import clipped
 from ..runs.keys import RunKeys
-from ..runs.state import clipped
 from ..telemetry.logs import redact
 from .binding import HELD_LANES, TablesBinding
 from .connector import Dialect, Sql
@@ -216,7 +216,7 @@ class Relay:
         draft.put(self._key, receipt := msgspec.msgpack.encode(applied))
         try:
             paths = [stage(self._runtime, draft, row.body or b"") for row in rows]
-            await draft.read_all({keys.head(path) for path in paths if path})
+            await draft.read_all({keys.record(path) for path in paths if path})
             await draft.prepare()
             is_prepared = True
             version = await draft.commit(PLAIN)

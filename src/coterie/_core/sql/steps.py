@@ -43,11 +43,14 @@ from ..effects import (
 from ..errors import Diverged, InvalidArgument, InvalidConfiguration, Unavailable
 from ..kernel.declarations import Declarations
 from ..ports.context import CURRENT, acting, bound
-from ..replay.commands import Arguments, Coro, RunningStep, StepKind
+from ..replay.commands import Arguments, Coro
+from ..runs.causes import Cause
+from ..runs.journal import UNDO
 from ..runs.keys import RunKeys
-from ..runs.state import UNDO, Cause, encode
+from ..runs.state import encode
 from ..storage.contention import Attempts
 from ..system import SystemClock
+from ..tasks.running_step import RunningStep, StepKind
 from .binding import KEPT_S, TablesBinding
 from .connector import Connector, Dialect, DriverErrorKind, Isolation, OwnSql, Sql, classify_error
 
@@ -187,7 +190,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         """
         record_key = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
         check_at = int(SystemClock().time()) + KEPT_S
-        record = _Record(record_key, self._source, RunKeys(self._app.name).head(run), check_at)
+        record = _Record(record_key, self._source, RunKeys(self._app.name).record(run), check_at)
         token = _ONCE.set(once := Once(self, record, results))
         try:
             yield once
@@ -280,7 +283,9 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
     def _record_of(self, step: RunningStep) -> _Record:
         runtime = self._binding.runtime
         key = step.step_key + ("undo" if step.key.endswith(UNDO) else "")
-        return self._record(key, RunKeys(runtime.app.name).head(step.run.head.path), runtime.config.runs_s)
+        return self._record(
+            key, RunKeys(runtime.app.name).record(step.run.record.path), runtime.config.runs_s
+        )
 
     def _record(self, key: str, owner: str, needed_s: float) -> _Record:
         return _Record(key, self._binding.source, owner, self._binding.next_check(needed_s))

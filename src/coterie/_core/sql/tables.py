@@ -28,9 +28,10 @@ from ..maps.staged import Destinations, Staged
 from ..ports.context import bound
 from ..ranges import Range
 from ..system import SystemClock
+from ..tasks.handle import Handle, WorkflowOfHandle
 from ..tasks.signals import Signal
 from ..tasks.updates import message_of
-from ..tasks.workflow import Handle, Starter, Workflow
+from ..tasks.workflow import Starter, Workflow
 from .binding import TablesBinding
 from .connector import Connector, Connectors, Dialect, Isolation
 from .outbox import OutboxRow, of_message, of_signal, of_start
@@ -115,7 +116,7 @@ class BaseTables:
             raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
         self._insert(session, of_message(self._app.payload_hook, serialized))
 
-    def _insert(self, session: Any, row: OutboxRow, workflow: Workflow[..., Any] | None = None) -> None:
+    def _insert(self, session: Any, row: OutboxRow, workflow: WorkflowOfHandle[object] | None = None) -> None:
         if workflow is not None and workflow.presence is not self._app.presence:
             raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
         with self.connector.needing_tables():

@@ -7,7 +7,7 @@ from ..ports.store import Commit, Put, Store
 
 __all__ = ["check_format", "format_key", "move_key"]
 
-FORMAT = 4
+FORMAT = 5
 """The version of the storage format. Increment it with each change that is incompatible with older data."""
 
 

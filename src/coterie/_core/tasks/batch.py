@@ -26,14 +26,19 @@ from ..effects import PLAIN, recorded
 from ..errors import Cancelled, Conflict, InvalidArgument, KeyReused, NotFound
 from ..maps.draft import Draft
 from ..ports.context import Principal, current
-from ..runs.client import Runs, Start, in_time
+from ..runs import control
+from ..runs.client import Runs
+from ..runs.history import with_result_loaded
 from ..runs.payloads import INLINE_BYTES
-from ..runs.state import Chunk, RunHead, checked_id, encode, path_of
+from ..runs.starting import Start, draft_start
+from ..runs.state import Chunk, RunRecord, checked_id, encode, path_of
+from ..runs.watching import in_time, wait_until_settled
 from ..storage.contention import Attempts
 from ..storage.reading import read_all
 from .chunks import Chunks, Outcomes
+from .handle import in_several_commits
 from .steps import digest
-from .workflow import Workflow, in_several_commits
+from .workflow import Workflow
 
 __all__ = ["MAX_CHUNK", "Batch", "BatchRecord", "Progress", "progress_of", "read_batch"]
 
@@ -158,8 +163,10 @@ class Batch(Synchronous, Generic[R]):
             if number == record.chunks:
                 return
             path = path_of(self._task.name, self._chunk_id(number))
-            head = head if (head := await runs.read(path)).is_settled else await runs.wait(path)
-            outcomes = await self._outcomes_of(runs, head)
+            run = await runs.read(path)
+            if not run.is_settled:
+                run = await wait_until_settled(runs, path)
+            outcomes = await self._outcomes_of(runs, run)
             for at, cause in sorted(outcomes.failures.items()):
                 error = runs.error_of(cause)
                 error.add_note(f"for input {first + at} of the batch {self._path}")
@@ -169,11 +176,10 @@ class Batch(Synchronous, Generic[R]):
             first += len(outcomes.results)
             yield outcomes.results
 
-    async def _outcomes_of(self, runs: Runs, head: RunHead) -> Outcomes[Any]:
-        if head.has_ended and head.cause is not None and head.chunk is not None:
-            return Outcomes([], dict.fromkeys(range(head.chunk.inputs), head.cause))
-        result = await runs.payloads(head.path).read(head.result)
-        outcomes: Outcomes[Any] = self._task.result_of(replace(head, result=result))
+    async def _outcomes_of(self, runs: Runs, run: RunRecord) -> Outcomes[Any]:
+        if run.has_ended and run.outcome.cause is not None and run.request.chunk is not None:
+            return Outcomes([], dict.fromkeys(range(run.request.chunk.inputs), run.outcome.cause))
+        outcomes: Outcomes[Any] = self._task.result_of(await with_result_loaded(runs, run))
         return outcomes
 
     async def _wait_for_more(self, links: int) -> BatchRecord:
@@ -202,7 +208,7 @@ class Batch(Synchronous, Generic[R]):
 
         async def cancel(number: int) -> None:
             with suppress(NotFound):
-                await runs.cancel(path_of(self._task.name, self._chunk_id(number)))
+                await control.cancel(runs, path_of(self._task.name, self._chunk_id(number)))
 
         # Last first, or nodes would begin the next chunks meanwhile.
         numbers = reversed(range(record.chunks))
@@ -268,7 +274,7 @@ class Batch(Synchronous, Generic[R]):
                     raise Cancelled(f"the batch {self._path} was cancelled", hint="use a new id")
                 after = replace(after, created=stored.created, principal=stored.principal)
             if start is not None:
-                await runs.draft_start(draft, start)
+                await draft_start(runs, draft, start)
             await draft.retain(key, encode(after), runs.retention)
             if await runs.commit(draft, PLAIN) is not None:
                 return after

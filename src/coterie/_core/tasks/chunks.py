@@ -22,9 +22,10 @@ from ..errors import InvalidArgument, TooLarge
 from ..ports.context import current
 from ..processes import SLICE_S, Job, Workers
 from ..replay.body import body_here
-from ..replay.commands import Arguments, Coro, StepCall, salted
+from ..replay.commands import Arguments, Coro, StepCall
 from ..replay.definition import WorkflowDefinition
-from ..runs.state import Cause, RunHead
+from ..runs.causes import Cause
+from .running_step import salted
 from .steps import encode_result, step_here, worker_step
 
 __all__ = ["Chunks", "Outcomes"]
@@ -84,9 +85,8 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         self._task, self._parameter = task, parameter
         self._read_slice = codec_for(tuple[list[result], bool]).decode
 
-    def ending(self, head: RunHead, value: Outcomes[Any]) -> dict[str, Any]:
-        chunk = head.chunk and msgspec.structs.replace(head.chunk, failed=len(value.failures))
-        return super().ending(head, value) | {"chunk": chunk}
+    def failed_inputs(self, value: Outcomes[Any]) -> int:
+        return len(value.failures)
 
     async def _work(self, inputs: list[Any]) -> Outcomes[Any]:
         task, done, size = self._task, Outcomes[Any]([], {}), 0
@@ -153,8 +153,8 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
 
 def _key() -> str:
     """Return the prefix of `step_key()` for this chunk, so an input has one key in or out of a slice."""
-    head = step_here("a chunk").run.head
-    return salted(f"{head.path}/{head.turn}", head)
+    run = step_here("a chunk").run.record
+    return salted(f"{run.path}/{run.progress.generation}", run)
 
 
 def _no_room(task: str) -> TooLarge:

@@ -13,7 +13,6 @@ from ..kernel.declarations import Declarations
 from ..ports.context import RunInfo
 from ..replay.commands import Coro
 from ..runs.queues import Queue
-from ..worker.reporting import FailureHooks
 from .outputs import Output
 from .queries import Query
 from .signals import Signal
@@ -21,12 +20,16 @@ from .task import Task
 from .updates import Update
 from .workflow import Workflow
 
-__all__ = ["TaskOptions", "WorkflowDeclarations"]
+__all__ = ["FailureHooks", "TaskOptions", "WorkflowDeclarations"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")
 Hook = TypeVar("Hook", bound=Callable[[BaseException, RunInfo], object])
+
+
+class FailureHooks(list[Callable[[BaseException, RunInfo], object]]):
+    """The hooks that were registered with `App.on_failure`."""
 
 
 class TaskOptions(TypedDict, total=False):

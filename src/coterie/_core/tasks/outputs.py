@@ -11,8 +11,8 @@ from ..concurrency.synchronous import Synchronous, sync_types
 from ..errors import InvalidArgument, TooLarge
 from ..kernel.declarations import checked_name
 from ..ports.context import CURRENT
-from ..replay.commands import RunningStep
 from ..runs.payloads import INLINE_BYTES
+from .running_step import RunningStep
 
 __all__ = ["Output", "OutputItem"]
 

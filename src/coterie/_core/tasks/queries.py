@@ -41,7 +41,7 @@ class Query(Synchronous, Generic[R]):
     async def report(self, value: R) -> None:
         """Set the answer from inside a step, and store it now. That costs one commit."""
         step = step_here(f"{self.name}.report(...)")
-        await step.run.report(step.key, self.name, self._encode(value))
+        await step.run.writer.report(step.key, self.name, self._encode(value))
 
     async def reported(self) -> R | None:
         """Return the value that the running step last reported, even in an earlier attempt on any node.
@@ -50,7 +50,7 @@ class Query(Synchronous, Generic[R]):
         ignored.
         """
         step = step_here(f"{self.name}.reported()")
-        read = partial(step.run.reported, step.key, self.name)
+        read = partial(step.run.writer.reported, step.key, self.name)
         answer = await recorded(f"reported {self.name}", read, bytes | None)
         return None if answer is None else self.codec.decode(answer)
 

@@ -6,28 +6,16 @@ import inspect
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-import msgspec
-
 from ..codec import UNENCODABLE, Codec, canonical_digest, codec_for
 from ..errors import InvalidArgument, InvalidConfiguration, TooLarge
 from ..kernel.declarations import checked_name
+from ..runs.mailbox import SignalMessage
 from ..runs.payloads import INLINE_BYTES
 from ..runs.state import checked_id
 
-__all__ = ["Signal", "SignalMessage", "checked_validator"]
+__all__ = ["Signal", "checked_validator"]
 
 R = TypeVar("R")
-
-
-class SignalMessage(msgspec.Struct, frozen=True):
-    """An encoded signal that is being sent to a run."""
-
-    name: str
-    value: bytes
-    digest: bytes
-    """The digest of the value."""
-    id: str
-    """An optional id. The run receives a signal with an id once, however often it is sent."""
 
 
 def checked_validator(name: str, validate: Callable[[R], object] | None) -> Callable[[R], object] | None:

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from ..runs.state import RunHead, Status
+from ..runs.state import RunRecord, Status
 from ..telemetry.logs import redact
 
 __all__ = ["RunStatus"]
@@ -19,7 +19,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     version: int
     status: Status
-    """`due` (waiting), `running`, `parked`, `done`, `failed` or `cancelled`.
+    """`scheduled`, `queued`, `running`, `retrying`, `waiting`, `parked`, `done`, `failed` or `cancelled`.
 
     Compares equal to that string.
     """
@@ -27,23 +27,23 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     ended: datetime | None
     attributes: Mapping[str, str]
     waits_for: tuple[str, ...]
-    """The names of the signals that would wake the run, while it is `due`."""
+    """The names of the signals that would wake the run, while it is `waiting`."""
     error: str
-    """Why the run is parked, is being undone, or did not succeed. Otherwise empty."""
+    """Why the run is retrying, is parked, is being undone, or did not succeed. Otherwise empty."""
     unread: Mapping[str, int]
     """By signal name, how many signals the run had not received when it ended."""
 
     @classmethod
-    def of(cls, head: RunHead) -> RunStatus:
+    def of(cls, run: RunRecord) -> RunStatus:
         """Return the status of a run."""
         return cls(
-            id=head.id,
-            version=head.version,
-            status=head.status,
-            started=datetime.fromtimestamp(head.created, UTC),
-            ended=datetime.fromtimestamp(head.ended, UTC) if head.has_ended else None,
-            attributes=head.attributes,
-            waits_for=head.signals,
-            error=redact(head.error or str(head.cause or "")),
-            unread=head.unread,
+            id=run.id,
+            version=run.version,
+            status=run.status,
+            started=datetime.fromtimestamp(run.request.created, UTC),
+            ended=datetime.fromtimestamp(run.outcome.ended, UTC) if run.has_ended else None,
+            attributes=run.request.attributes,
+            waits_for=run.wait.signals,
+            error=redact(run.outcome.error or str(run.outcome.cause or "")),
+            unread=run.outcome.unread,
         )

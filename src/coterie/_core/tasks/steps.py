@@ -29,8 +29,9 @@ from ..kernel.remote_methods import remote_method
 from ..ports.context import CURRENT, RunInfo
 from ..processes import WorkerStep
 from ..replay.body import body_here
-from ..replay.commands import Arguments, Coro, RunningStep, StepCall, StepKind
+from ..replay.commands import Arguments, Coro, StepCall
 from ..runs.state import FOREVER_S
+from .running_step import RunningStep, StepKind
 from .signals import Signal
 
 __all__ = [

@@ -3,8 +3,8 @@
 A task has the methods of a workflow, and its function is the only step.
 
 An option is declared and documented in `declarations.TaskOptions`, and checked in `Task.__init__`. If it
-concerns an attempt, `Task.as_step` copies it into a `StepCall`, which `run.py` executes. Two other paths call
-the function without a run of its own: `Task.local`, and the chunks of `Task.map` (`chunks.py`).
+concerns an attempt, `Task.as_step` copies it into a `StepCall`, which the worker executes. Two other paths
+call the function without a run of its own: `Task.local`, and the chunks of `Task.map` (`chunks.py`).
 """
 
 from __future__ import annotations
@@ -25,15 +25,18 @@ from ..errors import InvalidArgument, InvalidConfiguration, TimedOut
 from ..ports.context import current
 from ..processes import Job, Workers
 from ..ranges import Range
-from ..replay.commands import Arguments, Coro, StepCall, StepKind
+from ..replay.commands import Arguments, Coro, StepCall
 from ..replay.definition import WorkflowDefinition
+from ..runs.journal import TASK_STEP
 from ..runs.queues import Queue
-from ..runs.state import FOREVER_S, TASK_STEP, RunHead, checked_id
-from ..worker.capacity import ASYNC, THREADS, WORKERS
+from ..runs.ready_queues import ASYNC, THREADS, WORKERS
+from ..runs.state import FOREVER_S, RunRecord, checked_id
 from .batch import MAX_CHUNK, Batch
 from .chunks import Chunks
+from .handle import in_several_commits
+from .running_step import StepKind
 from .steps import worker_step
-from .workflow import Workflow, in_several_commits
+from .workflow import Workflow
 
 __all__ = ["Task"]
 
@@ -47,6 +50,7 @@ class Task(Workflow[P, R]):
     """A function that runs on some node, until it succeeds or has used up its attempts. See `App.task`."""
 
     kind = "task"
+    has_body = False
 
     def __init__(
         self,
@@ -131,8 +135,8 @@ class Task(Workflow[P, R]):
         if isinstance(function, Workflow):
             raise InvalidConfiguration(f"{function!r} cannot be a task as well", hint="keep one decorator")
 
-    def of(self, head: RunHead) -> WorkflowDefinition[..., Any]:
-        return self if head.chunk is None else self._chunks
+    def of(self, run: RunRecord) -> WorkflowDefinition[..., Any]:
+        return self if run.request.chunk is None else self._chunks
 
     def step_of(self, arguments: bytes) -> StepCall:
         """Return the only step of a run; raise `InvalidArgument` if this version has other parameters."""

@@ -12,7 +12,8 @@ from ..errors import InvalidArgument
 from ..ports.context import current
 from ..replay.commands import Coro
 from ..runs.client import Runs
-from .signals import Signal, SignalMessage, checked_validator
+from ..runs.mailbox import SignalMessage, answer_update
+from .signals import Signal, checked_validator
 from .steps import step, step_here
 
 __all__ = ["Request", "Update", "message_of"]
@@ -71,5 +72,5 @@ def message_of(signal: Signal[A], value: A, id_: str) -> SignalMessage:
 async def answer(update: str, id_: str, result: bytes) -> None:
     """Store the answer to an update."""
     if id_:
-        path = step_here("answer(...)").run.head.path
-        await current().bindings[Runs].answer(path, update, id_, result)
+        path = step_here("answer(...)").run.record.path
+        await answer_update(current().bindings[Runs], path, update, id_, result)

@@ -6,7 +6,7 @@ import asyncio
 import heapq
 import itertools
 from functools import partial
-from typing import cast
+from typing import NamedTuple, Protocol, cast
 
 from ..cluster.claims import Lost
 from ..concurrency.background import cancel_and_wait
@@ -14,14 +14,29 @@ from ..effects import StepRecord
 from ..replay.body import Body
 from ..replay.commands import Coro, Recorded, SleepCall, StepCall
 from ..replay.ordering import Order
-from ..replay.replayer import Playback
-from ..runs.state import CANCEL, read_detail
+from ..replay.replayer import Replayer
+from ..runs.exceptions import RunSuspended
+from ..runs.journal import CANCEL, read_detail
 
-__all__ = ["Player", "RunSuspended"]
+__all__ = ["BodyDriver"]
 
 
-class RunSuspended(Exception):
-    """Raised to stop working on a run here. The run continues later, or on another node."""
+class _Executor(Protocol):
+    """How the calls are executed. `WorkflowExecutor` documents the methods."""
+
+    async def prepare(self, calls: list[Recorded], to_interrupt: set[str]) -> None: ...
+
+    def execute_call(self, call: Recorded, *, may_have_started: bool) -> Coro[StepRecord]: ...
+
+    def interrupt(self, call: StepCall, *, may_have_started: bool) -> Coro[StepRecord]: ...
+
+    def deadline(self, call: SleepCall) -> Coro[float]: ...
+
+
+class _Timer(NamedTuple):
+    deadline: float
+    serial: int
+    position: str
 
 
 class _Timers:
@@ -29,39 +44,43 @@ class _Timers:
 
     def __init__(self) -> None:
         self.positions: set[str] = set()
-        self._heap: list[tuple[float, int, str]] = []  # May still contain timers that have ended.
+        self._heap: list[_Timer] = []  # May still contain timers that have ended.
         self._serials = itertools.count()
 
     def add(self, position: str, deadline: float) -> None:
         self.positions.add(position)
-        heapq.heappush(self._heap, (deadline, next(self._serials), position))
+        heapq.heappush(self._heap, _Timer(deadline, next(self._serials), position))
 
     def earliest(self) -> str:
         """Return the position of the timer that is due first, or an empty string."""
-        while self._heap and self._heap[0][2] not in self.positions:
+        while self._heap:
+            if self._heap[0].position in self.positions:
+                return self._heap[0].position
             heapq.heappop(self._heap)
-        return self._heap[0][2] if self._heap else ""
+        return ""
 
 
-class Player:
-    """Drives a body onward from its last record. A subclass defines how to execute and interrupt a call."""
+class BodyDriver:
+    """Drives one body onward from its last record."""
 
-    def reset(self) -> None:
-        """Prepare for a new body. Call this first."""
-        self.order: Order = Order()
+    def __init__(self, executor: _Executor, order: Order) -> None:
+        self.order: Order = order
         self.branches: int = 1
         """How many calls the body waits for. Its timers count as one, since only the earliest is served."""
+        self.tasks: dict[str, asyncio.Task[StepRecord]] = {}
+        """By position, the asyncio task that will return the record of each open call."""
+        self._executor = executor
         self._waits_for_one = True
         self._timers = _Timers()
         self._served_timer = ""
-        self.tasks: dict[str, asyncio.Task[StepRecord]] = {}
-        """By position, the asyncio task that will return the record of each open call."""
+        self._may_have_started: set[str] = set()
+        """The positions of the calls that an earlier owner may have begun."""
         self._interrupted: dict[str, asyncio.Task[StepRecord] | None] = {}
         """The open calls that are being interrupted, each with the task that was executing it."""
         self._halts: list[BaseException] = []
 
     @property
-    def halted(self) -> bool:
+    def is_halted(self) -> bool:
         """Whether a branch has found that the run cannot continue on this node."""
         return bool(self._halts)
 
@@ -70,79 +89,66 @@ class Player:
         """Whether the body waits for a single call, and no other call is in progress."""
         return self._waits_for_one and not self.tasks
 
-    def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
-        """Execute a call and return its record. If `unsure`, an earlier owner may have begun it."""
-        raise NotImplementedError
-
-    async def interrupt(self, call: StepCall, *, unsure: bool) -> StepRecord:
-        """Record that a step was interrupted, and return its record. If `unsure`, it may have begun."""
-        raise NotImplementedError
-
-    async def prepare(self, calls: list[Recorded], to_interrupt: set[str]) -> None:
-        """Do the work that must precede `calls`. Calls in `to_interrupt` are interrupted, not executed."""
-        raise NotImplementedError
-
-    def deadline(self, call: SleepCall) -> Coro[float]:
-        """Record a timer's deadline, unless it is already recorded, and return the deadline."""
-        raise NotImplementedError
-
     async def wait_for_earlier_records(self, call: Recorded) -> None:
         """Wait until the body has received all earlier records, after which it cannot withdraw `call`."""
         self.order.number(call.position)
-        while self.order.next != call.position and not self.halted:
+        while self.order.next != call.position and not self.is_halted:
             await self.order.changed()
-        if self.halted:
+        if self.is_halted:
             raise RunSuspended
 
-    async def drive(
-        self, playback: Playback, *, adopted: bool, cancel: Coro[StepRecord] | None = None
-    ) -> None:
+    async def drive(self, replayer: Replayer, *, is_recovered: bool, cancel: Coro[StepRecord] | None) -> None:
         """Drive a body until it ends or hits a programming error.
 
         If `cancel` is given, it writes the cancellation record, which the body receives first.
         """
-        body = playback.body
-        # Only calls that are open now can have been begun by an earlier owner.
-        unsure = set(body.open) if adopted else set()
-        self.order.last = playback.last
+        body = replayer.body
+        if is_recovered:
+            self._may_have_started = set(body.open)
+        self.order.last = replayer.last
         try:
             if cancel is not None:
-                self._deliver(playback, CANCEL, await cancel)
+                self._deliver(replayer, CANCEL, await cancel)
             while body.ended is None:
                 if body.programming_error is not None:
                     self._halts.append(body.programming_error)
-                    if (reason := await self._halt()) is not body.programming_error:
+                    reason = await self._halt()
+                    if reason is not body.programming_error:
                         raise reason
                     return
                 calls = await self._take_changes(body)
-                await self.prepare(calls, body.to_interrupt)
-                if self.is_alone:  # The usual case needs no asyncio task.
-                    ((position, call),) = body.open.items()
-                    if position in body.to_interrupt:
-                        record = await self.interrupt(cast("StepCall", call), unsure=position in unsure)
-                    else:
-                        record = await self.act(call, unsure=position in unsure)
-                    if self.tasks:  # The run was cancelled meanwhile, and that record may come first.
-                        self._run_in_task(position, asyncio.sleep(0, record))
-                        position, record = await self._next()
+                await self._executor.prepare(calls, body.to_interrupt)
+                if self.is_alone:
+                    await self._execute_only_call(replayer)
                 else:
-                    await self._start_all(body, calls, unsure)
-                    position, record = await self._next()
-                self._deliver(playback, position, record)
+                    await self._start_all(body, calls)
+                    await self._deliver_next(replayer)
         finally:
             if self.tasks:
-                await cancel_and_wait([*self.tasks.values(), *filter(None, self._interrupted.values())])
-            self.tasks, self._interrupted, self._halts = {}, {}, []
+                interrupted = [task for task in self._interrupted.values() if task is not None]
+                await cancel_and_wait([*self.tasks.values(), *interrupted])
+            self.tasks.clear()
+            self._interrupted.clear()
+            self._halts.clear()
 
     def add_cancel(self, writing: Coro[StepRecord]) -> None:
         """Deliver the run's cancellation record before the records of the steps in progress."""
         self.order.number(CANCEL)
         self._run_in_task(CANCEL, writing)
 
-    def _deliver(self, playback: Playback, position: str, record: StepRecord) -> None:
-        self.order.drop(position)
-        self._timers.positions.discard(position)
-        playback.deliver(position, record, read_detail(record.detail))
+    async def _execute_only_call(self, replayer: Replayer) -> None:
+        """Execute the body's only open call. This usual case needs no asyncio task."""
+        (call,) = replayer.body.open.values()
+        may_have_started = call.position in self._may_have_started
+        if call.position in replayer.body.to_interrupt:
+            record = await self._executor.interrupt(cast("StepCall", call), may_have_started=may_have_started)
+        else:
+            record = await self._executor.execute_call(call, may_have_started=may_have_started)
+        if self.tasks:  # The run was cancelled meanwhile, and that record may come first.
+            self._run_in_task(call.position, asyncio.sleep(0, record))
+            await self._deliver_next(replayer)
+        else:
+            self._deliver(replayer, call.position, record)
 
     async def _take_changes(self, body: Body) -> list[Recorded]:
         """Stop the waits that the body has withdrawn. Return the calls that are new or to be interrupted.
@@ -151,34 +157,38 @@ class Player:
         and no wait can be in the middle of a commit.
         """
         changed = body.take_changes()
-        if len(body.open) == 1 and not (self.tasks or self._timers.positions):  # The usual case.
-            self.branches, self._waits_for_one = 1, True
-            return [*body.open.values()]
+        if len(body.open) == 1 and not self.tasks and not self._timers.positions:  # The usual case.
+            self.branches = 1
+            self._waits_for_one = True
+            return list(body.open.values())
         calls = [call for call in changed if call.position in body.open]
-        if self.tasks or self._timers.positions:
-            stale = [call.position for call in changed if call.position not in body.open]
-            self._timers.positions.difference_update(stale)
-            if any(isinstance(call, SleepCall) for call in calls):  # A new timer may be due earlier.
-                stale.append(self._served_timer)
-            if tasks := [self.tasks.pop(position) for position in stale if position in self.tasks]:
-                await cancel_and_wait(tasks)
-                for position in stale:
-                    self.order.drop(position)
-        timers = len(self._timers.positions) + sum(isinstance(call, SleepCall) for call in calls)
-        self.branches = len(body.open) - timers + bool(timers)
+        new_timers = [call for call in calls if isinstance(call, SleepCall)]
+        stale = [call.position for call in changed if call.position not in body.open]
+        self._timers.positions.difference_update(stale)
+        if new_timers:  # A new timer may be due earlier.
+            stale.append(self._served_timer)
+        stale_tasks = [self.tasks.pop(position) for position in stale if position in self.tasks]
+        if stale_tasks:
+            await cancel_and_wait(stale_tasks)
+            for position in stale:
+                self.order.drop(position)
+        timers = len(self._timers.positions) + len(new_timers)
+        self.branches = len(body.open) - timers + min(timers, 1)
         self._waits_for_one = len(body.open) == 1
         return calls
 
-    async def _start_all(self, body: Body, calls: list[Recorded], unsure: set[str]) -> None:
+    async def _start_all(self, body: Body, calls: list[Recorded]) -> None:
         """Begin the new calls and the earliest timer. The timer begins last, so that a signal can win."""
-        timers = [call for call in calls if isinstance(call, SleepCall)]
+        timers = []
         for call in calls:
-            if not isinstance(call, SleepCall):
-                self._start(
-                    call, to_interrupt=call.position in body.to_interrupt, unsure=call.position in unsure
-                )
+            if isinstance(call, SleepCall):
+                timers.append(call)
+            elif call.position in body.to_interrupt and call.position not in self._interrupted:
+                self._start_interrupting(cast("StepCall", call))
+            else:
+                self._start(call)
         if timers:
-            tasks = [asyncio.create_task(self.deadline(timer)) for timer in timers]
+            tasks = [asyncio.create_task(self._executor.deadline(timer)) for timer in timers]
             try:
                 await asyncio.wait(tasks)
             finally:
@@ -187,60 +197,83 @@ class Player:
                 self._timers.add(timer.position, task.result())
         self._served_timer = self._timers.earliest()
         if self._served_timer:
-            self._start(body.open[self._served_timer], to_interrupt=False, unsure=False)
+            self._start(body.open[self._served_timer])
 
-    def _start(self, call: Recorded, *, to_interrupt: bool, unsure: bool) -> None:
-        """Begin or interrupt a call, unless that has already happened."""
-        position, acting = call.position, self.tasks.get(call.position)
-        if to_interrupt and position not in self._interrupted:
-            self._interrupted[position] = acting
-            if acting is not None:
-                acting.cancel()
-            work = self._interrupt_after(acting, cast("StepCall", call), unsure=unsure)
-        elif acting is None:
-            work = self.act(call, unsure=unsure)
-        else:
-            return
-        self._run_in_task(position, work)
+    def _start(self, call: Recorded) -> None:
+        if call.position not in self.tasks:
+            may_have_started = call.position in self._may_have_started
+            self._run_in_task(
+                call.position, self._executor.execute_call(call, may_have_started=may_have_started)
+            )
 
-    def _run_in_task(self, position: str, work: Coro[StepRecord]) -> None:
-        task = self.tasks[position] = asyncio.create_task(work)
-        task.add_done_callback(partial(self._finished, position))
+    def _start_interrupting(self, call: StepCall) -> None:
+        executing = self.tasks.get(call.position)
+        self._interrupted[call.position] = executing
+        if executing is not None:
+            executing.cancel()
+        self._run_in_task(call.position, self._interrupt_after(executing, call))
 
     async def _interrupt_after(
-        self, acting: asyncio.Task[StepRecord] | None, call: StepCall, *, unsure: bool
+        self, executing: asyncio.Task[StepRecord] | None, call: StepCall
     ) -> StepRecord:
-        if acting is not None:
-            await asyncio.wait([acting])
-            if not acting.cancelled() and acting.exception() is None:  # The step finished after all.
-                return acting.result()
-        return await self.interrupt(call, unsure=unsure or acting is not None)
+        may_have_started = call.position in self._may_have_started
+        if executing is not None:
+            await asyncio.wait([executing])
+            if _has_succeeded(executing):  # The step finished after all.
+                return executing.result()
+            may_have_started = True
+        return await self._executor.interrupt(call, may_have_started=may_have_started)
 
-    def _finished(self, position: str, task: asyncio.Task[StepRecord]) -> None:
-        if self.tasks.get(position) is task:
-            if (error := asyncio.CancelledError() if task.cancelled() else task.exception()) is None:
-                # The call already has a number, unless it found its record in the journal.
-                self.order.number(position)
-            else:
-                self._halts.append(error)
-            self.order.notify()
+    def _run_in_task(self, position: str, work: Coro[StepRecord]) -> None:
+        task = asyncio.create_task(work)
+        task.add_done_callback(partial(self._on_task_done, position))
+        self.tasks[position] = task
 
-    async def _next(self) -> tuple[str, StepRecord]:
-        """Wait for the next record in sequence, and return its position and the record."""
-        while not self.halted:
+    def _on_task_done(self, position: str, task: asyncio.Task[StepRecord]) -> None:
+        if self.tasks.get(position) is not task:
+            return
+        error: BaseException | None = asyncio.CancelledError()
+        if not task.cancelled():
+            error = task.exception()
+        if error is None:
+            self.order.number(position)  # It already has a number, unless it found its record in the journal.
+        else:
+            self._halts.append(error)
+        self.order.notify()
+
+    async def _deliver_next(self, replayer: Replayer) -> None:
+        """Wait for the next record in sequence, and give it to the body."""
+        while not self.is_halted:
             position = self.order.next
             task = self.tasks.get(position)
-            if task is not None and task.done() and not task.cancelled() and task.exception() is None:
+            if task is not None and _has_succeeded(task):
+                del self.tasks[position]
                 self._interrupted.pop(position, None)
-                return position, self.tasks.pop(position).result()
+                self._deliver(replayer, position, task.result())
+                return
             await self.order.changed()
         raise await self._halt()
+
+    def _deliver(self, replayer: Replayer, position: str, record: StepRecord) -> None:
+        self.order.drop(position)
+        self._timers.positions.discard(position)
+        replayer.deliver(position, record, read_detail(record.detail))
 
     async def _halt(self) -> BaseException:
         """Let the steps in progress finish, and return the most serious reason why the run must stop."""
         self.order.notify()
         if self.tasks and not isinstance(self._halts[0], Lost):
             await asyncio.wait(self.tasks.values())
-        return min(
-            self._halts, key=lambda error: (not isinstance(error, Lost), isinstance(error, RunSuspended))
-        )
+        return max(self._halts, key=_severity)
+
+
+def _has_succeeded(task: asyncio.Task[StepRecord]) -> bool:
+    return task.done() and not task.cancelled() and task.exception() is None
+
+
+def _severity(reason: BaseException) -> int:
+    if isinstance(reason, Lost):
+        return 2
+    if isinstance(reason, RunSuspended):
+        return 0
+    return 1

@@ -4,194 +4,201 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Sequence, Sized
 from contextlib import contextmanager
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple
 
 from ..cluster.node_requests import NodeRequest
 from ..concurrency.threads import SPARE_THREADS, ProgramThreads
 from ..errors import InvalidConfiguration
 from ..kernel.runtime import Runtime
 from ..ports.usage import Usage
+from ..replay.definition import Definitions
 from ..runs.queues import DEFAULT, Queue, run_queues_of, served_as
-from ..runs.state import ASIDE, CANCELLED, RunHead
+from ..runs.ready_queues import ASYNC, THREADS, WORKERS, Need, ReadyQueue, pool_for
+from ..runs.state import RunRecord
 from ..telemetry.recent import RecentCount
 
-__all__ = ["ASYNC", "MAX_RUNS", "PACE", "THREADS", "WORKERS", "RunLoad", "pool_for"]
+__all__ = ["PACE", "Capacity", "Pace"]
 
 MAX_RUNS = 20_000
 """The most runs that one node works on. Further runs wait for a node that has room."""
-MAX_ASYNC_TASKS = 100
-"""The most `async` tasks without a queue that run on a node.
-
-Otherwise a whole backlog would begin at once.
-"""
-ASYNC, THREADS, WORKERS = "~async", "~threads", "~workers"
-"""The per-node pools in which a task may need a slot. These names cannot clash with a queue's name."""
-PACE = NodeRequest[list[str], list[tuple[float, float]]]("queues.pace")
-"""See `RunLoad.pace`."""
+_MAX_ASYNC_TASKS = 100
+"""The most `async` tasks without a queue on a node. Otherwise a whole backlog would begin at once."""
+_MAX_SIGNAL_WATCHES = 32
+"""The most runs that wait for a signal in memory. Thousands of watches would overload any engine."""
 _RATE_S = 30.0
-_MAX_LINGERING = 32
-"""The most runs that wait for a signal in memory.
-
-Each holds a watch, and thousands would overload any engine.
-"""
 
 
-class _Definition(Protocol):
-    @property
-    def pool(self) -> str: ...
+class Pace(NamedTuple):
+    """How a pool or a queue is moving on one node."""
+
+    idle_s: float
+    """The time since a run began or ended."""
+    begun_per_s: float
 
 
-def pool_for(workflow: _Definition, queue: str) -> str:
-    """Return the pool in which a run needs a slot. A queue's limits replace the limit of `ASYNC`."""
-    return "" if queue and workflow.pool == ASYNC else workflow.pool
+PACE = NodeRequest[list[str], list[Pace]]("queues.pace")
 
 
-class RunLoad:
-    """The load and the remaining capacity of a node that works on `runs`."""
+class Capacity:
+    """The load and the remaining room of a node that works on the `active` runs."""
 
-    def __init__(self, runs: Sized, runtime: Runtime, workflows: Mapping[str, _Definition]) -> None:
-        self.leaving: bool = False
+    def __init__(self, active: Sized, runtime: Runtime) -> None:
+        self.is_leaving: bool = False
         """Whether the node is shutting down, and therefore starts nothing new."""
-        self.lingering: int = 0
+        self.signal_watches: int = 0
         """How many waits for a signal are keeping their run in memory."""
-        self._workflows = workflows
-        self._waiting: Counter[str] = Counter()
-        """By the path of an `async` task, how many other runs the task is waiting for."""
-        self._runs = runs
+        self.on_room: Callable[[], None] = lambda: None
+        """Called when the node, a pool or a queue was full, and has room again."""
+        self._active = active
         self._config = runtime.config
-        self._threads = runtime.bindings[ProgramThreads]
+        self._definitions = runtime.bindings[Definitions]
         self._queues = run_queues_of(runtime.app)
         self._used: Counter[str] = Counter()
-        """The number of slots in use on this node, by pool or queue."""
+        """How many runs take up room on this node, by pool or queue."""
+        self._awaited: Counter[str] = Counter()
+        """By the path of an `async` task, how many other runs the task is waiting for."""
         self._time = runtime.ports.clock.monotonic
-        self._began = self._time()
+        self._created_at = self._time()
         self._last_activity: dict[str, float] = {}
         self._begun: defaultdict[str, RecentCount] = defaultdict(partial(RecentCount, _RATE_S))
-        self.on_slot_free: Callable[[], None] = lambda: None
-        """Called when a pool or a queue that was full has room again."""
-        self._threads.on_slot_free = partial(self.count, (THREADS,), 0)
-        names = dict.fromkeys((DEFAULT, *runtime.app.declared(Queue)))
-        if unknown := [
-            name for name in self._config.queue_names if name != DEFAULT and name not in self._queues
-        ]:
-            raise InvalidConfiguration(
-                f"the setting `queues` names {min(unknown)!r}, and the app declares no such queue",
-                hint=f"there are: {', '.join(names)}",
-            )
+        self._threads = runtime.bindings[ProgramThreads]
+        self._threads.on_slot_free = partial(self._announce_room, THREADS)
+        for name in sorted(self._config.queue_names):
+            if name != DEFAULT and name not in self._queues:
+                declared = dict.fromkeys((DEFAULT, *runtime.app.declared(Queue)))
+                raise InvalidConfiguration(
+                    f"the setting `queues` names {name!r}, and the app declares no such queue",
+                    hint=f"there are: {', '.join(declared)}",
+                )
 
-    @property
-    def has_room(self) -> bool:
-        """Whether the node can claim another run."""
-        return not self.leaving and len(self._runs) < MAX_RUNS
+    # Whether there is room.
 
     def serves(self, queue: str) -> bool:
         """Return whether the node works on the runs of `queue`. `""` stands for runs without a queue."""
         return not self._config.queues or served_as(queue) in self._config.queue_names
 
-    def free(self, name: str) -> float:
-        """Return how many more runs the node has room for in a pool or a queue."""
-        if name == ASYNC:
-            return MAX_ASYNC_TASKS - self._used[name]
-        if name == THREADS or (name == WORKERS and self._config.workers == 0):
-            return self._threads.size - SPARE_THREADS - self._used[name]
-        if name == WORKERS:
-            return self._config.worker_count - self._used[name]
-        return (((queue := self._queues.get(name)) and queue.per_node) or math.inf) - self._used[name]
+    def room_in(self, ready: ReadyQueue) -> int:
+        """Return how many runs the node would claim from a ready queue now."""
+        if self.is_leaving:
+            return 0
+        room = MAX_RUNS - len(self._active)
+        match ready.need:
+            case Need.ANY_NODE:
+                return room
+            case Need.CODE if ready.workflow in self._definitions:
+                return room
+            case Need.ROOM if self.serves(ready.queue):
+                return int(min(room, self._free(ready.pool)))
+            case Need.SLOT if self.serves(ready.queue) and ready.queue in self._queues:
+                return int(min(room, self._free(ready.queue)))
+            case _:
+                return 0
 
-    def room_in(self, ready_queue: str) -> float:
-        """Return how many runs the node would claim from a `RunHead.ready_queue` now."""
-        queue, tilde, _ = ready_queue.partition("~")
-        if ready_queue.startswith(ASIDE):
-            room = math.inf if ready_queue[1:] in self._workflows else 0
-        elif ready_queue != CANCELLED and not self.serves(queue):
-            room = 0
-        elif tilde:
-            room = self.free(ready_queue[len(queue) :])
-        else:
-            room = self.free(queue) if queue in self._queues else 0
-        return 0 if self.leaving else min(room, MAX_RUNS - len(self._runs))
-
-    def fits(self, head: RunHead, besides: Sequence[RunHead] = ()) -> bool:
+    def fits(self, run: RunRecord, besides: Sequence[RunRecord] = ()) -> bool:
         """Return whether the node has room for a run, in addition to the runs in `besides`."""
-        for name in self.needs(head):
-            if self.free(name) <= (sum(name in self.needs(each) for each in besides) if besides else 0):
+        reserved: list[str] = []
+        for other in besides:
+            reserved += self.needs(other)
+        for name in self.needs(run):
+            if self._free(name) <= reserved.count(name):
                 return False
-        return self.has_room
+        return not self.is_leaving and len(self._active) < MAX_RUNS
 
-    def needs(self, head: RunHead) -> tuple[str, ...]:
-        """Return the pool and the queue in which a run takes up room."""
-        if head.cause is not None:  # A run that only has to be undone needs no room.
-            return ()
-        pool = self.pool_of(head)
+    def needs(self, run: RunRecord) -> list[str]:
+        """Return the names of the pool and the queue in which a run takes up room."""
+        names: list[str] = []
+        if run.outcome.cause is not None:  # A run that only has to be undone needs no room.
+            return names
+        # `Routing.pool` may differ, because the starter may have had another version of the code.
+        pool = pool_for(self._definitions[run.workflow].pool, run.routing.queue)
+        if pool:
+            names.append(pool)
         # A run with a borrowed slot uses the room of the lender, which is waiting for it.
-        if not head.queue or head.has_borrowed:
-            return (pool,) if pool else ()
-        return (pool, head.queue) if pool else (head.queue,)
+        if run.routing.queue and not run.ownership.lender:
+            names.append(run.routing.queue)
+        return names
 
-    def pool_of(self, head: RunHead) -> str:
-        """Return the pool that a run needs on this node, if any.
+    def _free(self, name: str) -> float:
+        return self._limit(name) - self._used[name]
 
-        `head.pool` may differ, because the process that started the run may have had another version of the
-        code.
-        """
-        return pool_for(self._workflows[head.workflow], head.queue)
-
-    def count(self, needs: Iterable[str], change: int) -> None:
-        """Occupy (`change` is 1) or free (`change` is -1) a slot in each pool or queue in `needs`.
-
-        With 0, only announce slots that have become free in some other way.
-        """
-        for name in needs:
-            was_full = self.free(name) <= (not change)
-            self._used[name] += change
-            if change:
-                self._last_activity[name] = now = self._time()
-                if change > 0:
-                    self._begun[name].add(now)
-            if was_full and self.free(name) > 0:
-                self.on_slot_free()
-
-    def pace(self, names: Iterable[str]) -> list[tuple[float, float]]:
-        """For each pool or queue, return the seconds since a run began or ended, and the start rate.
-
-        The rate is in runs per second.
-        """
-        now = self._time()
-        return [
-            (now - self._last_activity.get(name, self._began), self._begun[name].per_s(now)) for name in names
-        ]
-
-    @contextmanager
-    def lending(self, head: RunHead) -> Generator[None, None, None]:
-        """Free the slot of an `async` task while it waits for another run, which may need that slot."""
-        if ASYNC not in self.needs(head):
-            yield
-            return
-        self._waiting[path := head.path] += 1
-        if self._waiting[path] == 1:
-            self.count((ASYNC,), -1)
-        try:
-            yield
-        finally:
-            self._waiting[path] -= 1
-            if not self._waiting[path]:
-                del self._waiting[path]
-                self.count((ASYNC,), 1)
+    def _limit(self, name: str) -> float:
+        if name == ASYNC:
+            return _MAX_ASYNC_TASKS
+        if name == THREADS or (name == WORKERS and self._config.workers == 0):
+            return self._threads.size - SPARE_THREADS
+        if name == WORKERS:
+            return self._config.worker_count
+        queue = self._queues.get(name)
+        if queue is None or queue.per_node is None:
+            return math.inf
+        return queue.per_node
 
     @property
     def is_crowded(self) -> bool:
         """Whether the node is close to its limit of runs."""
-        return len(self._runs) > 0.9 * MAX_RUNS
+        return len(self._active) > 0.9 * MAX_RUNS
 
     @property
-    def may_linger(self) -> bool:
+    def may_watch_for_signal(self) -> bool:
         """Whether another run may wait for a signal in memory."""
-        return self.lingering < _MAX_LINGERING and not self.is_crowded
+        return self.signal_watches < _MAX_SIGNAL_WATCHES and not self.is_crowded
+
+    # Taking and freeing room.
+
+    def acquire(self, needs: Iterable[str]) -> None:
+        """Take room for one run in each of these pools and queues."""
+        now = self._time()
+        for name in needs:
+            self._used[name] += 1
+            self._last_activity[name] = now
+            self._begun[name].add(now)
+
+    def release(self, needs: Iterable[str]) -> None:
+        """Free the room that `acquire` has taken."""
+        for name in needs:
+            self._used[name] -= 1
+            self._last_activity[name] = self._time()
+            self._announce_room(name)
+        if len(self._active) == MAX_RUNS - 1:
+            self.on_room()
+
+    def _announce_room(self, name: str) -> None:
+        if self._free(name) == 1:  # It was full until now.
+            self.on_room()
+
+    @contextmanager
+    def lending(self, run: RunRecord) -> Generator[None, None, None]:
+        """Free the room of an `async` task while it waits for another run, which may need that room."""
+        if ASYNC not in self.needs(run):
+            yield
+            return
+        path = run.path
+        self._awaited[path] += 1
+        if self._awaited[path] == 1:
+            self.release([ASYNC])
+        try:
+            yield
+        finally:
+            self._awaited[path] -= 1
+            if not self._awaited[path]:
+                del self._awaited[path]
+                self.acquire([ASYNC])
+
+    # Reports.
+
+    def pace(self, names: Iterable[str]) -> list[Pace]:
+        """Return the pace of each of these pools or queues."""
+        now = self._time()
+        paces = []
+        for name in names:
+            idle_s = now - self._last_activity.get(name, self._created_at)
+            paces.append(Pace(idle_s, self._begun[name].per_s(now)))
+        return paces
 
     @property
     def usage(self) -> Usage:
         """How many runs the node works on, and its limit."""
-        return Usage("workflows", "runs", len(self._runs), MAX_RUNS)
+        return Usage("workflows", "runs", len(self._active), MAX_RUNS)

@@ -5,38 +5,52 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
 
+from ..errors import RemoteError
 from ..kernel.runtime import Runtime
-from ..ports.context import CURRENT, Call, Isolated, Metadata, RunInfo
-from ..runs.state import RunHead
-from ..telemetry.logs import logged_as
+from ..ports.context import CURRENT, Call, Isolated, Metadata
+from ..runs.causes import clipped
+from ..runs.exceptions import MustPark
+from ..runs.state import RunRecord
+from ..tasks.declarations import FailureHooks
+from ..telemetry.logs import logged_as, redact
 
-__all__ = ["FailureHooks", "report_failure"]
+__all__ = ["format_error", "report_failure"]
 
 _log = logging.getLogger("coterie.workflows")
 
 _HOOK_TIMEOUT_S = 10.0
 
 
-class FailureHooks(list[Callable[[BaseException, RunInfo], object]]):
-    """The hooks that were registered with `App.on_failure`."""
+def format_error(error: BaseException) -> str:
+    """Format an error for logs and records, with secrets redacted and long messages truncated."""
+    if isinstance(error, RemoteError) and error.type_name:
+        text = f"{error.type_name}: {error.message}"
+    elif isinstance(error, MustPark):
+        text = str(error)
+    else:
+        text = f"{type(error).__name__}: {error}"
+    return clipped(redact(text))
 
 
 async def report_failure(
-    runtime: Runtime, head: RunHead, attempt: int, text: str, error: BaseException
+    runtime: Runtime, run: RunRecord, attempt: int, text: str, error: BaseException
 ) -> None:
     """Log `text` as an error with the traceback of `error`, and call the hooks. This never raises."""
 
     async def report() -> None:
-        CURRENT.set(Call(runtime.name, runtime.bindings, metadata=Metadata(head.context)))
-        _log.error("%s", text, exc_info=error if logged_as(error) is None else None)
+        CURRENT.set(Call(runtime.name, runtime.bindings, metadata=Metadata(run.request.context)))
+        if logged_as(error) is None:
+            _log.error("%s", text, exc_info=error)
+        else:
+            _log.error("%s", text)
         for hook in runtime.app.state(FailureHooks):
             try:
                 async with asyncio.timeout(_HOOK_TIMEOUT_S):
-                    if inspect.isawaitable(result := hook(error, head.info(attempt))):
+                    result = hook(error, run.info(attempt))
+                    if inspect.isawaitable(result):
                         await result
             except Exception:  # noqa: BLE001 - a broken hook must not keep the run from ending
-                _log.exception("a failure hook has failed for %s", head.path)
+                _log.exception("a failure hook has failed for %s", run.path)
 
     await Isolated(report())

@@ -1,700 +1,362 @@
-"""A run on the node that owns it: how steps are executed and retried, and how the run leaves the node.
-
-`Run` has the logic that tasks and workflows share. `TaskRun` executes the single step of a task, and
-`WorkflowRun` (in `workflow_run.py`) adds a body that is replayed.
-"""
+"""Executes the steps of one run: makes attempts until a step succeeds, fails for good, or is interrupted."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable
 from contextvars import Context
 from functools import partial
-from typing import Any
+from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from ..cluster.claims import Lost
-from ..codec import UNENCODABLE
 from ..concurrency.background import cancel_and_wait
-from ..concurrency.stepping import within
-from ..effects import (
-    Again,
-    Execution,
-    Failed,
-    RetryPolicy,
-    Step,
-    StepRecord,
-    Tries,
-    is_cancelled,
-    is_outage,
-    ownership_lost,
-)
-from ..effects.journal import PendingCommits
+from ..effects import Again, Execution, Failed, StepRecord, Tries, is_cancelled
 from ..effects.outcomes import came_through_a_handle
-from ..effects.pages import Send
-from ..errors import (
-    Cancelled,
-    Conflict,
-    CoterieError,
-    DeadlineExceeded,
-    Diverged,
-    InvalidArgument,
-    NodeLost,
-    Outcome,
-    Parked,
-    RemoteError,
-    outcome_of,
-)
-from ..ports.context import CURRENT, Call, Carrier, Isolated, Metadata, own_context
-from ..ports.store import Commit
-from ..replay.commands import FinalError, RunningStep, StepCall, StepKind
-from ..replay.definition import WorkflowDefinition
-from ..replay.event_loop import MustPark
-from ..runs.client import Runs
+from ..errors import Cancelled, Diverged, InvalidArgument, NodeLost, Outcome, Parked, outcome_of
+from ..replay.commands import StepCall
+from ..replay.ordering import Order
+from ..runs import transitions
+from ..runs.causes import Cause
+from ..runs.exceptions import MustPark, RunSuspended
+from ..runs.journal import UNDO
 from ..runs.output_log import OutputState, OutputWriter
-from ..runs.payloads import check_size
-from ..runs.queues import TICKS
-from ..runs.state import TASK_STEP, UNDO, Cause, RunHead, Status, StepDetail, clipped, encode, read_detail
-from ..runs.writer import OwnedRun
-from ..storage.commits import joined
-from ..storage.reading import read_all
-from ..tasks.steps import encode_result
-from ..tasks.task import Task
-from ..telemetry.logs import redact, unexpected
-from .body_driver import RunSuspended
-from .capacity import RunLoad
-from .reporting import report_failure
+from ..runs.state import RunRecord
+from ..runs.writer import NewRecord, RunWriter
+from ..tasks.running_step import FinalError, RunningStep
+from ..telemetry.logs import unexpected
+from .attempt import Attempt, OpenStep
+from .owned_run import OwnedRun
+from .reporting import format_error
+from .retries import back_off, retry_policy
 from .step_kinds import kind_of
-from .tracing import playing, stepping
 
-__all__ = ["INTERRUPTED", "Run", "TaskRun", "format_error"]
+__all__ = ["INTERRUPTED", "StepExecutor"]
 
-_log = logging.getLogger("coterie.workflows")
+T = TypeVar("T")
 
-INTERRUPTED = Cause(Cancelled.code, "it was interrupted", "", Outcome.NOT_APPLIED)
-_RETRY = RetryPolicy()
-_UNDO = RetryPolicy(attempts=100, longest_s=60.0)
-"""The retry policy for an undo. It retries for most of an hour, and then the run is parked."""
-_MANY_FAILURES = 5
-"""After this many outages, the retries of a step are logged as warnings."""
-_MAX_TAKEOVERS = 20
-"""A run is parked after this many takeovers in a row, unless its journal has grown since the last such check.
-
-This limit catches a body that kills its node. The supervisor detects a step that kills its node much sooner.
-"""
+INTERRUPTED = Cause(Cancelled.code, "it was interrupted", "", Outcome.UNKNOWN)
 _MAX_UNSAVED_S = 0.05
 """How long unsaved records wait to share a transaction's commit before they are committed separately."""
 
 
-class Run(OwnedRun):
-    """A run on the node that owns it. If `adopted` is true, another node may have worked on it before."""
-
-    busy: int = 0
-    """How many steps are in progress, not counting those that only wait for a child."""
-    _uninterruptible = 0  # How many of the steps in progress are not `interruptible`.
-    last_failure: Cause | None = None
-    """The latest undeclared error with which a step finally failed on this node."""
-    _trace: Carrier | None = None
-    _saving: asyncio.Task[None] | None = None
-    _reported: tuple[tuple[str, str], ...] = ()  # The code and the message of the latest reported errors.
-
-    def __init__(
-        self,
-        runs: Runs,
-        workload: RunLoad,
-        workflow: WorkflowDefinition[..., Any],
-        head: RunHead,
-        version: int,
-        *,
-        adopted: bool,
-    ) -> None:
-        super().__init__(runs, head, version)
-        self.workflow: WorkflowDefinition[..., Any] = workflow
-        self.workload: RunLoad = workload
-        self.adopted: bool = adopted
-        self.must_save: bool = False
-        """Whether a caller awaits the run's first commit, which must then not wait for a transaction."""
-        self.over: asyncio.Event = asyncio.Event()
-        """Set once this node has stopped working on the run."""
-        self.task: asyncio.Task[None] = asyncio.create_task(
-            self._work(), name=f"coterie-workflow {self.path}", context=own_context()
-        )
-        self._runtime = runs.runtime
-
-    # Hooks for subclasses.
-
-    async def play(self) -> bool:
-        """Work on the run until it ends. Return True if only the turn ended, by `continue_as_new`."""
-        raise NotImplementedError
-
-    def number(self, position: str) -> int:
-        """Return the `StepDetail.number` for the record of a call."""
-        return 1
-
-    def has_number(self, position: str) -> bool:
-        """Return whether the call at `position` has been assigned a sequence number."""
-        return False
-
-    def drop_number(self, position: str) -> None:
-        """Release the sequence number of a call that has certainly committed no record with it."""
-
-    async def suspend(self) -> None:
-        """Store the state that the next owner needs. Called after `RunSuspended` was raised."""
-        await self.save()
-
-    def continue_after_cancel(self, head: RunHead, version: int) -> bool:
-        """Adopt the cancelled `head` if a step must finish first. Return False to stop the run now."""
-        return False
+class _Workflow(Protocol):
+    """What the steps of a workflow need from its executor."""
 
     @property
-    def mismatch(self) -> str:
-        """The value to store in `RunHead.mismatch` if the run is parked now."""
-        return ""
+    def is_past_pivot(self) -> bool: ...
 
-    @property
-    def past_pivot(self) -> bool:
-        """Whether a pivot step has succeeded."""
-        return False
+    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T: ...
 
-    # The lifecycle of a run on this node.
 
-    @property
-    def is_leaving(self) -> bool:
-        """Implement `RunOfStep.is_leaving`."""
-        return self.workload.leaving
+class StepError(NamedTuple):
+    """A step's final error, as it was recorded and as it was raised."""
 
-    async def _work(self) -> None:
-        """Work until the run ends, is suspended, is parked, or belongs to another node."""
-        try:
-            try:
-                if self.adopted:
-                    await self._recover()
-                while await self._play_traced():
-                    self.adopted = False
-            except RunSuspended:
-                await self.suspend()
-            except Lost:
-                raise
-            except (Exception, MustPark) as error:  # noqa: BLE001 - whatever it is, a person has to see it
-                why = format_error(error)
-                await self.update_head(
-                    status=Status.PARKED, error=why, mismatch=self.mismatch, owner="", slot=""
-                )
-                cause = error.__cause__ if isinstance(error, MustPark) else error
-                text = f"the run {self.path} is parked: {why}"
-                await report_failure(self._runtime, self.head, 1, text, cause or Parked(text))
-        except Lost:
-            if self.stored is not None:
-                _log.info("the run %s was cancelled or has moved to another node", self.path)
-        finally:  # Otherwise the task's context would keep the run alive through its last step.
-            CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
-            if self._saving is not None:
-                await cancel_and_wait([self._saving])
-            if self.output is not None:
-                await self.output.close()
+    cause: Cause
+    error: BaseException
 
-    async def _recover(self) -> None:
-        """Load the state that earlier owners stored, and finish any work that they left half done."""
-        if self.head.turn:
-            previous = self.runs.keys.journal(self.path, self.head.turn - 1)
-            entries = await self.retry_outages(partial(read_all, self.runs.store, previous))
-            await self.delete([entry.key for entry in entries])
-        if self.runs.queries:
-            await self.load_answers()
-        await self.load()
-        if self.runs.outputs:
-            await self.load_output()
-        if self.head.takeovers > _MAX_TAKEOVERS:
-            if (recorded := len(self.records) + len(self.journal.keys)) <= self.head.recorded:
-                raise MustPark(f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run")
-            await self.update_head(takeovers=1, recorded=recorded)
-        for record in self.records.values():
-            await self._conclude_pending(record)
 
-    async def _play_traced(self) -> bool:
-        with playing(self.head) as span:
-            self._trace = span.carrier
-            try:
-                continued = await self.play()
-            except MustPark:
-                span.fail("Parked")
-                raise
-            if self.head.cause is not None:
-                span.fail(self.head.cause.code)
-            return continued
+class StepExecutor:
+    """Executes steps, and implements `RunOfStep` for them. `workflow` is None if the run is a task."""
 
-    async def fail(self, cause: Cause, error: BaseException | None, **changes: Any) -> None:
-        """End the run as failed or cancelled. `error` is the exception behind `cause`, if available."""
-        status = Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED
-        if status is Status.FAILED and (cause.code, cause.message) not in self._reported:
-            await self._report(f"the {self.workflow.kind} {self.path}", error or self.runs.error_of(cause), 1)
-        await self.end(status=status, cause=cause, **changes)
+    def __init__(self, owned: OwnedRun, workflow: _Workflow | None = None) -> None:
+        self.writer: RunWriter = owned.writer
+        self.order: Order = Order()
+        self.busy: int = 0
+        """How many steps are in progress, not counting those that only wait for a child."""
+        self.uninterruptible: int = 0
+        """How many of the steps in progress must finish, even if the run is cancelled."""
+        self.last_error: StepError | None = None
+        self.last_undeclared_error: Cause | None = None
+        self._owned = owned
+        self._workflow = workflow
+        self._supervisor = owned.runs.runtime.supervisor
+        self._saving: asyncio.Task[None] | None = None
 
-    async def _report(self, subject: str, error: BaseException, attempt: int) -> None:
-        """Report a final error. A declared error is an expected outcome, so it is only logged at INFO."""
-        if self.stored is None:  # Saving may reveal that another run already has this id.
-            await self.save()
-        text = f"{subject} failed: {format_error(error)}"
-        if self._is_declared(error):
-            _log.info("%s", text)
-        else:
-            await report_failure(self._runtime, self.head, attempt, text, error)
+    async def stop_saving(self) -> None:
+        """Stop a commit that is going on in the background."""
+        if self._saving is not None:
+            await cancel_and_wait([self._saving])
 
-    async def _conclude_pending(self, record: StepRecord) -> StepRecord:
-        """Return `record` once any external resource enlisted in its transaction has also committed."""
-        # A newer version of the application may no longer have such a resource.
-        if record.pending and (commits := self._runtime.bindings.get(PendingCommits)) is not None:
-            try:
-                await self.retry_outages(partial(commits.conclude, record.pending))
-            except CoterieError as error:
-                raise MustPark(str(error)) from error
-        return record
+    # Executing a step.
 
-    async def pause(self, seconds: float) -> None:
-        """Save the run and sleep in memory. Raises `RunSuspended` if the node is shutting down."""
-        await self.save()
-        if self.is_leaving:
-            raise RunSuspended
-        try:
-            await self._runtime.ports.clock.sleep(seconds)  # The test helper `run_workflow` skips this.
-        except asyncio.CancelledError:
-            if is_cancelled():
-                raise
+    async def undo(self, call: StepCall) -> StepRecord:
+        """Execute the undo of a step, unless it is already recorded. Raises `MustPark` if it fails."""
+        record = self.writer.records.get(call.position + UNDO)
+        if record is not None:
+            return record
+        return await self.execute(call, may_have_started=True, undoes=True)
 
-    async def write_output(self, step: RunningStep, output: str, value: bytes) -> None:
-        """Implement `RunOfStep.write_output`."""
-        position = step.key.removeprefix(self.journal.prefix)
-        kind = kind_of(step.call.undo if position.endswith(UNDO) else step.call.function)
-        if kind.records_itself or kind.commits_elsewhere:
-            raise InvalidArgument(
-                f"a transaction cannot write to the output {output!r}, because it may run several times",
-                hint="write in another step",
-            )
-        self.output = self.output or OutputWriter(self, OutputState())
-        while self.output.is_full:
-            await self.output.flush()
-        if step.execution is None or step.execution.has_exited or position in self.records:
-            raise InvalidArgument(f"the step {step.call.name!r} has ended, so it cannot write to {output!r}")
-        self.output.write(output, self.step_id(position), value)
+    async def execute(self, call: StepCall, *, may_have_started: bool, undoes: bool = False) -> StepRecord:
+        """Execute a step until it succeeds or runs out of attempts, and return its record.
 
-    async def _retract_output(self, position: str) -> None:
-        if self.output is not None:
-            await self.output.retract(self.step_id(position))
-
-    # Executing one step.
-
-    async def execute(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
-        """Execute a step or its undo until it succeeds or runs out of attempts; return its record.
-
-        `unsure` means that an earlier owner may have begun the step.
+        `may_have_started` means that an earlier owner may have begun the step.
         """
-        kind = kind_of(call.undo if undoes else call.function)
-        position = call.position + UNDO if undoes else call.position
-        if undoes and position in self.records:
-            return self.records[position]
-        began, after = self.runs.clock.time(), None
-        policy = _UNDO if undoes else _RETRY if call.retry is None else call.retry.applied_to(_RETRY)
+        writer = self.writer
+        step = OpenStep(self._owned, self.order, call, undoes=undoes, may_have_started=may_have_started)
+        previous: Again | None = None
         while True:
-            if self.workload.leaving:
+            if self._owned.capacity.is_leaving:
                 raise RunSuspended
-            if self.must_save or not kind.records_itself:
-                await self.save()
-            if self.answers:
-                await self.store_answers()
+            if self._owned.must_save or not step.kind.records_itself:
+                await writer.save()
+            if writer.answers:
+                await writer.store_answers()
             execution = Execution(
-                self.journal,
-                f"{self.journal.prefix}{position}/",
-                new=after is None and not (unsure or undoes),
-                repeatable=call.repeatable or kind.is_a_run or kind.commits_elsewhere,
+                writer.journal,
+                f"{step.key}/",
+                new=previous is None and not step.may_have_started,
+                repeatable=call.repeatable or step.kind.is_a_run or step.kind.commits_elsewhere,
             )
-            attempt = _Attempt(self, call, kind, position, execution, began=began)
-            verdict = await self._attempt_supervised(attempt, policy, after, unsure=unsure or undoes)
+            verdict = await self._attempt(step, execution, previous)
             if isinstance(verdict, StepRecord):
-                if self.is_branching:  # With one branch, the record can wait for the body's next commit.
-                    await self.save()
+                if writer.branches:  # With one branch, the record can wait for the body's next commit.
+                    await writer.save()
                 return verdict
-            if isinstance(error := verdict.error, Lost | RunSuspended | MustPark):
-                raise error
-            await self._retract_output(position)
-            self.has_stray_keys |= execution.has_called
-            if kind.records_itself and (found := await self.committed(position)) is not None:
-                return await self._conclude_pending(found)
-            unsure = (
-                unsure or error is None or execution.may_have_acted or outcome_of(error) is Outcome.UNKNOWN
-            )
-            if isinstance(verdict, Again):
-                await self._back_off(attempt, after := verdict)
-            elif record := await self._give_up(attempt, verdict, unsure=unsure):
+            record = await self._clean_up_attempt(step, execution, verdict.error)
+            if record is not None:
                 return record
-            else:
-                after = Again(0.0, verdict.tries)
+            if isinstance(verdict, Again):
+                await back_off(self._owned, call, execution, verdict)
+                previous = verdict
+                continue
+            record = await self._give_up(step, execution, verdict)
+            if record is not None:
+                return record
+            previous = Again(0.0, verdict.tries)
 
-    async def _attempt_supervised(
-        self, attempt: _Attempt, policy: RetryPolicy, after: Again | None, *, unsure: bool
+    async def _attempt(
+        self, step: OpenStep, execution: Execution, previous: Again | None
     ) -> StepRecord | Again | Failed:
         """Make one attempt if the supervisor admits it. Return the step's record, or the verdict."""
-        call, kind, supervisor = attempt.call, attempt.kind, self._runtime.supervisor
-        if after is None and self.head.is_orphaned and self.workflow.crashed == "fail":
+        ownership = self.writer.run.ownership
+        if previous is None and ownership.was_interrupted and self._owned.definition.crashed == "fail":
             hint = "see what it has done, and retry it"
             return Failed(Tries(1), NodeLost("its node has died or stopped", hint=hint))
-        busy, until = not kind.is_a_run, None
-        deaths = int(busy and unsure and self.adopted and self.head.takeovers > 0)
-        async with supervisor.admit(attempt.execution, policy, after=after, deaths=deaths) as verdict:
+        deaths = 0
+        if (
+            ownership.takeovers
+            and self._owned.is_recovered
+            and step.may_have_started
+            and not step.kind.is_a_run
+        ):
+            deaths = 1  # This step may be what killed the last owner.
+        policy = retry_policy(step.call, undoes=step.undoes)
+        async with self._supervisor.admit(execution, policy, after=previous, deaths=deaths) as verdict:
             if verdict is not None:
                 return verdict
-            # A child run enforces its own deadline.
-            if call.timeout_s is not None and busy and not attempt.undoes:
-                until = asyncio.get_running_loop().time() + call.timeout_s
-            is_uninterruptible = attempt.undoes or not call.interruptible
-            self.busy += busy
-            self._uninterruptible += is_uninterruptible
-            timer = None
-            if kind.records_itself and not self.is_saved:
-                timer = asyncio.get_running_loop().call_later(_MAX_UNSAVED_S, self._save_in_background)
+            attempt = Attempt(step, execution, _deadline_of(step))
+            save_timer = None
+            if step.kind.records_itself and not self.writer.is_saved:
+                save_timer = asyncio.get_running_loop().call_later(_MAX_UNSAVED_S, self._save_in_background)
+            self._count_in_progress(step, 1)
             try:
-                return await attempt.make(self._trace, until)
+                return await attempt.make(self)
             except BaseException as error:  # noqa: BLE001 - even `sys.exit()`, which would kill node after node
                 failure = error
             finally:
-                self.busy -= busy
-                self._uninterruptible -= is_uninterruptible
-                if timer is not None:
-                    timer.cancel()
-            if not (attempt.is_final(failure) or is_cancelled()):
-                await self.save()  # The supervisor stores its attempt count under the run's fence.
-            return await supervisor.judge(
-                attempt.execution, failure, policy, after=after, deadline=until, is_final=attempt.is_final
+                self._count_in_progress(step, -1)
+                if save_timer is not None:
+                    save_timer.cancel()
+            if not step.is_final(failure) and not is_cancelled():
+                await self.writer.save()  # The supervisor stores its attempt count under the run's fence.
+            return await self._supervisor.judge(
+                execution, failure, policy, after=previous, deadline=attempt.deadline, is_final=step.is_final
             )
+
+    def _count_in_progress(self, step: OpenStep, change: int) -> None:
+        if not step.kind.is_a_run:
+            self.busy += change
+        if step.undoes or not step.call.interruptible:
+            self.uninterruptible += change
 
     def _save_in_background(self) -> None:
         """Commit the unsaved records in the background, because the transaction is taking too long."""
-        self._saving = asyncio.create_task(self.save(), context=Context())
+        self._saving = asyncio.create_task(self.writer.save(), context=Context())
 
-    async def _back_off(self, attempt: _Attempt, verdict: Again) -> None:
-        if (error := verdict.error) is not None:
-            level = logging.INFO if 0 < verdict.tries.outages < _MANY_FAILURES else logging.WARNING
-            text = "%s of %s failed and will be retried: %s"
-            _log.log(
-                level, text, attempt.call.name, self.path, format_error(error), exc_info=unexpected(error)
-            )
-        await self.before_retry(attempt.execution, verdict)
-        await self.check_owned()  # Otherwise the retry could run after another node has undone the step.
+    async def _clean_up_attempt(
+        self, step: OpenStep, execution: Execution, error: BaseException | None
+    ) -> StepRecord | None:
+        """Account for a failed attempt. Return the step's record if the attempt has committed after all."""
+        if isinstance(error, Lost | RunSuspended | MustPark):
+            raise error
+        await self._retract_output(step)
+        if execution.has_called:
+            self.writer.has_stray_keys = True
+        if step.kind.records_itself:
+            record = await self.writer.committed(step.position)
+            if record is not None:
+                return await self._owned.conclude_pending(record)
+        if error is None or execution.may_have_acted or outcome_of(error) is Outcome.UNKNOWN:
+            step.may_have_started = True
+        return None
 
-    async def before_retry(self, execution: Execution, verdict: Again) -> None:
-        """Wait out the backoff before a step's next attempt."""
-        await self.pause(verdict.pause_s)
+    async def _retract_output(self, step: OpenStep) -> None:
+        if self.writer.output is not None:
+            await self.writer.output.retract(self.writer.step_id(step.position))
 
-    async def _give_up(self, attempt: _Attempt, verdict: Failed, *, unsure: bool) -> StepRecord | None:
+    # Steps that will not succeed.
+
+    async def _give_up(self, step: OpenStep, execution: Execution, verdict: Failed) -> StepRecord | None:
         """Record a step's final error, or raise `MustPark` if the run must be parked.
 
         Returns None if the step turns out to have committed in another database. One more attempt then
         fetches its result.
         """
-        call, kind = attempt.call, attempt.kind
-        failure = verdict.error.error if isinstance(verdict.error, FinalError) else verdict.error
-        if kind.parks(verdict, has_effects=attempt.execution.has_effects):
-            if isinstance(failure, Parked) and not verdict.tries.deaths:
-                raise MustPark(f"{failure.message}. Resume that run, and then this one") from None
-            remedy = (
-                ". If no change of the code can make it match, `coterie workflows restart` starts it over"
-            )
-            why = format_error(failure) + remedy * isinstance(failure, Diverged)
-            raise MustPark(f"the step {call.name!r} cannot go on: {why}") from failure
-        if attempt.undoes:
-            raise MustPark(
-                f"the step {call.name!r} could not be undone: {format_error(failure)}"
-            ) from failure
-        cause = self._cause(call, kind, failure, unsure=unsure)
+        call = step.call
+        error = verdict.error
+        if isinstance(error, FinalError):
+            error = error.error
+        if step.kind.parks(verdict, has_effects=execution.has_effects):
+            if isinstance(error, Parked) and not verdict.tries.deaths:
+                raise MustPark(f"{error.message}. Resume that run, and then this one") from None
+            reason = format_error(error)
+            if isinstance(error, Diverged):
+                reason += (
+                    ". If no change of the code can make it match, `coterie workflows restart` starts it over"
+                )
+            raise MustPark(f"the step {call.name!r} cannot go on: {reason}") from error
+        if step.undoes:
+            raise MustPark(f"the step {call.name!r} could not be undone: {format_error(error)}") from error
+        cause = self._cause_of(step, error)
         if isinstance(verdict.error, FinalError):
             cause = cause.preserving(verdict.error.error)
-        has_acted = await self.settle(call, cause)
-        if has_acted and kind.commits_elsewhere:
+        has_acted = await self.abandon(call, cause)
+        if has_acted and step.kind.commits_elsewhere:
             return None
-        # A workflow body may expect and catch a declared or built-in error, so such an error is not reported
-        # here. If the body does not catch it, the run reports it when it fails.
-        if call.is_of_a_task or (unexpected(failure) is not None and not self._is_declared(failure)):
-            self._reported = (*self._reported[-_MANY_FAILURES:], (cause.code, cause.message))
-            subject = f"the task {self.path}" if call.is_of_a_task else f"{call.name} of {self.path}"
-            await self._report(subject, failure, max(verdict.tries.failures, 1))
-        self.note_step_error(cause, failure)
-        if not self._is_declared(failure):
-            self.last_failure = cause
-        return await self._record_failure(
-            call, cause, verdict.tries.failures, attempt.began, has_acted=has_acted
-        )
+        await self._report(call, cause, error, attempt=max(verdict.tries.failures, 1))
+        return await self._record_failure(step, cause, verdict.tries.failures, has_acted=has_acted)
 
-    def note_step_error(self, cause: Cause, error: BaseException) -> None:
-        """Remember the original exception for an error that is recorded as `cause`."""
-
-    async def interrupt(self, call: StepCall, *, unsure: bool) -> StepRecord:
-        """Record that a step was interrupted, unless the step turns out to have a record already.
-
-        `unsure` means that the step may have begun.
-        """
-        if call.is_transaction:
-            await self.committed(call.position)
-        if (found := self.records.get(call.position)) is not None:
-            await self.save()
-            return await self._conclude_pending(found)
-        await self._retract_output(call.position)
-        self.has_stray_keys |= unsure
-        if unsure and not call.is_transaction:  # No commit of the step may be applied after its undo.
-            await self.save()
-            execution = Execution(self.journal, f"{self.journal.prefix}{call.position}/")
-            await self._runtime.supervisor.fence(execution)
-        cause = replace(INTERRUPTED, outcome=Outcome.UNKNOWN) if unsure else INTERRUPTED
-        has_acted = await self.settle(call, cause)
-        return await self._record_failure(
-            call, cause, 1, self.runs.clock.time(), has_acted=has_acted, interrupted=True
-        )
-
-    async def settle(self, call: StepCall, cause: Cause) -> bool:
-        """Give up a step that will not finish, and return whether it may have left an effect."""
-        kind, step = kind_of(call.function), RunningStep(self.journal.prefix + call.position, self, call)
-        if kind.commits_elsewhere:  # Only the owner may prevent the step from ever committing.
-            await self.check_owned()
-        return await self.retry_outages(partial(kind.settle, step, cause))
-
-    async def _record_failure(
-        self,
-        call: StepCall,
-        cause: Cause,
-        attempts: int,
-        began: float,
-        *,
-        has_acted: bool,
-        interrupted: bool = False,
-    ) -> StepRecord:
-        """Record that a step failed, unless a commit whose response was lost has already recorded it."""
-        cause = replace(cause, outcome=Outcome.UNKNOWN if has_acted else Outcome.NOT_APPLIED)
-        record = StepRecord(
-            call.name, b"", self.detail(call, attempts, began, cause, interrupted=interrupted)
-        )
-        # A failed pivot makes the run undoable again.
-        changes = {"pivot": ""} if call.pivot and not self.past_pivot else {}
-        if not (changes or call.is_transaction or self.is_branching):
-            self.add(call.position, record)
-        elif not await self.store(changes, new=(call.position, record)):
-            if (found := await self.committed(call.position)) is None:
-                raise Lost
-            return await self._conclude_pending(found)
-        return record
-
-    def _cause(self, call: StepCall, kind: StepKind, failure: BaseException, *, unsure: bool) -> Cause:
+    def _cause_of(self, step: OpenStep, error: BaseException) -> Cause:
         """Return a step's final error in stored form. Raises `MustPark` if a pivot forbids undoing."""
-        is_atomic = kind.records_itself or kind.commits_elsewhere
+        is_atomic = step.kind.records_itself or step.kind.commits_elsewhere
+        is_declared = self._owned.is_declared(error)
         # An error from a handle gives the outcome of that one operation. It says nothing about what the
         # function did before.
-        after_effect = came_through_a_handle(failure) and not is_atomic
-        unsure = (unsure and not is_atomic) or (after_effect and not self._is_declared(failure))
-        pivot_did_nothing = call.pivot and not self.past_pivot and not unsure
-        if self.head.pivot and not pivot_did_nothing and not self._is_declared(failure):
+        after_effect = came_through_a_handle(error) and not is_atomic
+        is_unknown = (step.may_have_started and not is_atomic) or (after_effect and not is_declared)
+        pivot = self.writer.run.progress.pivot
+        pivot_did_nothing = self._is_first_pivot(step.call) and not is_unknown
+        if pivot and not pivot_did_nothing and not is_declared:
             raise MustPark(
-                f"the step {call.name!r} failed, and after the pivot {self.head.pivot!r} there is no "
-                f"way back: {format_error(failure)}. Fix the cause, and resume the run to retry the step"
-            ) from failure
-        cause = replace(
-            Cause.of(self.runs.errors.to_failure_with_traceback(failure)), after_effect=after_effect
-        )
-        return replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
+                f"the step {step.name!r} failed, and after the pivot {pivot!r} there is no "
+                f"way back: {format_error(error)}. Fix the cause, and resume the run to retry the step"
+            ) from error
+        cause = Cause.of(self._owned.runs.errors.to_failure_with_traceback(error))
+        if is_unknown:
+            cause = replace(cause, outcome=Outcome.UNKNOWN)
+        return replace(cause, after_effect=after_effect)
 
-    def detail(
-        self,
-        call: StepCall,
-        attempts: int,
-        began: float,
-        cause: Cause | None = None,
-        *,
-        interrupted: bool = False,
-    ) -> bytes:
-        """Return the encoded `StepDetail` for a record that is about to be committed.
+    def _is_first_pivot(self, call: StepCall) -> bool:
+        return call.pivot and self._workflow is not None and not self._workflow.is_past_pivot
 
-        This assigns the record its sequence number, so the body receives no later record before this one.
-        """
-        now = self.runs.clock.time()
-        detail = StepDetail(
-            now,
-            call.digests[-1],
-            cause=cause,
-            attempts=attempts,
-            took_s=max(now - began, 0.0),
-            number=self.number(call.position),
-            needs_undo=call.undo is not None and call.may_have_acted(cause),
-            interrupted=interrupted,
-        )
-        return encode(detail)
+    async def _report(self, call: StepCall, cause: Cause, error: BaseException, *, attempt: int) -> None:
+        is_declared = self._owned.is_declared(error)
+        if call.is_of_a_task:
+            await self._owned.report(f"the task {self.writer.path}", cause, error, attempt=attempt)
+        # A body may expect and catch a declared or built-in error. If it does not, the run reports it.
+        elif unexpected(error) is not None and not is_declared:
+            await self._owned.report(f"{call.name} of {self.writer.path}", cause, error, attempt=attempt)
+        if self._workflow is not None:
+            self.last_error = StepError(cause, error)
+        if not is_declared:
+            self.last_undeclared_error = cause
 
-    def _is_declared(self, error: BaseException) -> bool:
-        return self.runs.errors.find(error) is not None
-
-
-class _Attempt:
-    """One attempt at a step or at its undo. `position` is the position of the resulting record."""
-
-    def __init__(
-        self, run: Run, call: StepCall, kind: StepKind, position: str, execution: Execution, *, began: float
-    ) -> None:
-        self.run = run
-        self.call = call
-        self.kind = kind
-        self.position = position
-        self.execution = execution
-        self.began = began
-        self.undoes = position != call.position
-        self.name = f"undo {call.name}" if self.undoes else call.name
-
-    async def make(self, trace: Carrier | None, until: float | None) -> StepRecord:
-        """Call the function and return the step's record. `until` is a deadline on the loop's clock."""
-        run, call, execution, runtime = self.run, self.call, self.execution, self.run.runs.runtime
-        number = execution.pages.tries.failures + 1
-        step = RunningStep(execution.pages.prefix[:-1], run, call, number, execution)
-        scope = _RecordingStep(self, number) if self.kind.records_itself else execution
-        span, context = stepping(trace, self.name, number), run.head.context
-        metadata = Metadata(context).with_trace(span.carrier) if span.carrier or context else None
-        CURRENT.set(Call(runtime.name, runtime.bindings, until, metadata, execution=scope, work=step))
-        function = call.undo if self.undoes else call.function
-        with span, runtime.operations.begin("undo" if self.undoes else "step", call.name, function):
-            result = await execution.run(partial(self._work, step, until), self._is_answer)
-        if run.output is not None:
-            await run.output.flush()
-        try:
-            check_size(encoded := b"" if self.undoes else encode_result(call.result, result))
-        except (*UNENCODABLE, InvalidArgument) as error:
-            raise MustPark(f"the result of the step {call.name!r} cannot be stored: {error}") from error
-        if self.kind.records_itself:
-            record = run.records[self.position] = StepRecord(
-                self.name, encoded, run.records[self.position].detail
-            )
+    async def interrupt(self, call: StepCall, *, may_have_started: bool) -> StepRecord:
+        """Record that a step was interrupted, unless the step turns out to have a record already."""
+        writer = self.writer
+        if call.is_transaction:
+            await writer.committed(call.position)
+        record = writer.records.get(call.position)
+        if record is not None:
+            await writer.save()
+            return await self._owned.conclude_pending(record)
+        step = OpenStep(self._owned, self.order, call, undoes=False, may_have_started=may_have_started)
+        await self._retract_output(step)
+        cause = INTERRUPTED
+        if may_have_started:
+            writer.has_stray_keys = True
+            if not call.is_transaction:  # No commit of the step may be applied after its undo.
+                await writer.save()
+                await self._supervisor.fence(Execution(writer.journal, f"{step.key}/"))
         else:
-            run.add(
-                self.position, record := StepRecord(self.name, encoded, run.detail(call, number, self.began))
-            )
-        return record
+            cause = replace(cause, outcome=Outcome.NOT_APPLIED)
+        has_acted = await self.abandon(call, cause)
+        return await self._record_failure(step, cause, 1, has_acted=has_acted, interrupted=True)
 
-    def _work(self, step: RunningStep, until: float | None) -> Awaitable[Any]:
-        given = (self.call.undo_arguments if self.undoes else self.call.arguments).isolated()
-        # Use a separate context, so that no retry or later step sees context variables that the step sets.
-        working = Isolated(self.kind.attempt(step, given))
-        return working if until is None else within(_awaited(working), until, self._timeout_error)
+    async def abandon(self, call: StepCall, cause: Cause) -> bool:
+        """Make sure that a step will not finish, and return whether it may have left an effect."""
+        kind = kind_of(call.function)
+        if kind.commits_elsewhere:  # Only the owner may prevent the step from ever committing.
+            await self.writer.check_owned()
+        running = RunningStep(self.writer.journal.prefix + call.position, self, call)
+        return await self.writer.retry_outages(partial(kind.settle, running, cause))
 
-    def _timeout_error(self) -> DeadlineExceeded:
-        return DeadlineExceeded(f"the step {self.call.name!r} took longer than {self.call.timeout_s:g} s")
-
-    def _is_answer(self, error: BaseException) -> bool:
-        return self.is_final(error) and not isinstance(error, Lost | RunSuspended | Parked)
-
-    def is_final(self, error: BaseException) -> bool:
-        """Return whether a retry would fail in the same way. Every error from a child run is final."""
-        if (
-            isinstance(error, Lost | RunSuspended | MustPark)
-            or self.kind.is_a_run
-            or self.run.runs.errors.find(error)
-        ):
-            return True
-        if isinstance(error, RemoteError | FinalError):
-            return isinstance(error, FinalError)
-        return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
-
-
-class _RecordingStep(Step):
-    """The scope of a transaction that runs as a step. The transaction's commit also stores the record."""
-
-    is_final = keeps_answers = True
-
-    def __init__(self, attempt: _Attempt, number: int) -> None:
-        self._attempt = attempt
-        self._number = number
-        self._conflicts = 0
-
-    def scope(self) -> Step:
-        """Return itself."""
-        return self
-
-    def forked(self, task: asyncio.Future[Any]) -> None:
-        """Do nothing."""
-
-    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> int:
-        attempt, run = self._attempt, self._attempt.run
-        # If the call already has a number, an earlier commit with that number may still arrive.
-        is_first = not run.has_number(attempt.call.position)
-
-        async def send_both(recording: Commit) -> int:
-            try:
-                return await send(joined(commit, recording))
-            except Conflict as error:
-                if is_first:  # Don't hold up other records while the function runs again.
-                    run.drop_number(attempt.call.position)
-                self._conflicts += 1
-                # Most conflicts come from concurrent writers, so check the run's fence only from the second
-                # conflict on.
-                conditions = Commit(checks=recording.checks)
-                if self._conflicts > 1 and (lost := await ownership_lost(run.runs.store, conditions, error)):
-                    await run.check_owned()
-                    raise lost from error
-                raise
-
-        detail = run.detail(attempt.call, self._number, attempt.began)
-        return await run.transact(
-            attempt.position, StepRecord(attempt.name, answer, detail, pending), send_both
-        )
-
-
-class TaskRun(Run):
-    """A run of a task. It has no body, and its outcome is the outcome of its only step."""
-
-    workflow: Task[..., Any]
-
-    async def play(self) -> bool:
-        head = self.head
-        if head.cause is not None and head.not_started:
-            await self.fail(head.cause, None, journal=self.history())
-            return False
-        call, record = self.workflow.step_of(await self.arguments()), self.records.get(TASK_STEP)
-        with self._runtime.operations.begin("play", self.workflow.name) as operation:
-            if head.cause is not None:
-                await self.interrupt(call, unsure=True)
-                await self.fail(head.cause, None, journal=self.history())
-                return False
-            record = record or await self.execute(call, unsure=self.adopted)
-            detail = read_detail(record.detail)
-            if detail.cause is not None:
-                operation.result = self.runs.errors.from_failure(detail.cause.failure)
-        if detail.cause is None:
-            await self.end(status=Status.DONE, result=record.result, attempts=detail.attempts, journal=b"")
+    async def _record_failure(
+        self, step: OpenStep, cause: Cause, attempts: int, *, has_acted: bool, interrupted: bool = False
+    ) -> StepRecord:
+        """Record that a step failed, unless a commit whose response was lost has already recorded it."""
+        writer = self.writer
+        if has_acted:
+            cause = replace(cause, outcome=Outcome.UNKNOWN)
         else:
-            await self.fail(detail.cause, None, attempts=detail.attempts, journal=b"")
-        return False
+            cause = replace(cause, outcome=Outcome.NOT_APPLIED)
+        record = StepRecord(step.name, b"", step.detail(attempts, cause, interrupted=interrupted))
+        transition = None
+        if self._is_first_pivot(step.call):  # A failed pivot makes the run undoable again.
+            transition = partial(transitions.set_pivot, step="")
+        if transition is None and not step.call.is_transaction and not writer.branches:
+            writer.add(step.position, record)
+            return record
+        if await writer.apply(transition, new=NewRecord(step.position, record)):
+            return record
+        committed = await writer.committed(step.position)
+        if committed is None:
+            raise Lost
+        return await self._owned.conclude_pending(committed)
 
-    async def before_retry(self, execution: Execution, verdict: Again) -> None:
-        """Leave the task in the engine, where a timer makes it ready after the backoff."""
-        if verdict.error is None:  # That timer has fired, although this node's own clock says otherwise.
-            return
-        await self._runtime.supervisor.postpone(execution, verdict)
-        due = await self.runs.clock.after(verdict.pause_s)
-        # Only the lender can use a borrowed slot, and a tick's slot keeps other ticks from overtaking it.
-        keeps_slot = self.head.has_borrowed or self.head.queue == TICKS.name
-        slot = self.head.slot if keeps_slot else ""
-        error = format_error(verdict.error)
-        await self.update_head(
-            status=Status.DUE,
-            due=due,
-            owner="",
-            slot=slot,
-            takeovers=0,
-            error=error,
-            attempts=verdict.tries.failures + 1,
-        )
-        raise RunSuspended
+    # The interface `RunOfStep`.
+
+    @property
+    def record(self) -> RunRecord:
+        """The run's current record."""
+        return self.writer.run
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the node is shutting down."""
+        return self._owned.capacity.is_leaving
+
+    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
+        """Await the end of the child run that is the step at `position`."""
+        if self._workflow is None:
+            return await waiting
+        return await self._workflow.wait_for_child(position, waiting)
+
+    async def write_output(self, step: RunningStep, output: str, value: bytes) -> None:
+        """Append a value to one of the run's outputs."""
+        writer = self.writer
+        position = step.key.removeprefix(writer.journal.prefix)
+        kind = kind_of(step.call.function)
+        if position.endswith(UNDO):
+            kind = kind_of(step.call.undo)
+        if kind.records_itself or kind.commits_elsewhere:
+            raise InvalidArgument(
+                f"a transaction cannot write to the output {output!r}, because it may run several times",
+                hint="write in another step",
+            )
+        if writer.output is None:
+            writer.output = OutputWriter(writer, OutputState())
+        while writer.output.is_full:
+            await writer.output.flush()
+        if step.execution is None or step.execution.has_exited or position in writer.records:
+            raise InvalidArgument(f"the step {step.call.name!r} has ended, so it cannot write to {output!r}")
+        writer.output.write(output, writer.step_id(position), value)
 
 
-def format_error(error: BaseException) -> str:
-    """Format an error for logs and heads, with secrets redacted and long messages truncated."""
-    if isinstance(error, RemoteError) and error.type_name:
-        return clipped(redact(f"{error.type_name}: {error.message}"))
-    return clipped(redact(str(error) if isinstance(error, MustPark) else f"{type(error).__name__}: {error}"))
-
-
-async def _awaited(working: Awaitable[Any]) -> Any:
-    return await working
+def _deadline_of(step: OpenStep) -> float | None:
+    """Return when an attempt that begins now times out. A child run enforces its own deadline."""
+    if step.call.timeout_s is None or step.undoes or step.kind.is_a_run:
+        return None
+    return asyncio.get_running_loop().time() + step.call.timeout_s

@@ -10,7 +10,8 @@ from typing import Any
 
 from ..concurrency.synchronous import in_thread, is_plain
 from ..effects import SelfRecording
-from ..replay.commands import Arguments, Coro, RunningStep, StepKind
+from ..replay.commands import Arguments, Coro
+from ..tasks.running_step import RunningStep, StepKind
 from ..tasks.workflow import Workflow
 from .children import ChildStep
 
@@ -28,7 +29,9 @@ class _Function(StepKind):
         if self.is_plain:
             return in_thread(self._function, *given.positional, **given.keywords)
         working = self._function(*given.positional, **given.keywords)
-        return working if asyncio.iscoroutine(working) else _awaited(working)
+        if asyncio.iscoroutine(working):
+            return working
+        return _awaited(working)
 
 
 class _Transaction(_Function):
@@ -42,8 +45,13 @@ def kind_of(function: Any) -> StepKind:
         return function
     if isinstance(function, Workflow):
         return ChildStep(function)
-    return (_Transaction if isinstance(function, SelfRecording) else _Function)(function)
+    is_transaction = isinstance(function, SelfRecording)
+    if is_transaction:
+        return _Transaction(function)
+    return _Function(function)
 
 
-async def _awaited(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result
+async def _awaited(result: object) -> object:
+    if inspect.isawaitable(result):
+        return await result
+    return result

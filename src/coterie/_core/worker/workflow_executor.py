@@ -1,253 +1,280 @@
-"""A run of a workflow: replays the body, executes its new calls, and undoes its steps if it fails."""
+"""Executes a run of a workflow: replays the body, executes its new calls, and undoes them if it fails."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable
 from contextlib import closing
-from functools import partial
-from typing import Any, TypeVar, cast
+from functools import cached_property, partial
+from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
 from ..effects import StepRecord
-from ..errors import Cancelled, Outcome
+from ..errors import Cancelled
 from ..ports.context import Metadata
-from ..replay.body import Continue, Ended
+from ..replay.body import Body, Continue, Ended
 from ..replay.commands import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
-from ..replay.event_loop import MustPark
-from ..replay.replayer import Playback
-from ..runs.state import (
-    CANCEL,
-    FOREVER_S,
-    START_SUFFIX,
-    Cause,
-    RunHead,
-    Status,
-    StepDetail,
-    encode,
-    ordered_records,
-)
-from ..tasks.workflow import Workflow
-from .body_driver import Player
-from .step_executor import INTERRUPTED, Run, format_error
+from ..replay.definition import Definitions
+from ..replay.replayer import Replayer
+from ..runs import transitions
+from ..runs.causes import Cause
+from ..runs.ending import end_run
+from ..runs.exceptions import MustPark, RunSuspended
+from ..runs.journal import CANCEL, START_SUFFIX, StepDetail, ordered_records
+from ..runs.state import FOREVER_S, StoredRun, encode
+from .body_driver import BodyDriver
+from .owned_run import OwnedRun
+from .reporting import format_error
+from .step_executor import INTERRUPTED, StepExecutor
 from .waits import Waits
 
-__all__ = ["WorkflowRun"]
+__all__ = ["WorkflowExecutor"]
 
 _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
 
-class WorkflowRun(Run, Player):
-    """A run of a workflow, or of a chunk of a batch."""
+class WorkflowExecutor:
+    """Executes one generation of a run of a workflow, or of a chunk of a batch."""
 
-    _waits: Waits | None = None
-    _playback: Playback | None = None
-    _last_step_error: tuple[Cause, BaseException] | None = None
-    """The latest step error with its original exception.
+    def __init__(self, owned: OwnedRun) -> None:
+        self.steps: StepExecutor = StepExecutor(owned, self)
+        self._owned = owned
+        self._writer = owned.writer
+        self._runs = owned.runs
+        self._driver = BodyDriver(self, self.steps.order)
+        self._writer.branches = self._driver.tasks
+        self._replayer: Replayer | None = None
 
-    The body gets only a copy of a step's error. If the body does not catch it, the original is reported.
-    """
-
-    @property
-    def waits(self) -> Waits:
-        """The run's waits, created lazily because many runs never wait."""
-        self._waits = self._waits or Waits(run=self, player=self)
-        return self._waits
-
-    @property
-    def is_branching(self) -> bool:  # type: ignore[override] # nothing sets it
-        return bool(self.tasks)
+    @cached_property
+    def _waits(self) -> Waits:
+        return Waits(self._owned, self._driver)  # Created lazily, because many runs never wait.
 
     @property
-    def past_pivot(self) -> bool:
-        return self._playback is not None and self._playback.past_pivot
+    def _cause(self) -> Cause | None:
+        return self._writer.run.outcome.cause
+
+    @property
+    def is_past_pivot(self) -> bool:
+        """Whether a pivot step has succeeded."""
+        return self._replayer is not None and self._replayer.is_past_pivot
 
     @property
     def mismatch(self) -> str:
-        return "" if self._playback is None else self._playback.mismatch
+        """The value to store in `RunOutcome.mismatch` if the run is parked now."""
+        if self._replayer is None:
+            return ""
+        return self._replayer.mismatch
 
-    def number(self, position: str) -> int:
-        return self.order.number(position)
+    async def execute(self) -> None:
+        """Run the body, and then end the run or begin its next generation."""
+        try:
+            await self._run_body()
+        except RunSuspended:
+            await self._waits.store_suspension()
+            raise
 
-    def has_number(self, position: str) -> bool:
-        return position in self.order
+    async def _run_body(self) -> None:
+        cause = self._cause
+        if cause is not None and not self._writer.run.progress.began:
+            await self._undo_and_fail(cause, [])
+            return
+        replayer = await self._replay()
+        body = replayer.body
+        matches_journal = replayer.problem is None
+        with closing(body), self._runs.operations.begin("play", self._owned.definition.name) as operation:
+            if matches_journal:
+                cancel = None
+                if cause is not None and body.ended is None and not body.is_cancelled:
+                    cancel = self._record_cancel()
+                await self._driver.drive(replayer, is_recovered=self._owned.is_recovered, cancel=cancel)
+            cause = self._cause  # The run may have been cancelled meanwhile.
+            if cause is None and replayer.problem is not None:
+                raise replayer.problem
+            if cause is None and body.ended is not None:
+                operation.result = body.ended.error
+        if cause is None:
+            await self._finish(body)
+            return
+        problem = replayer.problem
+        if problem is not None and matches_journal:  # Steps may have ended since the body got stuck.
+            replayer = await self._replay()
+            replayer.body.close()
+        await self._roll_back(cause, replayer, problem)
 
-    def drop_number(self, position: str) -> None:
-        self.order.drop(position)
+    async def _replay(self) -> Replayer:
+        """Create a new body, and replay the run's records into it."""
+        run = self._writer.run
+        make_body = partial(
+            self._owned.definition.body,
+            run,
+            await self._writer.read_payload(run.request.arguments),
+            node=self._runs.runtime.name,
+            answers=self._writer.answers,
+            errors=self._runs.errors,
+        )
+        self._replayer = Replayer(make_body, self._runs.errors, run, ordered_records(self._writer.records))
+        return self._replayer
 
-    def note_step_error(self, cause: Cause, error: BaseException) -> None:
-        self._last_step_error = cause, error
+    # How a body ends.
 
-    async def suspend(self) -> None:
-        await self.waits.suspend()
-        await self.save()
-
-    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
-        return await self.waits.child(position, waiting)
-
-    def continue_after_cancel(self, head: RunHead, version: int) -> bool:
-        # A pivot that is not stored yet has lost to the cancellation, and must not commit.
-        if not self._uninterruptible or self.halted or self.head.cause or self.head is not self.stored:
-            return False
-        self.adopt(head, version)
-        self.add_cancel(self._record_cancel())
-        return True
-
-    async def play(self) -> bool:
-        """Run the body, and act on how it ends. Return whether it has called `continue_as_new`."""
-        head, cause = self.head, self.head.cause
-        self.reset()
-        if cause is not None and head.not_started:
-            await self._compensate(cause, [])
-            return False
-        playback = await self._replay()
-        body = playback.body
-        with closing(body), self.runs.operations.begin("play", self.workflow.name) as operation:
-            if playback.problem is None:
-                must_cancel = cause is not None and body.ended is None and not body.is_cancelled
-                await self.drive(
-                    playback, adopted=self.adopted, cancel=self._record_cancel() if must_cancel else None
-                )
-            if self.head.cause is None:
-                if playback.problem is not None:
-                    raise playback.problem
-                operation.result = body.ended and body.ended.error
-        if self.head.cause is not None:
-            await self._roll_back(self.head.cause, playback)
-            return False
+    async def _finish(self, body: Body) -> None:
         ended = cast("Ended", body.ended)
         if isinstance(ended.value, Continue):
-            await self._continue(ended.value)
-            return True
-        if ended.error is not None:
-            cause = Cause.of(self.runs.errors.to_failure_with_traceback(ended.error))
-            await self._compensate(cause, body.to_undo(), ended.error)
+            await self._continue_as_new(ended.value)
+        elif ended.error is not None:
+            cause = Cause.of(self._runs.errors.to_failure_with_traceback(ended.error))
+            await self._undo_and_fail(cause, body.to_undo(), ended.error)
         else:
-            await self.end(
-                status=Status.DONE, journal=self.history(), **self.workflow.ending(head, ended.value)
+            success = partial(
+                transitions.succeed,
+                now=self._runs.clock.time(),
+                result=self._owned.definition.encode_result(ended.value),
+                journal=self._writer.final_journal(),
+                failed_inputs=self._owned.definition.failed_inputs(ended.value),
             )
-        return False
+            await end_run(self._writer, success)
 
-    async def _replay(self) -> Playback:
-        """Create a new body, and replay the run's records into it."""
-        head, errors = self.head, self.runs.errors
-        arguments = await self.arguments()
-        make_body = partial(
-            self.workflow.body,
-            head,
-            arguments,
-            node=self.runs.runtime.name,
-            answers=self.answers,
-            errors=errors,
+    async def _continue_as_new(self, call: Continue) -> None:
+        base = self._owned.definition.base
+        workflow = call.workflow
+        is_declared = self._runs.runtime.bindings[Definitions].get(workflow.name) is workflow
+        if workflow.base != base or not is_declared:
+            raise MustPark(
+                f"the run cannot continue as {workflow.name!r}, which is not a version of "
+                f"{base!r} in this program. Start that workflow in a step instead"
+            )
+        self._owned.definition = workflow
+        arguments = await self._writer.store_payload(call.arguments, "the new arguments")
+        transition = partial(
+            transitions.continue_as_new,
+            workflow=workflow.name,
+            patches=workflow.patches,
+            arguments=arguments,
+            # Each generation gets its own trace. Otherwise the trace of an endless loop would never end.
+            context=Metadata(self._writer.run.request.context).with_trace(None).context,
+            now=self._runs.clock.time(),
         )
-        self._playback = Playback(
-            make_body, errors, head, dict(ordered_records(self.records)) if self.records else {}
-        )
-        return self._playback
+        await self._writer.next_generation(transition, arguments)
+
+    async def _roll_back(self, cause: Cause, replayer: Replayer, problem: MustPark | None) -> None:
+        """Undo and end a run that was cancelled, or that failed under an earlier owner.
+
+        If a `problem` has stopped the body, the steps that still match their records are undone.
+        """
+        if problem is not None:
+            for call in replayer.begun():
+                if await self.steps.abandon(call, INTERRUPTED):
+                    replayer.mark_undoable(call)
+        if replayer.stranded:
+            for call in replayer.body.to_undo():
+                await self.steps.undo(call)
+            raise MustPark(
+                f"all is undone except for {'; '.join(replayer.stranded)}. Restore the code and resume the "
+                f"run, or undo the rest by hand and terminate it. The reason: {replayer.divergence}"
+            )
+        if problem is not None:
+            warning = f"Its body was stuck, so steps in a `finally` may not have run: {format_error(problem)}"
+            _log.warning("the run %s is being undone. %s", self._writer.path, warning)
+            if cause.code == Cancelled.code:
+                cause = replace(cause, message=f"{cause.message}. {warning}")
+        await self._undo_and_fail(cause, replayer.body.to_undo())
+
+    async def _undo_and_fail(
+        self, cause: Cause, calls: list[StepCall], error: BaseException | None = None
+    ) -> None:
+        """Undo `calls` and end the run. `error` is the exception behind `cause`, if it was raised here."""
+        pivot = self._writer.run.progress.pivot
+        if pivot:
+            raise MustPark(
+                f"the run failed after its pivot {pivot!r}, so nothing is undone: {cause}. "
+                "Handle the error in the body and resume the run, or terminate it"
+            )
+        if self._cause is None and calls:
+            await self._writer.apply(partial(transitions.begin_undo, cause=cause))
+        for call in calls:
+            await self.steps.undo(call)
+        # The body gets only a copy of a step's error. If it did not catch that, report the original.
+        last = self.steps.last_error
+        if last is not None and last.cause.is_same_error(cause):
+            error = last.error
+        await self._owned.fail(cause, journal=self._writer.final_journal(), attempts=1, error=error)
+
+    # Cancellation.
+
+    def continue_after_cancel(self, cancelled: StoredRun) -> bool:
+        """Adopt the cancelled record if a step must finish first. Return False to stop the run now."""
+        if not self.steps.uninterruptible or self._driver.is_halted or self._cause is not None:
+            return False
+        if self._writer.run is not self._writer.stored:
+            return False  # A pivot that is not stored yet has lost to the cancellation, and must not commit.
+        self._writer.adopt(cancelled.run, cancelled.version)
+        self._driver.add_cancel(self._record_cancel())
+        return True
 
     async def _record_cancel(self) -> StepRecord:
         """Record the point at which the body receives the cancellation, so that every replay agrees."""
-        number = self.order.number(CANCEL)
-        detail = StepDetail(self.runs.clock.time(), number=number, interrupted=self.head.was_parked)
-        self.add(CANCEL, record := StepRecord(CANCEL, b"", encode(detail)))
-        await self.save()
+        detail = StepDetail(
+            self._runs.clock.time(),
+            number=self.steps.order.number(CANCEL),
+            interrupts_all=self._writer.run.outcome.was_parked,
+        )
+        record = StepRecord(CANCEL, b"", encode(detail))
+        self._writer.add(CANCEL, record)
+        await self._writer.save()
         return record
 
-    async def _roll_back(self, cause: Cause, playback: Playback) -> None:
-        """Undo and end a run that was cancelled, or that failed under an earlier owner.
-
-        If the body is stuck, the steps that still match their records are undone.
-        """
-        if (stuck := playback.problem) is not None:
-            playback = await self._replay()  # Steps may have ended since the body got stuck.
-            playback.body.close()
-            for call in playback.begun():
-                if await self.settle(call, replace(INTERRUPTED, outcome=Outcome.UNKNOWN)):
-                    playback.note_effect(call)
-        if playback.stranded:
-            for step in playback.body.to_undo():
-                await self.execute(step, undoes=True)
-            raise MustPark(
-                f"all is undone except for {'; '.join(playback.stranded)}. Restore the code and resume the "
-                f"run, or undo the rest by hand and terminate it. The reason: {playback.divergence}"
-            )
-        if stuck is not None:
-            told = f"Its body was stuck, so steps in a `finally` may not have run: {format_error(stuck)}"
-            _log.warning("the run %s is being undone. %s", self.path, told)
-            if cause.code == Cancelled.code:
-                cause = replace(cause, message=f"{cause.message}. {told}")
-        await self._compensate(cause, playback.body.to_undo())
-
-    async def _compensate(
-        self, cause: Cause, steps: list[StepCall], error: BaseException | None = None
-    ) -> None:
-        """Undo `steps` and end the run. `error` is the exception behind `cause`, if it was raised here."""
-        if self.head.pivot:
-            raise MustPark(
-                f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
-                f"{cause}. Handle the error in the body and resume the run, "
-                "or terminate it"
-            )
-        if self.head.cause is None and steps:
-            await self.update_head(
-                cause=cause
-            )  # From now on the run can only be undone, even under new code.
-        for step in steps:
-            await self.execute(step, undoes=True)
-        last, original = self._last_step_error or (None, None)
-        if last is not None and (last.code, last.message) == (cause.code, cause.message):
-            error = original
-        await self.fail(cause, error, journal=self.history())
-
-    async def _continue(self, call: Continue) -> None:
-        workflow: Workflow[..., Any] = call.workflow
-        if workflow.base != self.workflow.base or self.runs.workflows.get(workflow.name) is not workflow:
-            raise MustPark(
-                f"the run cannot continue as {workflow.name!r}, which is not a version of "
-                f"{self.workflow.base!r} in this program. Start that workflow in a step instead"
-            )
-        self.workflow = workflow
-        await self.next_turn(
-            workflow=workflow.name,
-            patches=workflow.patches,
-            # Each turn gets its own trace. Otherwise the trace of an endless loop would never end.
-            context=Metadata(self.head.context).with_trace(None).context,
-            arguments=call.arguments,
-        )
-
-    # Hooks for `Player`.
+    # The body's calls, on behalf of the `BodyDriver`.
 
     async def prepare(self, calls: list[Recorded], to_interrupt: set[str]) -> None:
-        """Add the start records that must be stored before steps begin, and mark a pivot in the head.
+        """Record that steps are about to begin."""
+        for call in calls:
+            if isinstance(call, StepCall) and call.position not in to_interrupt and not self.steps.is_leaving:
+                self._record_start(call)
+        # Save before the calls begin, because changing the run's record later would make their commits fail.
+        if not self._driver.is_alone:
+            await self._writer.save()
+
+    def _record_start(self, call: StepCall) -> None:
+        """Buffer the start record of a step, and mark a pivot.
 
         Without a start record, a replay that no longer calls a step would never learn what the step has left
         behind: an external effect, a child run, or a row in another database.
         """
-        for call in calls:
-            if not isinstance(call, StepCall) or call.position in to_interrupt or self.workload.leaving:
-                continue
-            if call.pivot and not (self.head.pivot or self.head.cause):
-                self.head = replace(self.head, pivot=call.name)
-            if not (call.is_of_a_task or call.is_transaction or call.position + START_SUFFIX in self.records):
-                now, needs_undo = self.runs.clock.time(), call.undo is not None
-                detail = StepDetail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=needs_undo)
-                self.add(call.position + START_SUFFIX, StepRecord(call.name, b"", encode(detail)))
-        # Save before the calls begin, because changing the head later would make their commits fail.
-        if not self.is_alone:
-            await self.save()
+        writer = self._writer
+        if call.pivot and not writer.run.progress.pivot and self._cause is None:
+            writer.run = transitions.set_pivot(writer.run, step=call.name)
+        position = call.position + START_SUFFIX
+        if call.is_of_a_task or call.is_transaction or position in writer.records:
+            return
+        now = self._runs.clock.time()
+        detail = StepDetail(now, call.digests[-1], until=now + FOREVER_S, needs_undo=call.undo is not None)
+        writer.add(position, StepRecord(call.name, b"", encode(detail)))
 
-    def deadline(self, call: SleepCall) -> Coro[float]:
-        return self.waits.deadline(call, call.seconds)
-
-    def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
-        """Execute a step or its undo, sleep, or wait for a signal; return the record."""
+    def execute_call(self, call: Recorded, *, may_have_started: bool) -> Coro[StepRecord]:
+        """Execute a step or its undo, sleep, or wait for a signal. Return the record."""
         if isinstance(call, StepCall):
-            return self.execute(call, unsure=unsure)
-        return self.execute(call.step, undoes=True) if isinstance(call, UndoCall) else self._wait(call)
+            return self.steps.execute(call, may_have_started=may_have_started)
+        if isinstance(call, UndoCall):
+            return self.steps.undo(call.step)
+        return self._wait(call)
 
     async def _wait(self, call: SleepCall | WaitCall) -> StepRecord:
-        if self.answers:
-            await self.store_answers()
-        return await (self.waits.sleep(call) if isinstance(call, SleepCall) else self.waits.signal(call))
+        if self._writer.answers:
+            await self._writer.store_answers()
+        if isinstance(call, SleepCall):
+            return await self._waits.sleep(call)
+        return await self._waits.signal(call)
+
+    def interrupt(self, call: StepCall, *, may_have_started: bool) -> Coro[StepRecord]:
+        """Record that a step was interrupted, and return its record."""
+        return self.steps.interrupt(call, may_have_started=may_have_started)
+
+    def deadline(self, call: SleepCall) -> Coro[float]:
+        """Record a timer's deadline, unless it is already recorded, and return the deadline."""
+        return self._waits.deadline(call, call.seconds)
+
+    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
+        """Await the end of the child run that is the step at `position`."""
+        return await self._waits.child(position, waiting)

@@ -8,7 +8,8 @@ import msgspec
 
 from coterie._core.effects import StepRecord
 from coterie._core.replay.compatibility import Replayed
-from coterie._core.runs.state import CANCEL, UNDO, RunHead, Status, read_detail, step_numbers
+from coterie._core.runs.journal import CANCEL, UNDO, read_detail, step_numbers
+from coterie._core.runs.state import RunRecord, Status
 from coterie._core.telemetry.logs import redact
 
 __all__ = ["TimelineStep", "steps_of"]
@@ -29,24 +30,24 @@ class TimelineStep(msgspec.Struct, kw_only=True):
 
 
 def steps_of(
-    head: RunHead, records: Mapping[str, StepRecord], replayed: Replayed, now: float
+    run: RunRecord, records: Mapping[str, StepRecord], replayed: Replayed, now: float
 ) -> list[TimelineStep]:
     """Return a run's steps and undos in the order in which they finished, followed by the pending ones."""
     details = {at: read_detail(record.detail) for at, record in records.items()}
     ended = [at for at in records if not details[at].until]
-    waiting = {} if head.has_ended else dict(replayed.open)
+    waiting = {} if run.has_ended else dict(replayed.open)
     # The replay failed, so only the journal shows what the run is waiting for.
-    if replayed.problem and not head.has_ended:
+    if replayed.problem and not run.has_ended:
         waiting |= {at: records[at].name for at, each in details.items() if each.until and not each.is_start}
     numbers = step_numbers([*ended, *(at for at in waiting if at not in ended)])
-    steps, last = [], head.began
+    steps, last = [], run.progress.began
     for position in ended:
         if position != CANCEL:
             steps.append(_recorded(position, records[position], last))
             steps[-1].number = str(numbers.get(position.removesuffix(UNDO), ""))
         last = max(last, details[position].at)
-    is_running = head.status is Status.RUNNING
-    if head.cause is not None and not head.has_ended and not waiting:
+    is_running = run.status is Status.RUNNING
+    if run.outcome.cause is not None and not run.has_ended and not waiting:
         state = "in progress" if is_running else "next"
         return steps + [
             TimelineStep(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]
@@ -56,7 +57,9 @@ def steps_of(
             number=str(numbers[position]), step=name, state="in progress" if is_running else "next"
         )
         start = details.get(position) if position not in ended else None
-        if (start and not start.is_start) or (name.startswith("signal ") and (is_running or head.signals)):
+        if (start and not start.is_start) or (
+            name.startswith("signal ") and (is_running or run.wait.signals)
+        ):
             step.state = "waits"
         if step.state != "next":
             step.began = start.at if start else last

@@ -15,8 +15,11 @@ from coterie._core.errors import Conflict, CoterieError, InvalidArgument, NotFou
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.client import Runs
-from coterie._core.runs.search import Filter, find_runs, fork, restart, runs_in_pages, terminate
-from coterie._core.runs.state import RunHead, Status
+from coterie._core.runs.control import cancel, restart, resume, retry, terminate
+from coterie._core.runs.fork import fork
+from coterie._core.runs.mailbox import send_signal
+from coterie._core.runs.search import Filter, find_runs, runs_in_pages
+from coterie._core.runs.state import PENDING, RunRecord, Status
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
 
@@ -55,7 +58,7 @@ class RunChange:
     """A description of the change, for the confirmation prompt."""
     statuses: tuple[Status, ...]
     """The statuses that a filter selects by default."""
-    may: Callable[[RunHead], bool]
+    may: Callable[[RunRecord], bool]
     """Returns whether the change applies to a run that the filter has found."""
     act: Callable[[Runs, str], Awaitable[str]]
     """Changes a run; returns the name of the run to report, or an empty string if nothing has changed."""
@@ -94,32 +97,32 @@ def _path_if_changed(act: Callable[[Runs, str], Awaitable[bool]]) -> Callable[[R
 _CANCEL = RunChange(
     "cancel them: what they have done is undone",
     _OPEN,
-    lambda head: not head.has_ended and head.cause is None,
-    _path_if_changed(Runs.cancel),
+    lambda run: not run.has_ended and run.outcome.cause is None,
+    _path_if_changed(cancel),
 )
 _TERMINATE = RunChange(
     "terminate them, and undo nothing",
     (Status.PARKED,),
-    lambda head: not head.has_ended,
+    lambda run: not run.has_ended,
     _path_if_changed(terminate),
 )
 _RESUME = RunChange(
     "resume them at the step where they stopped",
     (Status.PARKED,),
-    lambda head: head.status is Status.PARKED,
-    _path_if_changed(Runs.resume),
+    lambda run: run.status is Status.PARKED,
+    _path_if_changed(resume),
 )
 _RESTART = RunChange(
     "restart the steps where they stopped, which repeats the effects of those steps",
     (Status.PARKED,),
-    lambda head: head.status is Status.PARKED,
+    lambda run: run.status is Status.PARKED,
     _path_if_changed(restart),
 )
 _RETRY = RunChange(
     "start them again, from the beginning",
     (Status.FAILED,),
-    lambda head: head.status in {Status.FAILED, Status.CANCELLED},
-    _path_if_changed(Runs.retry),
+    lambda run: run.status in {Status.FAILED, Status.CANCELLED},
+    _path_if_changed(retry),
 )
 
 
@@ -129,13 +132,13 @@ def _forking(step: str, id_: str, paths: Paths) -> RunChange:
         raise InvalidArgument("--id is for one run", hint="leave it out: each new run gets an id of its own")
 
     async def act(runs: Runs, path: str) -> str:
-        head = await runs.read(path)
-        return await fork(runs, path, step, id_ or f"{head.id}.{step}")
+        run = await runs.read(path)
+        return await fork(runs, path, step, id_ or f"{run.id}.{step}")
 
     return RunChange(
         f"start a new run for each, which begins with what was done before {step!r}",
         (Status.PARKED, Status.FAILED),
-        lambda _head: True,
+        lambda _run: True,
         act,
     )
 
@@ -153,13 +156,13 @@ def _signalling(app: Declarations, name: str, value: str) -> RunChange:
     message = declared.message(declared.codec.decode_json(value))
 
     async def act(runs: Runs, path: str) -> str:
-        await runs.signal(path, message)
+        await send_signal(runs, path, message)
         return path
 
     return RunChange(
         f"send them the signal {name!r}",
-        (Status.DUE,),
-        lambda head: not head.has_ended and (head.status is not Status.DUE or name in head.signals),
+        (Status.WAITING,),
+        lambda run: not run.has_ended and (run.status not in PENDING or name in run.wait.signals),
         act,
     )
 
@@ -212,7 +215,7 @@ async def _in_pages(
         return
     async with aclosing(runs_in_pages(runs, wanted)) as pages:
         async for page in pages:
-            yield [head.path for head in page if change.may(head)]
+            yield [run.path for run in page if change.may(run)]
 
 
 async def _change(runs: Runs, change: RunChange, paths: Sequence[str], outcome: Changed) -> None:
@@ -244,7 +247,7 @@ def _action(
         if not (found := await find_runs(runs_of(runtime), wanted, may=change.may, limit=_MAX_COUNTED)):
             return ""
         count = counted(len(found), "run") + " or more" * (len(found) == _MAX_COUNTED)
-        named = ", ".join(head.path for head in found[:3]) + " and others" * (len(found) > 3)
+        named = ", ".join(run.path for run in found[:3]) + " and others" * (len(found) > 3)
         return f"this finds {count}: {named}. It will {change.verb}"
 
     return action(
@@ -341,7 +344,7 @@ terminate_runs: Callable[..., Awaitable[Changed]] = _declare(
 
     Examples:
         coterie workflows terminate shop:app checkout/order-7
-        coterie workflows terminate shop:app --workflow checkout@1 --status due   # its code is gone
+        coterie workflows terminate shop:app --workflow checkout@1 --status queued   # its code is gone
     """,
 )
 

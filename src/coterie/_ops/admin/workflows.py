@@ -12,25 +12,20 @@ from coterie._core.effects import TRIES, read_tries
 from coterie._core.errors import CoterieError, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.compatibility import Replayed, replay
+from coterie._core.runs.answers import read_answers
 from coterie._core.runs.client import Runs
-from coterie._core.runs.output_log import stored_items
-from coterie._core.runs.payloads import pieces_of
+from coterie._core.runs.history import last_step_at, read_history
+from coterie._core.runs.journal import read_detail, read_journal
+from coterie._core.runs.output_log import last_items
+from coterie._core.runs.payloads import blob_prefix
 from coterie._core.runs.queues import Queue
-from coterie._core.runs.search import (
-    Filter,
-    count_runs,
-    find_runs,
-    last_step_at,
-    queries_of,
-    read_run,
-    waiting_since,
-)
-from coterie._core.runs.state import RunHead, Status, read_detail, read_journal
+from coterie._core.runs.search import Filter, count_runs, find_runs, waiting_since
+from coterie._core.runs.state import RunRecord, Status
 from coterie._core.storage.reading import read_all
 from coterie._core.tasks.batch import progress_of, read_batch
+from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.signals import Signal
 from coterie._core.telemetry.logs import redact
-from coterie._core.worker.block import definitions_of
 
 from .registry import Cli, Columns, query
 from .text import moment, span
@@ -64,6 +59,8 @@ _MAX_COUNTED = 1000
 _MAX_WAITING = 10_000
 _MAX_OUTPUT = 8000
 """How many characters of an output are shown."""
+_MAX_ITEMS = 2 * _MAX_OUTPUT
+"""How many of the latest items are read for that, from all outputs of the run together."""
 _MAX_ENTRIES = 50
 """The most journal entries to read for one row of a run list."""
 _MAX_ARGUMENTS = 200
@@ -102,6 +99,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     node: str | None
     started: float
     due: float | None
+    """When a scheduled, retrying or waiting run is queued."""
     ended: float | None
     took_s: float | None
     """The time from when a node picked up the run until the run finished, or until now."""
@@ -222,14 +220,14 @@ async def list_runs(
     wanted = Filter(
         statuses=statuses, workflow=workflow, attributes=attributes or {}, search=search, queue=queue
     )
-    heads = await find_runs(runs, wanted, limit=limit + 1)
-    notes, rows = await notes_of(runs, heads[:limit]), list[RunSummary]()
+    records = await find_runs(runs, wanted, limit=limit + 1)
+    notes, rows = await notes_of(runs, records[:limit]), list[RunSummary]()
     for first in range(0, len(notes), _CONCURRENCY):
-        part = heads[first : min(first + _CONCURRENCY, limit)]
+        part = records[first : min(first + _CONCURRENCY, limit)]
         rows += await asyncio.gather(
             *(_summary(runs, each, notes[each.path], with_arguments) for each in part)
         )
-    return RunList(rows, len(heads) > limit)
+    return RunList(rows, len(records) > limit)
 
 
 @query(
@@ -251,7 +249,7 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
     found, declared = [], definitions_of(runtime.app).values()
     for queue in runtime.app.declared(Queue).values():
         runs = runs_of(runtime)
-        summary = await _backlog(runs, queue.name, runs.keys.ready_queue(queue.name))
+        summary = await _backlog(runs, queue.name, runs.keys.waiting_for_slot(queue.name))
         summary.running = len(await read_all(runs.store, runs.keys.slots(queue.name)))
         summary.concurrency = queue.concurrency
         summary.per_key = queue.per_key
@@ -298,15 +296,15 @@ async def _backlog(runs: Runs, name: str, *indexes: str) -> QueueSummary:
 async def show_run(runtime: Runtime, run: str) -> RunDetail:
     """Return a run with its steps. This replays the body to find the next steps, but executes no step."""
     runs, app = runs_of(runtime), runtime.app
-    head, records = await read_run(runs, run)
+    record, records = await read_history(runs, run)
     now = runs.clock.time()
-    replayed = replay(runs.workflows, app.errors, head, records)
-    note = (await notes_of(runs, [head]))[head.path]
-    steps = steps_of(head, records, replayed, now)
-    story, choices = _story(head, note, replayed, steps, now)
-    causes = [head.cause, *(read_detail(each.detail).cause for each in reversed(records.values()))]
+    replayed = replay(definitions_of(app), app.errors, record, records)
+    note = (await notes_of(runs, [record]))[record.path]
+    steps = steps_of(record, records, replayed, now)
+    story, choices = _story(record, note, replayed, steps, now)
+    causes = [record.outcome.cause, *(read_detail(each.detail).cause for each in reversed(records.values()))]
     return RunDetail(
-        **msgspec.structs.asdict(await _summary(runs, head, note)),
+        **msgspec.structs.asdict(await _summary(runs, record, note)),
         story=story,
         choices=choices,
         problem=redact(replayed.problem) or None,
@@ -320,9 +318,13 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
 async def run_values(runtime: Runtime, run: str) -> RunValues:
     """Return the arguments of a run, its result, and its answers to queries."""
     runs = runs_of(runtime)
-    head, _ = await read_run(runs, run)
-    queries = {name: _plain(value) for name, value in (await queries_of(runs, run)).items()}
-    values = _plain(head.arguments), _plain(head.result) if head.status is Status.DONE else None, queries
+    record, _ = await read_history(runs, run)
+    queries = {name: _plain(value) for name, value in (await read_answers(runs, run)).items()}
+    values = (
+        _plain(record.request.arguments),
+        _plain(record.outcome.result) if record.status is Status.DONE else None,
+        queries,
+    )
     return RunValues(*(shown(runs.runtime, _json(each)) for each in values))
 
 
@@ -330,7 +332,7 @@ async def run_values(runtime: Runtime, run: str) -> RunValues:
 async def run_output(runtime: Runtime, run: str) -> dict[str, str]:
     """Return the tail of each output of a run, without retracted items. Non-strings are shown as JSON."""
     outputs: dict[str, list[tuple[str, bytes]]] = {}
-    for item in await stored_items(runs_of(runtime), run):
+    for item in await last_items(runs_of(runtime), run, _MAX_ITEMS):
         kept = outputs.setdefault(item.output, [])
         if item.value is None:
             kept[:] = [each for each in kept if each[0] != item.step]
@@ -345,21 +347,21 @@ def _output_text(encoded: list[bytes]) -> str:
     return "…" * (max(len(text), len(encoded)) > _MAX_OUTPUT) + text[-_MAX_OUTPUT:]
 
 
-def _arguments(runs: Runs, head: RunHead) -> str | None:
+def _arguments(runs: Runs, run: RunRecord) -> str | None:
     """Return the arguments of a run as they are written in a call, unless they are large or withheld."""
-    if (given := _try_decode(runs, head.arguments)) is None:
+    if (given := _try_decode(runs, run.request.arguments)) is None:
         return None
     text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain(given).items()))
     return shown(runs.runtime, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
 
 
-async def _attempts(runs: Runs, head: RunHead) -> int | None:
+async def _attempts(runs: Runs, run: RunRecord) -> int | None:
     # A step's attempt count is reset when the step gives up.
-    if not head.began or head.status is Status.PARKED:
+    if not run.progress.began or run.status is Status.PARKED:
         return None
-    most, kept = head.attempts, [head.journal] if head.journal else []
-    if not head.has_ended:
-        prefix = runs.keys.journal(head.path, head.turn)
+    most, kept = run.progress.attempts, [run.progress.journal] if run.progress.journal else []
+    if not run.has_ended:
+        prefix = runs.keys.journal(run.path, run.progress.generation)
         if (page := await runs.store.scan(prefix, limit=_MAX_ENTRIES)).more:
             return None
         for entry in page.entries:
@@ -383,96 +385,100 @@ def _try_decode(runs: Runs, kept: bytes) -> bytes | None:
     A list of runs must not fail because of one such value.
     """
     with suppress(CoterieError):
-        return None if pieces_of(kept) else runs.payload_hook.decode(kept)
+        return None if blob_prefix(kept) else runs.payload_hook.decode(kept)
     return None
 
 
-async def _summary(runs: Runs, head: RunHead, note: str, with_arguments: bool = False) -> RunSummary:
+async def _summary(runs: Runs, run: RunRecord, note: str, with_arguments: bool = False) -> RunSummary:
     return RunSummary(
-        run=head.path,
-        workflow=head.workflow.partition("@")[0],
-        version=head.version,
-        status=head.status,
-        node=head.node or None,
-        started=head.created,
-        due=head.due if head.status is Status.DUE else None,
-        ended=head.ended or None,
-        took_s=max(0.0, (head.ended or runs.clock.time()) - head.began) if head.began else None,
-        attempts=await _attempts(runs, head),
-        turn=head.turn,
-        attributes=dict(head.attributes),
-        queue=head.queue or None,
-        signals=head.signals,
+        run=run.path,
+        workflow=run.workflow.partition("@")[0],
+        version=run.version,
+        status=run.status,
+        node=run.ownership.node or None,
+        started=run.request.created,
+        due=run.wait.wake_at or None,
+        ended=run.outcome.ended or None,
+        took_s=max(0.0, (run.outcome.ended or runs.clock.time()) - run.progress.began)
+        if run.progress.began
+        else None,
+        attempts=await _attempts(runs, run),
+        turn=run.progress.generation,
+        attributes=dict(run.request.attributes),
+        queue=run.routing.queue or None,
+        signals=run.wait.signals,
         note=note or None,
-        arguments=_arguments(runs, head) if with_arguments else None,
+        arguments=_arguments(runs, run) if with_arguments else None,
     )
 
 
-async def notes_of(runs: Runs, heads: list[RunHead]) -> dict[str, str]:
+async def notes_of(runs: Runs, records: list[RunRecord]) -> dict[str, str]:
     """Return a note for each run that says what the run is waiting for, or why it stopped."""
-    notes = {head.path: _note(runs, head) for head in heads}
+    notes = {run.path: _note(runs, run) for run in records}
     now = runs.clock.time()
-    slow = [head for head in heads if head.status is Status.RUNNING and now - head.began > _SLOW_S]
+    slow = [run for run in records if run.status is Status.RUNNING and now - run.progress.began > _SLOW_S]
     for first in range(0, len(slow), _CONCURRENCY):
         part = slow[first : first + _CONCURRENCY]
-        ended = await asyncio.gather(*(last_step_at(runs, head) for head in part))
-        for head, at in zip(part, ended, strict=True):
-            if now - at > _SLOW_S and not notes[head.path]:
-                notes[head.path] = f"no step has ended for {span(now - at)}"
+        ended = await asyncio.gather(*(last_step_at(runs, run) for run in part))
+        for run, at in zip(part, ended, strict=True):
+            if now - at > _SLOW_S and not notes[run.path]:
+                notes[run.path] = f"no step has ended for {span(now - at)}"
     return notes
 
 
-def _note(runs: Runs, head: RunHead) -> str:
-    if head.error:
-        return redact(head.error)
-    if not head.has_ended and runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
-        return f"waits for a node with {head.title}: deploy that version, or terminate the run"
-    if head.ready and head.needs_slot and head.queue not in runs.queues:
-        return f"waits in the queue {head.queue!r}, which is not declared: declare it, or cancel the run"
-    if head.cause is not None:
-        told = redact(str(head.cause))
-        return told if head.has_ended else f"is being undone: {told}"
-    if head.has_ended:
-        return head.left_unread
-    if head.status is Status.RUNNING:
-        is_gone = all(node.id != head.owner for node in runs.nodes)
-        return f"its node {head.node} is gone: another will take over" if is_gone else ""
-    if head.ready and head.needs_slot:
-        return f"waits for a slot in the queue {head.queue!r}"
-    if head.signals:
-        return f"waits for the signal {' or '.join(map(repr, head.signals))}"
+def _note(runs: Runs, run: RunRecord) -> str:
+    if run.outcome.error:
+        return redact(run.outcome.error)
+    if not run.has_ended and runs.nodes and all(run.workflow not in node.workflows for node in runs.nodes):
+        return f"waits for a node with {run.title}: deploy that version, or terminate the run"
+    if run.status is Status.QUEUED and run.needs_slot and run.routing.queue not in runs.queues:
+        return (
+            f"waits in the queue {run.routing.queue!r}, which is not declared: declare it, or cancel the run"
+        )
+    if run.outcome.cause is not None:
+        told = redact(str(run.outcome.cause))
+        return told if run.has_ended else f"is being undone: {told}"
+    if run.has_ended:
+        return run.outcome.describe_unread()
+    if run.status is Status.RUNNING:
+        is_gone = all(node.id != run.ownership.owner for node in runs.nodes)
+        return f"its node {run.ownership.node} is gone: another will take over" if is_gone else ""
+    if run.status is Status.QUEUED and run.needs_slot:
+        return f"waits for a slot in the queue {run.routing.queue!r}"
+    if run.wait.signals:
+        return f"waits for the signal {' or '.join(map(repr, run.wait.signals))}"
     return ""
 
 
 def _story(
-    head: RunHead, note: str, replayed: Replayed, steps: list[TimelineStep], now: float
+    run: RunRecord, note: str, replayed: Replayed, steps: list[TimelineStep], now: float
 ) -> tuple[str, list[RunAction]]:
     """Return a sentence about a run's state, and the actions that an operator can take."""
     following = ", ".join(name for _, name in replayed.open)
     undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
-    if head.status is Status.PARKED:
-        forward = f"undo {replayed.undo[0]}" if head.cause and replayed.undo else following
+    if run.status is Status.PARKED:
+        forward = f"undo {replayed.undo[0]}" if run.outcome.cause and replayed.undo else following
         resume = RunAction("resume", f"fix the cause, then resume it{forward and f' with {forward}'}")
         give_up = RunAction("terminate", "give up, and undo nothing more")
-        other = give_up if head.cause or head.pivot else RunAction("cancel", undoes)
+        other = give_up if run.outcome.cause or run.progress.pivot else RunAction("cancel", undoes)
         return f"is parked, and waits for you: {note}", [resume, other]
-    if head.status is Status.DONE:
-        return f"succeeded after {span(head.ended - head.created)}.", []
-    if head.error:
+    if run.status is Status.DONE:
+        return f"succeeded after {span(run.outcome.ended - run.request.created)}.", []
+    if run.outcome.error:
         return note, []
-    if head.has_ended:
-        ended = "has failed" if head.status is Status.FAILED else "was cancelled"
+    if run.has_ended:
+        ended = "has failed" if run.status is Status.FAILED else "was cancelled"
         undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
         return f"{ended}{undone}: {note}", [RunAction("retry", "start it again")]
-    if head.cause is not None:
+    if run.outcome.cause is not None:
         return note, []
     signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
     answers = [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
-    if head.status is Status.RUNNING:
-        return note or f"is running on {head.node}: {following}", answers
-    if head.signals or head.ready:
+    if run.status is Status.RUNNING:
+        return note or f"is running on {run.ownership.node}: {following}", answers
+    if run.wait.signals or run.status is Status.QUEUED:
         return note or "waits for a node.", answers
-    return note or f"sleeps until {moment(head.due)}, for another {span(head.due - now)}.", []
+    return note or f"sleeps until {moment(run.wait.wake_at)}, for another {span(run.wait.wake_at - now)}.", []
 
 
 def _json(value: object) -> str:

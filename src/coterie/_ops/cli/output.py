@@ -57,7 +57,7 @@ OutputRow: TypeAlias = Mapping[str, object]
 
 _STATES = {
     "green": {"done", "holds", "on", "ready", "serving", "up"},
-    "cyan": {"due", "running"},
+    "cyan": {"scheduled", "queued", "running", "retrying", "waiting"},
     "yellow": {"away", "draining", "missed", "parked", "skipped", "waits"},
     "red": {"active", "cancelled", "crashed", "failed", "unreachable"},
     "dim": {"over", "stopped"},

@@ -46,7 +46,7 @@ export function overview() {
 
 function backlog() {
   const { data } = runCounts();
-  return data && ` Runs: ${total(data, "running")} running, ${total(data, "due")} waiting.`;
+  return data && ` Runs: ${total(data, "running")} running, ${total(data, "queued")} queued.`;
 }
 
 /** @param {NodeSummary[]} nodes @param {Top} top */

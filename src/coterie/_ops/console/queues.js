@@ -4,7 +4,7 @@ import { actionButton } from "./actions.js";
 import { capitalize, count, duration, moment, number } from "./format.js";
 import { live } from "./live.js";
 import { address } from "./route.js";
-import { runnables, statusName } from "./run.js";
+import { runnables } from "./run.js";
 import { about, cli } from "./session.js";
 import { clamped, faint, footer, link, loaded, meter, panel, table } from "./widgets.js";
 
@@ -78,7 +78,7 @@ export function queuesPanel() {
   const named = ({ queue, concurrency }) => (concurrency ? queue : "");
   /** @param {QueueSummary} row */
   const waiting = (row) =>
-    toRuns(number(row.waiting) + (row.more ? "+" : ""), { queue: named(row), status: "due" });
+    toRuns(number(row.waiting) + (row.more ? "+" : ""), { queue: named(row), status: "queued" });
   /** @param {QueueSummary} row */
   const places = ({ running, concurrency }) =>
     concurrency && `${number(running ?? 0)} of ${number(concurrency)}`;
@@ -121,13 +121,13 @@ export function countsPanel() {
     loaded(runCounts(), (counted) => {
       /** @param {Status} status @returns {import("./widgets.js").Column<string>} */
       const column = (status) => [
-        statusName(status),
+        capitalize(status),
         (workflow) => toRuns(total(counted, status, workflow), { workflow, status }),
         "numeric",
       ];
       return table(Object.keys(counted.workflows), { key: (name) => name }, [
         ["Name", (workflow) => link(address("workflows", { workflow }), workflow), "wrap"],
-        .../** @type {Status[]} */ (["due", "running", "failed", "done"]).map(column),
+        .../** @type {Status[]} */ (["queued", "running", "retrying", "failed", "done"]).map(column),
         ["Median", (name) => duration(red(name)?.p50_s), "numeric wide"],
         ["p99", (name) => duration(red(name)?.p99_s), "numeric wide"],
       ]);

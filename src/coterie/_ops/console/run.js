@@ -26,7 +26,17 @@ import {
 /** @import { RunDetail, Status } from "coterie-api" */
 
 /** @type {Record<Status, import("./widgets.js").Icon>} */
-const ICONS = { parked: "need", running: "dot", due: "wait", failed: "fail", cancelled: "undo", done: "ok" };
+const ICONS = {
+  parked: "need",
+  running: "dot",
+  queued: "wait",
+  retrying: "wait",
+  waiting: "wait",
+  scheduled: "wait",
+  failed: "fail",
+  cancelled: "undo",
+  done: "ok",
+};
 export const STATUSES = /** @type {Status[]} */ (Object.keys(ICONS));
 /** @type {Record<string, import("./waterfall.js").Look>} */
 const LOOKS = {
@@ -55,9 +65,7 @@ export function runnables(ending = "", between = " or ") {
 }
 
 /** @param {Status} status */
-export const statusName = (status) => (status === "due" ? "Waiting" : capitalize(status));
-/** @param {Status} status */
-export const runBadge = (status) => badge(ICONS[status], statusName(status));
+export const runBadge = (status) => badge(ICONS[status], capitalize(status));
 
 /** @param {string} path */
 export function runPanel(path) {
@@ -143,7 +151,7 @@ function choices({ run, status, steps, choices: advised }) {
     const verb = /** @type {"resume" | "retry" | "cancel" | "terminate"} */ (action);
     return offer(verb === "cancel" ? "Cancel run" : capitalize(verb), `${verb}_runs`, { paths }, options);
   });
-  if (status === "running" || status === "due")
+  if (status === "running" || ICONS[status] === "wait")
     return [offers, offer("Cancel run", "cancel_runs", { paths })];
   // A fork starts at a recorded step outside of any `gather`. The last one repeats the least.
   const last = steps.findLast(

@@ -2,11 +2,11 @@
 
 import { actionButton } from "./actions.js";
 import { h, redraw } from "./dom.js";
-import { count, duration, moment, number } from "./format.js";
+import { capitalize, count, duration, moment, number } from "./format.js";
 import { live } from "./live.js";
 import { runCounts, total } from "./queues.js";
 import { param, setParams } from "./route.js";
-import { runBadge, runnables, runPanel, statusName, STATUSES } from "./run.js";
+import { runBadge, runnables, runPanel, STATUSES } from "./run.js";
 import { askForValues, declares, showsValues } from "./session.js";
 import {
   button,
@@ -65,7 +65,7 @@ export function workflows() {
   /** @type {[string, import("./dom.js").Content][]} */
   const options = STATUSES.map((status) => [
     status,
-    [statusName(status), counts.data && !wanted.queue && faint(total(counts.data, status, wanted.workflow))],
+    [capitalize(status), counts.data && !wanted.queue && faint(total(counts.data, status, wanted.workflow))],
   ]);
   return [
     loaded(counts, story),
@@ -129,7 +129,7 @@ function story(counted) {
       !!failed && ` ${total(counted, "failed")} ${failed === 1 ? "has" : "have"} failed.`,
     ],
     !!parked && "A parked run keeps its progress and waits for you. ",
-    `Right now, ${total(counted, "running")} running and ${total(counted, "due")} waiting for a place, a node, a time or a signal.`,
+    `Right now, ${total(counted, "running")} running, ${total(counted, "queued")} queued, ${total(counted, "retrying")} retrying, ${total(counted, "waiting")} waiting and ${total(counted, "scheduled")} scheduled.`,
   );
 }
 
@@ -175,7 +175,7 @@ function nextAction({ run, status }) {
 /** @param {RunList} found @param {Status[]} statuses */
 function bulkActions({ runs, more }, statuses) {
   const { all, paths, limit } = listing;
-  const named = `${statusName(statuses[0]).toLowerCase()} runs${param("workflow") && ` of ${param("workflow")}`}`;
+  const named = `${statuses[0]} runs${param("workflow") && ` of ${param("workflow")}`}`;
   const selected = all || paths.size > 0;
   const args = all ? { statuses, workflow: param("workflow") } : { paths: [...paths] };
   /** @param {Api["resume_runs"]["result"]["result"]} result */

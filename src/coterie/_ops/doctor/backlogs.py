@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple
 
-from coterie._core.errors import NotFound
 from coterie._core.runs.client import Runs
 from coterie._core.runs.keys import path_in_index, waits_since
 from coterie._core.runs.queues import Queue
-from coterie._core.runs.state import ASIDE, RunHead, Status
-from coterie._core.worker.capacity import ASYNC, PACE, THREADS, WORKERS
+from coterie._core.runs.ready_queues import ASYNC, THREADS, WORKERS, Need, ReadyQueue
+from coterie._core.runs.state import PENDING, RunRecord
+from coterie._core.worker.capacity import PACE, Pace
 
 __all__ = ["Backlog", "backlogs"]
 
@@ -25,7 +24,7 @@ class Backlog(NamedTuple):
     """The runs of one workflow that wait in one queue or pool, or just for a node if `queue` is empty."""
 
     queue: str
-    first: RunHead
+    first: RunRecord
     runs: int
     waited_s: float
     still_s: float
@@ -38,41 +37,43 @@ class Backlog(NamedTuple):
 
 async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
     """Return the backlogs among the first `limit` runs of each queue, each pool and the other due runs."""
-
-    async def read(queue: str, still_s: float, begun_per_s: float, prefix: str = "") -> list[Backlog]:
-        page = await runs.store.scan(prefix or runs.keys.ready_queue(queue), limit=limit)
-        by_workflow = defaultdict[str, list[str]](list)
-        for entry in page.entries:
-            if not runs.keys.is_timeout(entry.key) and waits_since(entry.key) <= now:
-                by_workflow[path_in_index(entry.key).partition("/")[0]].append(entry.key)
-        if (declared := runs.queues.get(queue)) and declared.rate:
-            still_s -= 1 / declared.rate.rate
-        found = []
-        for indexes in by_workflow.values():
-            with suppress(NotFound):
-                head = await runs.read(path_in_index(oldest := min(indexes, key=waits_since)))
-                if head.status is Status.DUE:
-                    waited_s = now - max(waits_since(oldest), head.created)
-                    arrived = await arrivals(oldest) if declared and waited_s > _RECENT_S else 0
-                    found.append(
-                        Backlog(
-                            queue, head, len(indexes), waited_s, still_s, begun_per_s, arrived / _RECENT_S
-                        )
-                    )
-        return found
-
-    async def arrivals(index: str) -> int:
-        """Count the recent runs with the same queue, priority and key as the index entry `index`."""
-        prefix, after = runs.keys.ready_since(index, now - _RECENT_S)
-        page = await runs.store.scan(prefix, after=after, limit=_MAX_ARRIVALS)
-        return len(page.entries)
-
-    queues = [*runs.runtime.app.declared(Queue), ASYNC, THREADS, WORKERS]
-    answers = (await PACE.ask_all(runs.runtime, queues)).answered.values()
-    still = [min((each[at][0] for each in answers), default=0.0) for at in range(len(queues))]
-    begun = [sum(each[at][1] for each in answers) for at in range(len(queues))]
     keys = runs.keys
-    others = (
-        read("", 0.0, 0.0, prefix) for prefix in (keys.timers, keys.ready_queue("~"), keys.ready + ASIDE)
-    )
-    return list(chain(*await asyncio.gather(*others, *map(read, queues, still, begun))))
+    prefixes = {name: keys.waiting_for_slot(name) for name in runs.runtime.app.declared(Queue)}
+    for pool in (ASYNC, THREADS, WORKERS):
+        prefixes[pool] = keys.ready_queue(ReadyQueue(Need.ROOM, pool=pool))
+    responses = await PACE.ask_all(runs.runtime, list(prefixes))
+    without_pace = (keys.timers, keys.ready_queue(ReadyQueue(Need.ROOM)), keys.unroutable)
+    reads = [_read(runs, "", prefix, [], now=now, limit=limit) for prefix in without_pace]
+    for number, (name, prefix) in enumerate(prefixes.items()):
+        paces = [response[number] for response in responses.answered.values()]
+        reads.append(_read(runs, name, prefix, paces, now=now, limit=limit))
+    return list(chain(*await asyncio.gather(*reads)))
+
+
+async def _read(
+    runs: Runs, queue: str, prefix: str, paces: list[Pace], *, now: float, limit: int
+) -> list[Backlog]:
+    page = await runs.store.scan(prefix, limit=limit)
+    by_workflow = defaultdict[str, list[str]](list)
+    for entry in page.entries:
+        if not runs.keys.is_timeout(entry.key) and waits_since(entry.key) <= now:
+            by_workflow[path_in_index(entry.key).partition("/")[0]].append(entry.key)
+    still_s = min((pace.idle_s for pace in paces), default=0.0)
+    begun_per_s = sum(pace.begun_per_s for pace in paces)
+    declared = runs.queues.get(queue)
+    if declared is not None and declared.rate is not None:
+        still_s -= 1 / declared.rate.rate
+    found = []
+    for indexes in by_workflow.values():
+        oldest = min(indexes, key=waits_since)
+        stored = await runs.get(path_in_index(oldest))
+        if stored is None or stored.run.status not in PENDING:
+            continue
+        waited_s = now - max(waits_since(oldest), stored.run.request.created)
+        arrived_per_s = 0.0
+        if declared is not None and waited_s > _RECENT_S:
+            after = runs.keys.queued_after(oldest, now - _RECENT_S)
+            recent = await runs.store.scan(runs.keys.queued_with(oldest), after=after, limit=_MAX_ARRIVALS)
+            arrived_per_s = len(recent.entries) / _RECENT_S
+        found.append(Backlog(queue, stored.run, len(indexes), waited_s, still_s, begun_per_s, arrived_per_s))
+    return found

@@ -17,13 +17,13 @@ from coterie._core.locks.inspection import LockQueueState, deadlocks
 from coterie._core.node.status import NodeFacts
 from coterie._core.ports import Durability, StoreGuarantees
 from coterie._core.runs.queues import served_as
-from coterie._core.runs.state import RunHead
+from coterie._core.runs.ready_queues import ASYNC
+from coterie._core.runs.state import RunRecord
 from coterie._core.schedules.inspection import ScheduleState
 from coterie._core.schedules.policy import MAX_PARKED
 from coterie._core.sql.binding import StuckRow
 from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.logs import ErrorGroup
-from coterie._core.worker.capacity import ASYNC
 
 from ..admin.text import counted, listed, span
 from ..reports.health import DEATHS_S, Health
@@ -84,8 +84,8 @@ class Facts:
     errors: list[ErrorGroup] = field(default_factory=list)
     locks: list[LockQueueState] = field(default_factory=list)
     schedules: list[ScheduleState] = field(default_factory=list)
-    parked: list[RunHead] = field(default_factory=list)
-    unserved: list[RunHead] = field(default_factory=list)
+    parked: list[RunRecord] = field(default_factory=list)
+    unserved: list[RunRecord] = field(default_factory=list)
     """Runs that are due, in a queue that no node serves."""
     backlogs: list[Backlog] = field(default_factory=list)
     outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
@@ -408,43 +408,48 @@ def _schedules(facts: Facts) -> Iterator[Finding]:
 def _workflows(facts: Facts) -> Iterator[Finding]:
     # Parked ticks have their own finding.
     ticks = {tick.run for state in facts.schedules for tick in state.parked}
-    if parked := [head for head in facts.parked if head.path not in ticks]:
+    if parked := [run for run in facts.parked if run.path not in ticks]:
         first, count = parked[0], len(parked)
         many = f"{at_least(count, 'run')} are parked, among them {first.path}"
-        summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
-        yield finding("parked_workflows", summary, *(head.path for head in parked))
-    for queue in sorted({served_as(head.queue) for head in facts.unserved}):
-        paths = [head.path for head in facts.unserved if served_as(head.queue) == queue]
+        summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.outcome.error}"
+        yield finding("parked_workflows", summary, *(run.path for run in parked))
+    for queue in sorted({served_as(run.routing.queue) for run in facts.unserved}):
+        paths = [run.path for run in facts.unserved if served_as(run.routing.queue) == queue]
         summary = f"No node serves the queue {queue}, with {at_least(len(paths), 'run')} such as {paths[0]}"
         yield finding("queue_unserved", summary, *paths, queue=queue)
 
 
 def _backlogs(facts: Facts) -> Iterator[Finding]:
     stalled = set[str]()
-    for queue, head, count, waited_s, still_s, begun, arrived in sorted(
+    for queue, run, count, waited_s, still_s, begun, arrived in sorted(
         facts.backlogs, key=lambda each: -each.waited_s
     ):
-        serving = [m for m in facts.members if not m.queues or served_as(head.queue) in m.queues]
-        waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
+        serving = [m for m in facts.members if not m.queues or served_as(run.routing.queue) in m.queues]
+        waiting = f"{run.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
         if facts.members and not serving:
             continue  # The check `queue_unserved` reports this case.
-        if serving and all(head.workflow not in each.workflows for each in serving):
-            yield finding("runs_not_taken", f"No node has the code of {head.title}: {waiting}", head.path)
+        if serving and all(run.workflow not in each.workflows for each in serving):
+            yield finding("runs_not_taken", f"No node has the code of {run.title}: {waiting}", run.path)
         elif waited_s >= LAG_S and not (queue and serving):
-            yield finding("runs_not_taken", f"No node takes the runs of {head.title}: {waiting}", head.path)
+            yield finding("runs_not_taken", f"No node takes the runs of {run.title}: {waiting}", run.path)
         elif min(waited_s, still_s) >= _STALLED_S and queue not in stalled:
             stalled.add(queue)
-            name = f"for {queue[1:]}" if queue == head.pool else queue
+            name = f"for {queue[1:]}" if queue == run.routing.pool else queue
             summary = f"The queue {name} has not moved for {span(still_s)}: {waiting}"
-            yield finding("queue_stalled", summary, head.path)
+            yield finding("queue_stalled", summary, run.path)
         # A named queue limits its runs on purpose, and the chunks of a batch are meant to wait their turn.
-        elif waited_s >= LAG_S and queue == head.pool and queue not in stalled and head.chunk is None:
+        elif (
+            waited_s >= LAG_S
+            and queue == run.routing.pool
+            and queue not in stalled
+            and run.request.chunk is None
+        ):
             lack = "slots for async tasks" if queue == ASYNC else queue[1:]
-            yield finding("backlog", f"The default queue has too few {lack}: {waiting}", head.path)
+            yield finding("backlog", f"The default queue has too few {lack}: {waiting}", run.path)
         elif waited_s >= LAG_S and arrived > _GROWING * begun and queue not in stalled:
             stalled.add(queue)
             rates = f"{arrived * 60:,.0f} runs a minute join the queue {queue}, and {begun * 60:,.0f} begin"
-            yield finding("backlog_growing", f"{rates}: {waiting}", head.path)
+            yield finding("backlog_growing", f"{rates}: {waiting}", run.path)
 
 
 def _outboxes(facts: Facts) -> Iterator[Finding]:

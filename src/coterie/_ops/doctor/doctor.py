@@ -21,7 +21,7 @@ from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import DEFAULT, served_as
 from coterie._core.runs.search import Filter, find_runs
-from coterie._core.runs.state import Status
+from coterie._core.runs.state import PENDING, Status
 from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states
 from coterie._core.sql.binding import TablesBinding
@@ -172,9 +172,9 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
         if unserved and facts.members:
             facts.unserved = await find_runs(
                 runs,
-                Filter(statuses=(Status.DUE,)),
+                Filter(statuses=PENDING),
                 limit=MAX_COUNTED,
-                may=lambda head: served_as(head.queue) in unserved and head.due <= facts.now,
+                may=lambda run: served_as(run.routing.queue) in unserved and run.wait.wake_at <= facts.now,
             )
 
 

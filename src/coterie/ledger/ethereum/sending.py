@@ -183,7 +183,7 @@ class Sender:
         cost = int(call.wei) + gas * (await self._offer([]))[0]
         if await self._rpc.number("eth_getBalance", account, "latest") < cost:
             raise Rejected(f"{account} has less than {cost} wei, which the call may cost with its fee")
-        run = step_here("send").run.head.path
+        run = step_here("send").run.record.path
         return _Order(call, account, await self._count(account, "latest"), gas), run
 
     async def _offer(self, earlier: Sequence[_Signed]) -> tuple[int, int]:
@@ -262,7 +262,7 @@ class Sender:
             await self._rpc.ask(str, "eth_sendRawTransaction", signed.raw)
         except RpcRefused as refusal:
             if complains and "already" not in refusal.message:
-                _log.warning("%s waits: %s", step_here("send").run.head.path, refusal.message)
+                _log.warning("%s waits: %s", step_here("send").run.record.path, refusal.message)
             return "insufficient funds" not in refusal.message.lower()
         return True
 

@@ -20,6 +20,7 @@ from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
 from coterie._core.runs.state import Status
+from coterie._core.runs.watching import watch_records
 from coterie._core.tasks.updates import Update
 from coterie._ops.http.access import Access
 from coterie._ops.http.exchange import Exchange
@@ -86,9 +87,9 @@ class _Calls(Generic[A, R]):
         """Send where a run is now, and each change, until it ends or is parked."""
         runs, path, last = self._workflow.runs(), self._workflow.handle(id).path, None
         await runs.check_access(self._workflow.name, path, id)
-        async with aclosing(runs.heads(path)) as heads:
-            async for head in heads:
-                if (state := self._state(RunStatus.of(head))) != last:
+        async with aclosing(watch_records(runs, path)) as records:
+            async for run in records:
+                if (state := self._state(RunStatus.of(run))) != last:
                     yield (last := state)
 
     async def result(self, id: str) -> R:  # noqa: A002

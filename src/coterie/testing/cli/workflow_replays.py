@@ -10,7 +10,7 @@ import click
 
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.search import Filter, find_runs
-from coterie._core.runs.state import Status
+from coterie._core.runs.state import PENDING, Status
 from coterie._ops.admin.registry import Cli
 from coterie._ops.admin.values import CliLimit
 from coterie._ops.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
@@ -23,7 +23,7 @@ from ..replays import RecordedRuns, read_runs, record_run, replay_run
 
 __all__ = ["export", "replay"]
 
-_UNPARKED = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNING)
+_UNPARKED = (Status.DONE, Status.FAILED, Status.CANCELLED, *PENDING, Status.RUNNING)
 """The statuses that are exported by default. Parked runs are excluded: the code already fails on them."""
 
 
@@ -53,7 +53,7 @@ def export(
         runs, chosen = runs_of(runtime), paths
         if not paths:
             wanted = Filter(statuses=statuses or _UNPARKED, workflow=workflow, attributes=attributes or {})
-            chosen = tuple(head.path for head in await find_runs(runs, wanted, limit=limit))
+            chosen = tuple(run.path for run in await find_runs(runs, wanted, limit=limit))
         return RecordedRuns(
             app=runtime.app.name, runs=tuple([await record_run(runs, path) for path in chosen])
         )

@@ -63,11 +63,12 @@ class HostWatcher:
         return isinstance(error, self.fatal) and not isinstance(error.__cause__, OSError)
 
 
-# The simulator works without any extension.
 # A node imports these when it starts. Load them once, and not in each universe.
 import_module("coterie._core.node.opening")
+import_module("coterie._core.worker.block")
 import_module("coterie._ops.node")
 
+# The simulator works without any extension.
 _tcp = import_module("coterie.peers.tcp") if find_spec("coterie.peers") else None
 
 _CLUSTER_KEY = "the hosts of one universe"

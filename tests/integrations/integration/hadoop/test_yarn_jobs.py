@@ -44,7 +44,7 @@ async def until(ask: Callable[[], Awaitable[Any] | object]) -> Any:
 
 
 async def is_on(run: Any, node: asyncio.subprocess.Process) -> bool:
-    return (await run_job.runs().read(f"run_job/{run.id}")).node == str(node.pid)
+    return (await run_job.runs().read(f"run_job/{run.id}")).ownership.node == str(node.pid)
 
 
 class Stage:
@@ -139,7 +139,7 @@ async def spark_runs_once_although_two_nodes_die(stage: Stage) -> None:
     await until(lambda: is_on(run, stage.nodes[-1]))
     stage.nodes[-1].terminate()
     await stage.nodes[-1].wait()
-    assert (await run.status()).status == "due", "a node that shuts down hands the run over"
+    assert (await run.status()).status == "queued", "a node that shuts down hands the run over"
     await stage.start_node()
     may_end.touch()
     result = await run.result()

@@ -161,7 +161,7 @@ async def test_a_client_starts_signals_and_follows_a_run(cluster: Cluster) -> No
     assert await ada.ok("checkout/query/progress", **run) == ["Rome"]
     assert [json.loads(line) for line in (await answers).iter_lines()] == [[], ["Rome"]]
     seen = [json.loads(line)["status"] for line in (await states).iter_lines()]
-    assert "due" in seen
+    assert "waiting" in seen
     assert seen[-1] == "done"
     assert await ada.refused("checkout/signal/address", **run, value="late") == 409
 

@@ -69,7 +69,7 @@ def test_workflows_in_progress_continue_beside_a_new_version() -> None:
         progress = upgraded("travel", SOUND, old, 6).progress
     assert progress.verdicts == {Verdict.OK: 6}
     assert progress.workflows["done"] > 100
-    assert progress.workflows["due"] > 0, "some wait for a signal"
+    assert progress.workflows["waiting"] > 0, "some wait for a signal"
 
 
 def test_workflows_whose_version_is_gone_are_found(tmp_path: Path) -> None:

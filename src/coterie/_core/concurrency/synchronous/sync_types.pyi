@@ -27,12 +27,12 @@ from coterie._core.runs.queues import Queue
 from coterie._core.runs.state import Status
 from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.tasks.batch import Progress
+from coterie._core.tasks.handle import Handle
 from coterie._core.tasks.outputs import Output, OutputItem
 from coterie._core.tasks.queries import Query
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.status import RunStatus
 from coterie._core.tasks.updates import Update
-from coterie._core.tasks.workflow import Handle
 
 _A = TypeVar("_A")
 _B = TypeVar("_B")

@@ -12,8 +12,10 @@ from coterie._core.node import App
 from coterie._core.ports.context import current
 from coterie._core.replay.compatibility import replay
 from coterie._core.runs.client import Runs
-from coterie._core.runs.search import Filter, find_runs, read_run
-from coterie._core.runs.state import RunHead, Status
+from coterie._core.runs.control import resume
+from coterie._core.runs.history import read_history
+from coterie._core.runs.search import Filter, find_runs
+from coterie._core.runs.state import PENDING, RunRecord, Status
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError
 
@@ -43,12 +45,12 @@ async def settle_runs(app: App, found: Counter[str]) -> ProgramFailure | None:
     while loop.time() < end_s and await _answer(partial(_are_busy, runs), end_s):  # noqa: ASYNC110 - it ends
         await asyncio.sleep(_POLL_S)
     stuck = None
-    for head in await _answer(
+    for run in await _answer(
         partial(find_runs, runs, Filter(statuses=tuple(Status)), limit=_MAX_RUNS), end_s
     ):
-        found[head.status.value] += 1
-        if stuck is None and not head.has_ended:
-            stuck = await _answer(partial(_why_stuck, app, runs, head), end_s)
+        found[run.status.value] += 1
+        if stuck is None and not run.has_ended:
+            stuck = await _answer(partial(_why_stuck, app, runs, run), end_s)
     return stuck
 
 
@@ -64,22 +66,22 @@ async def _answer(ask: Callable[[], Awaitable[T]], end_s: float) -> T:
 
 
 async def _resume(runs: Runs) -> None:
-    for head in await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=_MAX_RUNS):
-        await runs.resume(head.path)
+    for run in await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=_MAX_RUNS):
+        await resume(runs, run.path)
 
 
 async def _are_busy(runs: Runs) -> bool:
     now = runs.clock.time()
-    under_way = Filter(statuses=(Status.RUNNING, Status.DUE))
-    return bool(await find_runs(runs, under_way, limit=1, may=lambda head: head.ready or head.due <= now))
+    under_way = Filter(statuses=(Status.RUNNING, *PENDING))
+    return bool(await find_runs(runs, under_way, limit=1, may=lambda run: run.wait.wake_at <= now))
 
 
-async def _why_stuck(app: App, runs: Runs, head: RunHead) -> ProgramFailure | None:
-    told = head.error
-    if head.status is not Status.PARKED:
-        head, records = await read_run(runs, head.path)
-        told = replay(app.declared(Workflow), app.errors, head, records).problem
+async def _why_stuck(app: App, runs: Runs, run: RunRecord) -> ProgramFailure | None:
+    told = run.outcome.error
+    if run.status is not Status.PARKED:
+        run, records = await read_history(runs, run.path)
+        told = replay(app.declared(Workflow), app.errors, run, records).problem
     if not told:
         return None
-    sentence = f"the run {head.path}, which began on {head.title}, cannot go on: {told}"
-    return ProgramFailure(f"workflow {head.workflow}", sentence, Violation(sentence))
+    sentence = f"the run {run.path}, which began on {run.title}, cannot go on: {told}"
+    return ProgramFailure(f"workflow {run.workflow}", sentence, Violation(sentence))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from ..cluster.claims import Lost
 from ..ports.context import Carrier
-from ..runs.state import RunHead
 from ..telemetry.tracing import Attributes, Span, child_span, resumed_span
-from .body_driver import RunSuspended
+from .exceptions import RunSuspended
+from .state import RunRecord
 
-__all__ = ["playing", "starting", "stepping"]
+__all__ = ["run_span", "step_span", "trace_start"]
 
 _EXPECTED = (RunSuspended, Lost)
 
@@ -17,18 +17,20 @@ def _attributes(workflow: str, id_: str) -> Attributes:
     return {"coterie.workflow.name": workflow, "coterie.workflow.id": id_}
 
 
-def starting(workflow: str, id_: str) -> Carrier | None:
+def trace_start(workflow: str, id_: str) -> Carrier | None:
     """Mark the start of a run in the current trace, and return the context for the run to store."""
     with child_span(f"start {workflow}", "producer", _attributes(workflow, id_)) as span:
         return span.carrier
 
 
-def playing(head: RunHead) -> Span:
+def run_span(run: RunRecord) -> Span:
     """Start the span for the time that this node works on a run."""
-    attributes = _attributes(head.workflow, head.id)
-    return resumed_span(head.context, f"workflow {head.workflow}", "consumer", attributes, expected=_EXPECTED)
+    attributes = _attributes(run.workflow, run.id)
+    return resumed_span(
+        run.request.context, f"workflow {run.workflow}", "consumer", attributes, expected=_EXPECTED
+    )
 
 
-def stepping(run: Carrier | None, name: str, attempt: int) -> Span:
+def step_span(run: Carrier | None, name: str, attempt: int) -> Span:
     """Start the span for one attempt of a step, as a child of the span of its run."""
     return resumed_span(run, f"step {name}", "internal", {"coterie.attempt": attempt}, expected=_EXPECTED)

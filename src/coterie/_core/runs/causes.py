@@ -1,0 +1,91 @@
+"""The stored form of the error with which a step or a run has ended."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ..effects import serialize_error
+from ..errors import Outcome, RemoteError
+from ..ports.wire import Failure
+
+__all__ = ["Cause", "clipped"]
+
+_MAX_DETAIL_BYTES = 32 * 1024
+_MAX_TEXT = 4000
+_MAX_TRACEBACK = 8000
+
+
+class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored form of an error."""
+
+    code: str
+    message: str
+    hint: str
+    outcome: Outcome
+    detail: bytes = b""
+    after_effect: bool = False
+    """Whether the step may have had an effect before the error. A declared error keeps its own `outcome`."""
+    traceback: str = ""
+    """The end of the traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
+    preserved: bytes = b""
+    """The serialized exception, with its type and attributes, if a step raised it as a `FinalError`."""
+
+    def preserving(self, error: Exception) -> Cause:
+        """Return this cause with a serialized copy of `error`, unless the copy is too large."""
+        preserved = serialize_error(error)
+        if len(preserved) > _MAX_DETAIL_BYTES:
+            return self
+        return msgspec.structs.replace(self, preserved=preserved)
+
+    @classmethod
+    def of(cls, failure: Failure) -> Cause:
+        """Convert an error from its wire form to its stored form.
+
+        An oversized error is truncated to its type, the beginning of its message and the end of its
+        traceback.
+        """
+        detail = failure.detail
+        if len(detail) > _MAX_DETAIL_BYTES:
+            detail = b""
+        return cls(
+            code=failure.code,
+            message=clipped(failure.message),
+            hint=clipped(failure.hint),
+            outcome=failure.outcome,
+            detail=detail,
+            traceback=failure.traceback[-_MAX_TRACEBACK:],
+        )
+
+    def is_same_error(self, other: Cause) -> bool:
+        """Return whether two causes have the same code and message, whatever their tracebacks."""
+        return self.code == other.code and self.message == other.message
+
+    def __str__(self) -> str:
+        return f"{self.type_name}: {self.message}"
+
+    @property
+    def type_name(self) -> str:
+        """The name of the error's type, or its code if the app or Coterie declares it."""
+        # Errors that the app does not declare all share one code, and carry their type name in `detail`.
+        if self.code == RemoteError.code and self.detail:
+            return str(msgspec.msgpack.decode(self.detail) or self.code)
+        return self.code
+
+    @property
+    def failure(self) -> Failure:
+        """The error in its wire form."""
+        return Failure(
+            self.code,
+            self.message,
+            hint=self.hint,
+            outcome=self.outcome,
+            detail=self.detail,
+            traceback=self.traceback,
+        )
+
+
+def clipped(text: str) -> str:
+    """Truncate an error message, because messages from other code can be megabytes long."""
+    if len(text) <= _MAX_TEXT:
+        return text
+    return f"{text[:_MAX_TEXT]}..."

@@ -1,0 +1,181 @@
+"""Ends a run: stores its outcome under a lease, and deletes the pages of its journal and outputs.
+
+One commit usually does all of that. If there are too many pages, they are deleted afterwards, and the index
+entry that names the owner is deleted last. While that entry exists, another node will call `finish_cleanup`
+if the owner dies.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ..effects import StepRecord, read_record
+from ..errors import LeaseLost
+from ..ports.store import ABSENT, Check, Commit, Put
+from ..storage.commits import erase, size_of
+from ..storage.reading import read_all
+from . import transitions
+from .client import Runs
+from .expiry import retention_of
+from .output_log import OutputState, read_items
+from .payloads import blob_prefix
+from .state import Parent, RunRecord, Status, StoredRun, encode
+from .transitions import Transition
+from .writer import RunWriter
+
+__all__ = ["end_run", "finish_cleanup"]
+
+_log = logging.getLogger("coterie.workflows")
+
+
+class _Ending(NamedTuple):
+    """A run's final record in its stored form, its commit, and the keys to delete after that."""
+
+    run: RunRecord
+    commit: Commit
+    delete_later: Sequence[str] = ()
+
+
+async def end_run(writer: RunWriter, transition: Transition) -> None:
+    """Store a transition that ends the run. Raises `Lost` if the run has another owner."""
+    # Most mailboxes are empty, so skip the read.
+    mailbox_check = Check(writer.runs.keys.mailbox(writer.path), ABSENT)
+    async with writer.lock:
+        if writer.is_in_doubt:
+            await writer.resolve_doubt()
+        run = transition(writer.run)
+        while not await _try_to_end(writer, run, mailbox_check):
+            mailbox = await writer.read_mailbox()
+            mailbox_check = mailbox.unchanged
+            unread = Counter(signal.name for signal in mailbox.signals)
+            run = transitions.with_unread(run, dict(unread))
+    if run.outcome.unread:
+        _log.warning("the run %s %s", writer.path, run.outcome.describe_unread())
+
+
+async def _try_to_end(writer: RunWriter, run: RunRecord, mailbox_check: Check) -> bool:
+    """Commit the final record. Return False if the mailbox has changed, or the lease was lost."""
+    retention = retention_of(writer.runs, run)
+    try:
+        ending = None
+        if run.request.keep_s == 0 and run.status is Status.DONE and writer.output is None:
+            ending = await _discard(writer, run, mailbox_check)
+        if ending is None:
+            lease = retention.lease_nowait() or await writer.retry_outages(retention.lease)
+            ending = await _retain(writer, run, mailbox_check, lease)
+        version = await writer.commit_with_retries(ending.commit)
+    except LeaseLost:
+        retention.forget()
+        return False
+    if version is None:
+        return False
+    writer.adopt(ending.run, version)
+    if ending.delete_later:
+        await writer.delete(ending.delete_later)
+    return True
+
+
+async def _discard(writer: RunWriter, run: RunRecord, mailbox_check: Check) -> _Ending | None:
+    """Prepare to delete the whole run. Return None if that does not fit in one commit."""
+    keys = writer.runs.keys
+    deletes = [writer.key, *keys.indexes(writer.stored)]
+    if writer.answers:
+        deletes.append(keys.answers(writer.path))
+    if mailbox_check.version != ABSENT:
+        deletes.append(mailbox_check.key)
+    deletes += await writer.garbage()
+    commit = Commit(deletes=tuple(deletes), checks=(*writer.checks, mailbox_check))
+    if size_of(commit) > writer.runs.store.guarantees.max_commit_keys:
+        return None
+    return _Ending(run, commit)
+
+
+async def _retain(writer: RunWriter, run: RunRecord, mailbox_check: Check, lease: int) -> _Ending:
+    """Prepare to store the run's outcome until `lease` ends."""
+    keys = writer.runs.keys
+    final = await _store_payloads(writer, run, lease)
+    garbage = await writer.garbage(final.request.arguments, final.outcome.result, final.progress.journal)
+    if writer.output is not None:
+        garbage += await writer.keys_under(keys.output_pages(writer.path))
+    if not garbage:
+        final = transitions.without_owner(final)
+    change = keys.change(writer.stored, writer.version, final, lease=lease)
+    puts = change.puts
+    deletes = change.deletes
+    checks = (*change.checks, mailbox_check)
+    if writer.answers:
+        puts += (writer.put_answers(lease),)
+    if writer.output is not None:
+        puts += (await _archive_output(writer, writer.output.state, lease),)
+    if mailbox_check.version != ABSENT:
+        deletes += (mailbox_check.key,)
+    if run.request.parent is not None:
+        copy = await writer.retry_outages(partial(_copy_to_parent, writer, run.request.parent, run))
+        puts += copy.puts
+        checks += copy.checks
+    if not garbage:
+        return _Ending(final, Commit(puts, deletes, checks))
+    whole = Commit(puts, (*deletes, *garbage), checks)
+    if writer.stored is None or size_of(whole) <= writer.runs.store.guarantees.max_commit_keys:
+        return _Ending(final, whole)
+    owner_index = keys.index(writer.stored)
+    deletes = tuple(key for key in deletes if key != owner_index)
+    return _Ending(final, Commit(puts, deletes, checks), delete_later=[*garbage, owner_index])
+
+
+async def _store_payloads(writer: RunWriter, run: RunRecord, lease: int) -> RunRecord:
+    """Return `run` with its values in stored form. All of its blobs then expire with `lease`."""
+    arguments = run.request.arguments
+    if (
+        not run.progress.journal
+        and not blob_prefix(arguments)
+        and writer.payloads.is_plain(run.outcome.result)
+    ):
+        return run  # The usual task.
+    if blob_prefix(arguments):
+        arguments = await writer.read_payload(arguments)
+        arguments = await writer.store_payload(arguments, "the arguments of the run", lease)
+    result = await writer.store_payload(run.outcome.result, "the result of the run", lease)
+    journal = run.progress.journal
+    if journal:
+        journal = await writer.store_payload(journal, "the journal", lease)
+    return transitions.with_payloads(run, arguments=arguments, result=result, journal=journal)
+
+
+async def _archive_output(writer: RunWriter, state: OutputState, lease: int) -> Put:
+    """Return the write that stores all of the run's outputs as one value that expires with `lease`."""
+    keys = writer.runs.keys
+    items = await writer.retry_outages(partial(read_items, writer.runs, writer.path, state))
+    archive = await writer.store_payload(encode(items), "the output", lease, keys.output_archive(writer.path))
+    archived = replace(state, open=(), archive=archive)
+    return Put(keys.output_state(writer.path), encode(archived), lease)
+
+
+async def _copy_to_parent(writer: RunWriter, parent: Parent, run: RunRecord) -> Commit:
+    """Return the commit that copies the final record to the parent's journal, if the entry still exists."""
+    entry = await writer.runs.store.get(parent.key)
+    if entry is None or read_record(entry.value).name != writer.path:
+        return Commit()
+    result = await writer.payloads.keep(run.outcome.result, under=writer.runs.keys.blob_parts(parent.path))
+    summary = transitions.with_payloads(run, arguments=b"", result=result, journal=b"")
+    copy = StepRecord(writer.path, b"", encode(summary))
+    return Commit((Put(parent.key, encode(copy)),), checks=(Check(parent.key, entry.version),))
+
+
+async def finish_cleanup(runs: Runs, stored: StoredRun) -> None:
+    """Delete the entries that the last owner of a finished run has left behind."""
+    run = stored.run
+    keys = runs.keys
+    garbage: list[str] = []
+    for prefix in (keys.journal(run.path, run.progress.generation), keys.output_pages(run.path)):
+        garbage.extend(entry.key for entry in await read_all(runs.store, prefix))
+    payloads = runs.payloads(run.path)
+    garbage += await payloads.unused_parts(run.request.arguments, run.outcome.result, run.progress.journal)
+    garbage.append(keys.owned_by(run.ownership.owner) + run.path)
+    await erase(runs.store, garbage, (Check(keys.record(run.path), stored.version),))

@@ -1,0 +1,105 @@
+"""The records in a run's journal: one for each step, timer and signal. No I/O.
+
+A record is stored under its *position*, which identifies the call (see `replay/positions.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+
+from ..codec import record_decoder
+from ..effects import StepRecord
+from .causes import Cause
+
+__all__ = [
+    "CANCEL",
+    "CHILD",
+    "START_SUFFIX",
+    "TASK_STEP",
+    "UNDO",
+    "StepDetail",
+    "ordered_records",
+    "read_detail",
+    "read_journal",
+    "step_numbers",
+]
+
+START_SUFFIX = "-until"
+"""The position suffix of a start record, which says only that a call has begun and gives its deadline."""
+CHILD = "-child/"
+"""The key suffix of the journal entry that names a step's child run. The slash excludes it from replay."""
+UNDO = "-undo"
+"""The position suffix of the record that says that a step was undone."""
+CANCEL = "cancel"
+"""The position of the record that marks when the body was notified of the run's cancellation."""
+TASK_STEP = "step"
+"""The position of the only step of a task."""
+
+
+class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """The workflow-specific metadata in a journal record, stored in `StepRecord.detail`."""
+
+    at: float
+    """When the record was made, in seconds since 1970."""
+    arguments: bytes = b""
+    """The last of `StepCall.digests`. Empty if the call is not a step."""
+    cause: Cause | None = None
+    """The error that the call failed with, if any."""
+    attempts: int = 1
+    """The number of attempts made by the last node that worked on the step."""
+    took_s: float = 0.0
+    """How long the call took on the last node that worked on it, including all attempts."""
+    copied: bool = False
+    """Whether a fork copied the record from another run. The new run never undoes a copied step."""
+    number: int = 0
+    """The record's sequence number. The body receives a run's records in this order."""
+    needs_undo: bool = False
+    """Whether the step has an `undo` and may have had an effect."""
+    interrupted: bool = False
+    """Whether a cancellation interrupted the step."""
+    until: float = 0.0
+    """In a start record, the deadline of the wait or step. In any other record, 0."""
+    delay_s: float = 0.0
+    """The delay that the body requested, if the call is a timer."""
+    interrupts_all: bool = False
+    """In the `CANCEL` record, whether even the steps that are not `interruptible` are interrupted."""
+
+    @property
+    def is_start(self) -> bool:
+        """Whether this is the start record of a step, which says only that the step has begun."""
+        return bool(self.until and self.arguments)
+
+
+read_detail: Callable[[bytes], StepDetail] = record_decoder(StepDetail, "a step of a workflow")
+read_journal: Callable[[bytes], dict[str, StepRecord]] = record_decoder(
+    dict[str, StepRecord], "what a workflow has done"
+)
+"""Decodes the journal records in a run's record or in a page, by position."""
+
+
+def ordered_records(records: Mapping[str, StepRecord]) -> dict[str, StepRecord]:
+    """Return the latest record of each call and each undo, by position.
+
+    The records are in the order in which the body receives them. Calls that have only a start record come
+    last.
+    """
+    latest: dict[str, StepRecord] = {}
+    for position, record in records.items():
+        if position.endswith(START_SUFFIX):
+            latest.setdefault(position.removesuffix(START_SUFFIX), record)
+        else:
+            latest[position] = record
+
+    def sort_key(position: str) -> tuple[bool, int, float, str]:
+        detail = read_detail(latest[position].detail)
+        return bool(detail.until), detail.number, detail.at, position
+
+    return {position: latest[position] for position in sorted(latest, key=sort_key)}
+
+
+def step_numbers(positions: Iterable[str]) -> dict[str, int]:
+    """Map the positions from `ordered_records` to the step numbers that are shown to users."""
+    calls = (each for each in positions if each != CANCEL and not each.endswith(UNDO))
+    return {position: number for number, position in enumerate(calls, 1)}

@@ -1,0 +1,101 @@
+"""Ready queues group the queued runs by what they need, and so by which nodes can claim them. No I/O."""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from ..cluster.members import Member, MemberState
+from .queues import served_as
+from .state import RunRecord
+
+__all__ = ["ASYNC", "THREADS", "WORKERS", "Need", "ReadyQueue", "pool_for"]
+
+# The per-node pools in which a task may need room. These names cannot clash with a queue's name.
+ASYNC = "~async"
+THREADS = "~threads"
+WORKERS = "~workers"
+
+_NO_POOL = "~"
+_CANCELLED = "~cancelled"
+_UNROUTABLE = "?"
+
+
+def pool_for(declared_pool: str, queue: str) -> str:
+    """Return the pool in which a run needs room. A queue's limits replace the limit of `ASYNC`."""
+    if queue and declared_pool == ASYNC:
+        return ""
+    return declared_pool
+
+
+class Need(enum.IntEnum):
+    """What a queued run lacks."""
+
+    SLOT = enum.auto()
+    """A slot in its queue."""
+    ROOM = enum.auto()
+    """Room on a node that serves its queue. The run has its slot, or needs none."""
+    CODE = enum.auto()
+    """A node that has its code: the run is unroutable."""
+    ANY_NODE = enum.auto()
+    """Any node at all. The run was cancelled before it began, and only has to be ended."""
+
+
+class ReadyQueue(NamedTuple):
+    """The queued runs that have the same need."""
+
+    need: Need
+    queue: str = ""
+    pool: str = ""
+    """With `Need.ROOM`, the pool in which the runs need room, if they are tasks."""
+    workflow: str = ""
+    """With `Need.CODE`, the missing workflow."""
+
+    @classmethod
+    def of(cls, run: RunRecord) -> ReadyQueue:
+        """Return the ready queue of a queued run."""
+        if run.wait.is_unroutable:
+            return cls(Need.CODE, workflow=run.workflow)
+        if run.needs_slot:
+            return cls(Need.SLOT, run.routing.queue)
+        if not run.is_being_undone:
+            return cls(Need.ROOM, run.routing.queue, run.routing.pool)
+        if run.progress.began:
+            return cls(Need.ROOM, run.routing.queue)
+        return cls(Need.ANY_NODE)
+
+    def encode(self) -> str:
+        """Return the name of this ready queue in keys and hints, such as `mail` or `mail~threads`."""
+        match self.need:
+            case Need.ROOM:
+                return self.queue + (self.pool or _NO_POOL)
+            case Need.SLOT:
+                return self.queue
+            case Need.CODE:
+                return _UNROUTABLE + self.workflow
+            case Need.ANY_NODE:
+                return _CANCELLED
+
+    @classmethod
+    def decode(cls, name: str) -> ReadyQueue:
+        """Return the ready queue for a result of `encode`."""
+        if name == _CANCELLED:
+            return cls(Need.ANY_NODE)
+        if name.startswith(_UNROUTABLE):
+            return cls(Need.CODE, workflow=name.removeprefix(_UNROUTABLE))
+        queue, tilde, pool = name.partition(_NO_POOL)
+        if pool:
+            return cls(Need.ROOM, queue, tilde + pool)
+        if tilde:
+            return cls(Need.ROOM, queue)
+        return cls(Need.SLOT, queue)
+
+    def is_served_by(self, node: Member, workflow: str = "") -> bool:
+        """Return whether a node may claim a run of `workflow`, or of any workflow, from this ready queue."""
+        if node.state is not MemberState.SERVING or not node.workflows:
+            return False
+        if workflow and workflow not in node.workflows:
+            return False
+        if not node.queues or self.need in {Need.CODE, Need.ANY_NODE}:
+            return True
+        return served_as(self.queue) in node.queues

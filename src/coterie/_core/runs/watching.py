@@ -1,0 +1,203 @@
+"""Waits for a run: until its start has left an outbox, until it answers an update, or until it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from contextlib import aclosing, suppress
+from functools import partial
+from operator import attrgetter
+from typing import TypeVar
+
+from ..concurrency.background import backoff_s, wait_at_most
+from ..concurrency.stepping import within
+from ..errors import Conflict, DeadlineExceeded, Outcome, Parked, Unavailable
+from ..ports.context import current
+from ..ports.store import Change
+from .client import Runs, run_not_found
+from .mailbox import read_receipt
+from .state import RunRecord, Status, decode_run
+
+__all__ = [
+    "fetch_from_outbox",
+    "in_time",
+    "is_in_outbox",
+    "wait_for_answer",
+    "wait_for_outbox",
+    "wait_until_settled",
+    "watch_changes",
+    "watch_records",
+]
+
+T = TypeVar("T")
+
+_OUTBOX_TIMEOUT_S = 60.0
+_MAX_WATCHES = 20
+"""How many callers may wait with a Store watch. The rest poll: thousands of watches overload any engine."""
+_MAX_POLLS_PER_S = 1000
+
+
+def in_time(waiting: Coroutine[object, object, T], message: str) -> Awaitable[T]:
+    """Limit `waiting` to the caller's deadline. `message` is for the error if the deadline passes."""
+    deadline = current().deadline
+    if deadline is None:
+        return waiting
+    return within(waiting, deadline, partial(DeadlineExceeded, message, hint="it is still running"))
+
+
+# Starts that are still in an outbox.
+
+
+async def is_in_outbox(runs: Runs, path: str) -> bool:
+    """Return whether a run does not exist yet, because its start is still in an outbox."""
+    if not runs.outboxes:
+        return False
+    stored = await runs.get(path)
+    if stored is not None:
+        run = stored.run
+        may_be_replaced = run.request.unique and (run.has_ended or run.is_being_undone)
+        if not may_be_replaced:
+            return False
+    for outbox in runs.outboxes:
+        if await outbox.has_pending(path):
+            return True
+    return False
+
+
+async def fetch_from_outbox(runs: Runs, path: str) -> None:
+    """Apply a run's start if it is still in an outbox, so that cancelling works without a node."""
+    if await is_in_outbox(runs, path):
+        for outbox in runs.outboxes:
+            await outbox.apply_start(path)
+
+
+async def wait_for_outbox(runs: Runs, path: str) -> None:
+    """Wait while the start of a run is in an outbox. Raises `DeadlineExceeded` if it stays there."""
+
+    async def poll() -> None:
+        polls = 0
+        while await is_in_outbox(runs, path):
+            polls += 1
+            await asyncio.sleep(backoff_s(polls, first_s=0.002, longest_s=0.5))
+
+    until = min(current().deadline or math.inf, asyncio.get_running_loop().time() + _OUTBOX_TIMEOUT_S)
+    hint = "is a node running? `coterie doctor` shows rows that cannot be applied"
+    await within(
+        poll(), until, partial(DeadlineExceeded, f"the run {path} is still in the outbox", hint=hint)
+    )
+
+
+# Answers to updates.
+
+
+async def wait_for_answer(runs: Runs, path: str, update: str, id_: str) -> bytes:
+    """Wait for a run's answer to an update, within the deadline of the calling code."""
+    waiting = in_time(_poll_for_answer(runs, path, update, id_), f"the run {path} has not answered in time")
+    if runs.worker is None:
+        return await waiting
+    with runs.worker.lending():
+        return await waiting
+
+
+async def _poll_for_answer(runs: Runs, path: str, update: str, id_: str) -> bytes:
+    polls = 0
+    while True:
+        await asyncio.sleep(backoff_s(polls, first_s=0.005, longest_s=1.0))
+        polls += 1
+        with suppress(Unavailable):
+            run = await runs.read(path)  # Read the run first, because it answers before it ends.
+            entry = await runs.store.get(runs.keys.receipt(run, update, id_))
+            if entry is not None:
+                receipt = read_receipt(entry.value)
+                if receipt.answer:
+                    return runs.payload_hook.decode_result(receipt.answer)
+            if run.has_ended:
+                raise Conflict(
+                    f"the run {path} has ended without answering {update!r}: it is {run.status}",
+                    outcome=Outcome.UNKNOWN,
+                )
+            if run.status is Status.PARKED:
+                hint = f"resume it, and send the update again with id={id_!r} to get the answer"
+                raise Parked(f"the run {path} is parked: {run.outcome.error}", hint=hint)
+
+
+# The end of a run.
+
+
+async def wait_until_settled(runs: Runs, path: str) -> RunRecord:
+    """Wait until a run has ended or is parked, within the deadline of the calling code."""
+    return await in_time(_wait_anywhere(runs, path), f"the run {path} has not ended in time")
+
+
+async def _wait_anywhere(runs: Runs, path: str) -> RunRecord:
+    if runs.worker is None:
+        return await _wait_in_engine(runs, path)
+    with runs.worker.lending(path):
+        run = await runs.worker.wait_until_stopped(path)
+        if run is not None and run.is_settled:
+            return run
+        return await _wait_in_engine(runs, path)
+
+
+async def _wait_in_engine(runs: Runs, path: str) -> RunRecord:
+    while runs.watches >= _MAX_WATCHES:
+        run = await _poll_once(runs, path)
+        if run is not None:
+            return run
+    runs.watches += 1
+    try:
+        async with aclosing(watch_records(runs, path)) as records:
+            async for run in records:
+                if run.is_settled:
+                    return run
+    finally:
+        runs.watches -= 1
+    raise AssertionError("the last record is settled")
+
+
+async def _poll_once(runs: Runs, path: str) -> RunRecord | None:
+    """Return a run's record if it is settled. Otherwise wait for the next poll, and return None."""
+    stopped_here = runs.pollers.setdefault(path, asyncio.Event())
+    stopped_here.clear()
+    try:
+        with suppress(Unavailable):
+            run = await runs.read(path)
+            if run.is_settled:
+                return run
+        pause_s = max(1.0, len(runs.pollers) / _MAX_POLLS_PER_S)
+        await wait_at_most(stopped_here, pause_s * (0.5 + runs.entropy.random()))
+        return None
+    finally:
+        runs.pollers.pop(path, None)
+
+
+async def watch_records(runs: Runs, path: str) -> AsyncGenerator[RunRecord, None]:
+    """Yield the record of a run, and again after each change, until the run ends or is parked."""
+    async with aclosing(watch_changes(runs, path)) as changes:
+        async for change in changes:
+            if change.value is not None and change.key == runs.keys.record(path):
+                run = decode_run(change.value)
+                yield run
+                if run.is_settled:
+                    return
+
+
+async def watch_changes(runs: Runs, path: str) -> AsyncGenerator[Change, None]:
+    """Yield a run's record and the entries under the same prefix, and then every change to them."""
+    key = runs.keys.record(path)
+    failures = 0
+    while True:
+        with suppress(Unavailable):
+            async with aclosing(runs.store.watch(key)) as batches:
+                async for batch in batches:
+                    failures = 0
+                    if batch.snapshot and not any(change.key == key for change in batch.changes):
+                        raise run_not_found(path)
+                    # In reverse order, the final answers and output come before the final record.
+                    for change in sorted(batch.changes, key=attrgetter("key"), reverse=True):
+                        if change.key == key and change.value is None:
+                            raise run_not_found(path)
+                        yield change
+        failures += 1
+        await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=1.0))

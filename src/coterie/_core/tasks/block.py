@@ -1,0 +1,99 @@
+"""The block that lets a node or a connection start and control runs. Nodes also have a `Worker`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from ..cluster.timers import Timers
+from ..kernel.declarations import Declarations
+from ..kernel.requirement import Requirement
+from ..kernel.runtime import Block, Runtime
+from ..kernel.settings.config import NodeConfig
+from ..ports.store import Entry
+from ..ports.usage import Usage
+from ..processes import WorkerProgram, Workers
+from ..replay.definition import Definitions
+from ..runs.client import Runs
+from ..runs.keys import RunKeys, path_in_index
+from ..runs.queues import OwnDeclarations
+from ..runs.state import Status
+from ..telemetry import WorkKind
+from .task import Task
+from .workflow import Workflow
+
+__all__ = ["RUNS", "WorkflowBlock", "definitions_of"]
+
+RUNS: WorkKind = WorkKind(
+    name="workflow",
+    title="Runs",
+    labels=("workflow",),
+    count=("coterie_workflows_total", "Runs that ended or were parked on the node."),
+    errors=("coterie_workflow_errors_total", "Runs that failed or were parked."),
+    duration=("coterie_workflow_duration_seconds", "Time from a run's start to its end."),
+    buckets_s=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1200, 3600, 21_600, 86_400, 604_800, 2_592_000),
+)
+
+
+def definitions_of(app: Declarations) -> Mapping[str, Workflow[..., Any]]:
+    """Return everything that can have runs, by name: an app's tasks, workflows and scheduled functions."""
+    return {**app.declared(Workflow), **app.state(OwnDeclarations)}
+
+
+class WorkflowBlock(Block):
+    """Binds the `Runs` and the `Definitions` of an app, and the processes for tasks with `process=True`."""
+
+    name = "runs"
+    work = (RUNS,)
+    order = 40
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._processes: Workers | None = None
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        yield Requirement(what=f"the app {app.name!r}, which declares workflows,", several_keys=True)
+
+    @classmethod
+    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
+        if entry.key.startswith(RunKeys(app).all):
+            return config.runs_s
+        return 0.0
+
+    async def open(self) -> None:
+        runtime = self.runtime
+        definitions = definitions_of(runtime.app)
+        runtime.bindings[Definitions] = Definitions(definitions)
+        runtime.bindings[Runs] = Runs(runtime)
+        jobs = [each.job for each in definitions.values() if isinstance(each, Task) and each.job is not None]
+        if jobs:
+            config = runtime.config
+            modules = runtime.app.presence.imports | {job.module: job.file for job in jobs}
+            program = WorkerProgram(
+                list(sys.path), modules, runtime.name, config.log_level, config.log_format
+            )
+            keeps_idle = any(job.keeps_workers for job in jobs)
+            self._processes = Workers(config.worker_count, program, keeps_idle=keeps_idle)
+            runtime.bindings[Workers] = self._processes
+
+    async def leave(self) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        if self._processes is not None:
+            await self._processes.close()
+
+    def queues(self) -> Iterable[Usage]:
+        if self._processes is not None and self._processes.size:
+            yield self._processes.usage
+
+    async def unfinished(self) -> Iterable[str]:
+        runs = self.runtime.bindings[Runs]
+        due = await Timers(runs.store, runs.clock, runs.keys.timers).due(1)
+        found = list(due.entries)
+        for status in (Status.QUEUED, Status.RUNNING, Status.RETRYING):
+            page = await runs.store.scan(runs.keys.with_status(status), limit=1)
+            found.extend(page.entries)
+        return [f"the run {path_in_index(entry.key)}" for entry in found]

@@ -1,0 +1,310 @@
+"""`Handle`, with which an application waits for a run, sends it messages, and controls it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
+
+from msgspec.structs import replace
+
+from ..codec import PayloadHook
+from ..concurrency.synchronous import Presence, Synchronous, sync_types
+from ..effects import (
+    Ask,
+    Intent,
+    NoEffects,
+    RecordedStep,
+    Step,
+    begin_messages,
+    begin_step,
+    current_scope,
+    recorded,
+    recording,
+)
+from ..errors import DeadlineExceeded, InvalidArgument, NotFound
+from ..maps.draft import DeferredWork, Draft
+from ..ports import Entropy
+from ..ports.context import CURRENT, acting, current
+from ..replay.commands import Coro
+from ..runs import control, transitions
+from ..runs.answers import follow_answer, read_answer
+from ..runs.client import Runs
+from ..runs.fork import fork
+from ..runs.history import with_result_loaded
+from ..runs.mailbox import SignalMessage, draft_signal, send_signal
+from ..runs.output_log import follow_output
+from ..runs.state import Routing, RunRecord, RunRequest, path_of
+from ..runs.watching import (
+    fetch_from_outbox,
+    is_in_outbox,
+    wait_for_answer,
+    wait_for_outbox,
+    wait_until_settled,
+)
+from ..telemetry.tracing import current_carrier, resumed
+from .outputs import Output, OutputItem
+from .queries import Query
+from .signals import Signal
+from .status import RunStatus
+from .updates import Update, message_of
+
+__all__ = ["Handle", "WorkflowOfHandle", "defer_as_caller", "in_several_commits"]
+
+A = TypeVar("A")
+B = TypeVar("B")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+
+_MAX_ID_DIGITS = 12
+_NOT_OUTAGES = (DeadlineExceeded,)
+"""Errors that count as the outcome of a wait for a run, not as an outage. User code may catch them."""
+
+
+class WorkflowOfHandle(Protocol[R_co]):
+    """What a handle needs from its `Workflow`."""
+
+    name: str
+    base: str
+    keep_s: float | None
+    presence: Presence
+    payload_hook: PayloadHook
+
+    def runs(self) -> Runs: ...
+
+    def result_of(self, run: RunRecord) -> R_co: ...
+
+
+class Handle(Synchronous, Generic[R]):
+    """A reference to a run of a workflow. It works on any node, and in any connected process."""
+
+    def __init__(self, workflow: WorkflowOfHandle[R], id_: str) -> None:
+        self.id: str = id_
+        self.workflow = workflow
+        self.presence: Presence = workflow.presence
+        self.path: str = path_of(workflow.name, id_)
+        """The run's name on the command line: `checkout/order-7`."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingHandle[R]: ...
+
+    def __repr__(self) -> str:
+        return f"<run {self.path}>"
+
+    async def _runs(self) -> Runs:
+        runs = self.workflow.runs()
+        if runs.outboxes:
+            await wait_for_outbox(runs, self.path)
+        await runs.check_access(self.workflow.name, self.path, self.id)
+        return runs
+
+    async def result(self) -> R:
+        """Wait for the run to end, and return its result.
+
+        Raises the error that the run failed with, `Cancelled` if it was cancelled, `TimedOut` if it ran out
+        of time, `Parked` if a person must intervene, or `NotFound`. If the caller is cancelled or the
+        caller's deadline passes, the run continues.
+        """
+        if self.workflow.keep_s == 0:
+            raise InvalidArgument(
+                f"the task {self.workflow.name} keeps no results, because it has keep_s=0",
+                hint=f"use {self.workflow.base}.run(...), which starts a run and waits for it",
+            )
+        return await self.result_for(b"")
+
+    async def result_for(self, digest: bytes) -> R:
+        """Like `result`, but given a `digest`, raise `NotFound` if a run with other arguments has the id."""
+        name, settled = f"result of {self.path}", self._settled
+        run = await recorded(name, settled, RunRecord, answers=_NOT_OUTAGES, is_final=attrgetter("has_ended"))
+        if digest and run.request.digest != digest:
+            raise NotFound(f"the run {self.path} has ended, and a later one has replaced its result")
+        return self.workflow.result_of(run)
+
+    async def _settled(self) -> RunRecord:
+        runs = await self._runs()
+        return await with_result_loaded(runs, await wait_until_settled(runs, self.path))
+
+    async def status(self) -> RunStatus:
+        """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
+
+        async def read() -> RunStatus:
+            runs = self.workflow.runs()
+            if await is_in_outbox(runs, self.path):
+                await runs.check_access(self.workflow.name, self.path, self.id)
+                request = RunRequest(arguments=b"", digest=b"", created=runs.clock.time())
+                return RunStatus.of(transitions.create(self.workflow.name, self.id, request, Routing()))
+            runs = await self._runs()
+            return RunStatus.of(await runs.read(self.path))
+
+        return await recorded(f"status of {self.path}", read, RunStatus)
+
+    async def cancel(self) -> None:
+        """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone.
+
+        Returns before the undo has finished; `result()` waits for that and raises `Cancelled`. A task or an
+        `interruptible` step in progress is interrupted, and its writes through handles are refused. Any other
+        step in progress may finish first. Raises `Conflict` if the run has reached its pivot.
+        """
+        await fetch_from_outbox(self.workflow.runs(), self.path)
+        await self._change("cancel", control.cancel)
+
+    async def terminate(self) -> None:
+        """End the run without undoing anything: the last resort if it can neither finish nor be cancelled.
+
+        Works after a pivot, and if no node knows the workflow. `result()` then raises `Cancelled`. Children
+        of the run keep running.
+        """
+        await fetch_from_outbox(self.workflow.runs(), self.path)
+        runs = await self._runs()
+        await in_several_commits(f"terminate {self.path}", lambda *_: control.terminate(runs, self.path))
+
+    async def resume(self) -> None:
+        """Continue a parked run from the step where it stopped. Does nothing if the run is not parked."""
+        await self._change("resume", control.resume)
+
+    async def signal(self, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+        """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later.
+
+        Raises `Conflict` if the run has ended, and `Overloaded` if too many signals are pending. If the run
+        ends without receiving the signal, a warning is logged, and the run's `status()` reports it.
+
+        A step, an idempotent call or an event handler sends a signal exactly once. Other code can give the
+        signal an `id`. Sending the same `id` again then does nothing, for a week by default, even if the run
+        has ended meanwhile. The same `id` with another value raises `KeyReused`.
+        """
+        runs, message = await self._runs(), message_of(signal, value, id)
+        name = f"signal {signal.name} to {self.path}"
+        async with begin_messages(name, [id or message.digest]) as step:
+            if step.record is None:
+                await acting(send_signal(runs, self.path, message, step))
+
+    async def update(self, update: Update[A, B], value: A, *, id: str = "") -> B:  # noqa: A002
+        """Send the run a value as `signal` does, and wait for the run's answer.
+
+        Raises `Conflict` if the run ends without answering, and `Parked` if the run is parked first. If the
+        caller stops waiting, the run still gets the value. Sending the update again with the same `id`
+        returns the same answer.
+        """
+        if not isinstance(cast("object", update), Update):
+            raise InvalidArgument(f"{update!r:.60} is no update", hint="pass what app.update() has returned")
+        runs, id_ = await self._runs(), id
+        name, request = f"update {update.name} to {self.path}", update.request(value, id)
+        async with begin_step(name, request) as step:
+            if isinstance(step, RecordedStep) and step.record is not None:
+                id_ = step.answer.decode()
+            else:
+                id_ = id_ or runs.entropy.identifier()
+                await acting(
+                    send_signal(runs, self.path, update.message(replace(request, id=id_), id_), step)
+                )
+        wait = partial(wait_for_answer, runs, self.path, update.name, id_)
+        answer = await recorded(f"answer to {name}", wait, bytes, id_, answers=_NOT_OUTAGES, is_final=bool)
+        return update.answers.decode(answer)
+
+    def staged(self, draft: Draft, message: SignalMessage, /) -> None:
+        """Implement `Transaction.signal`."""
+        runs, path = self.workflow.runs(), self.path
+
+        async def deliver(draft: Draft) -> None:
+            await runs.check_access(self.workflow.name, path, self.id, draft)
+            await draft_signal(runs, draft, path, message)
+
+        draft.ask("signal", path, message.name, message.digest, message.id)
+        defer_as_caller(draft, deliver)
+
+    async def query(self, query: Query[A]) -> A | None:
+        """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
+        read = partial(read_answer, await self._runs(), self.path, query.name)
+        shown = await recorded(f"query {query.name} of {self.path}", read, bytes | None)
+        return None if shown is None else query.codec.decode(shown)
+
+    async def follow(self, query: Query[A]) -> AsyncIterator[A]:
+        """Yield the run's answer to `query` and each change, until the run ends or is parked.
+
+        If changes follow each other quickly, you may see only the last one.
+        """
+        async for shown in follow_answer(await self._runs(), self.path, query.name):
+            yield query.codec.decode(shown)
+
+    async def read(
+        self, output: Output[A], *, after: int | str | None = None
+    ) -> AsyncIterator[OutputItem[A]]:
+        """Yield the items of an output in order, as steps write them, until the run ends or is parked.
+
+        Reading begins with the first item, or after the item whose id is `after`. The id may be a string,
+        such as the header `Last-Event-ID`. Reading also works after the run has ended, for as long as the run
+        is retained.
+        """
+        if not (text := str(after or 0)).isdecimal() or len(text) > _MAX_ID_DIGITS:
+            raise InvalidArgument(f"after= takes the id of an item, not {after!r:.60}")
+        async with aclosing(follow_output(await self._runs(), self.path, int(text))) as batches:
+            async for items in batches:
+                for item in items:
+                    if item.output == output.name:
+                        value = None if item.value is None else output.codec.decode(item.value)
+                        yield OutputItem(item.id, item.step, value, retracts=item.value is None)
+
+    async def retry(self) -> None:
+        """Restart a failed or cancelled run from the beginning. Does nothing if it has another status.
+
+        Raises `Conflict` if the run was terminated, because its steps were not undone.
+        """
+        await self._change("retry", control.retry)
+
+    async def fork(self, step: str, *, id: str = "") -> Handle[R]:  # noqa: A002
+        """Start a new run that reuses this run's results before `step`, which is a name or a number.
+
+        The new run never undoes the steps that it reuses.
+        """
+        runs = await self._runs()
+
+        async def copy(key: str, resent: bool) -> None:
+            new = Handle(self.workflow, id or key)
+            if not resent or await runs.get(new.path) is None:
+                await fork(runs, self.path, step, new.id)
+
+        key = await in_several_commits(f"fork {self.path} at {step} as {id!r}", copy)
+        return Handle(self.workflow, id or key)
+
+    async def _change(self, verb: str, change: Callable[[Runs, str, Step], Coro[bool]]) -> None:
+        runs = await self._runs()
+        async with begin_step(f"{verb} {self.path}") as step:
+            if step.record is None:
+                await acting(change(runs, self.path, step))
+
+
+def defer_as_caller(draft: Draft, chore: DeferredWork) -> None:
+    """Run `chore` before `draft` commits, with the principal and the trace of the calling code."""
+    here, trace = current(), current_carrier()
+
+    async def as_caller(draft: Draft) -> None:
+        token = CURRENT.set(here)
+        try:
+            with resumed(trace):
+                await chore(draft)
+        finally:
+            CURRENT.reset(token)
+
+    draft.defer(chore, as_caller)
+
+
+async def in_several_commits(name: str, change: Callable[[str, bool], Coro[object]]) -> str:
+    """Make a change that takes several commits, so that a retried execution does not repeat it.
+
+    `change` is called with an idempotency key, and with whether an earlier attempt may already have called
+    it. Returns the key.
+    """
+    if isinstance(scope := current_scope(), NoEffects):
+        raise scope.refusal()
+    if (execution := recording()) is None:
+        await acting(change(key := current().bindings[Entropy].identifier(), False))
+        return key
+    async with Intent(execution, Ask(name), is_effect=True) as intent:
+        if intent.record is None:
+            await acting(change(intent.key, intent.resent))
+            await intent.replied(b"")
+    return intent.key

@@ -1,0 +1,115 @@
+"""The interface between the worker and a step that it is executing."""
+
+from __future__ import annotations
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from ..effects import Execution, Failed
+from ..errors import Diverged, Outcome, Parked
+from ..ports.context import RunInfo
+from ..replay.commands import Arguments, Coro, StepCall
+from ..runs.causes import Cause
+from ..runs.journal import UNDO
+from ..runs.state import RunRecord
+from ..runs.writer import RunWriter
+
+__all__ = ["FinalError", "RunOfStep", "RunningStep", "StepKind", "salted"]
+
+T = TypeVar("T")
+
+
+class FinalError(Exception):
+    """Raised by a step to fail with `error` without retries, as if the app had declared that error.
+
+    The body gets a copy of `error` with the same type, and with those attributes that are plain values.
+    """
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(error)
+        self.error: Exception = error
+
+
+class StepKind(ABC):
+    """How a run executes one kind of step. An instance wraps a function. See `worker/step_kinds.py`."""
+
+    records_itself: bool = False
+    """Whether the step's only effect is a commit that also stores its record."""
+    commits_elsewhere: bool = False
+    """Whether the step is one transaction in another database, where a later attempt finds its result."""
+    is_a_run: bool = False
+    """Whether the step only waits for another run.
+
+    Such a step keeps no node busy, and its errors are final.
+    """
+    is_plain: bool = False
+    """Whether the step is a plain `def`, which needs a thread."""
+
+    @abstractmethod
+    def attempt(self, step: RunningStep, given: Arguments) -> Coro[Any]:
+        """Make one attempt, and return the result."""
+
+    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+        """Give up on the step because of `cause`, and return whether it may have left an effect."""
+        return cause.outcome is Outcome.UNKNOWN
+
+    def parks(self, failed: Failed, *, has_effects: bool) -> bool:
+        """Return whether giving up on the step parks the run. Otherwise the step just fails."""
+        return isinstance(failed.error, Diverged | Parked)
+
+
+class RunOfStep(Protocol):
+    """The part of a run that is available to a running step."""
+
+    writer: RunWriter
+    """Its `version` does not change during an attempt, unless the run is cancelled."""
+
+    @property
+    def record(self) -> RunRecord:
+        """The run's current record."""
+        ...
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the node is shutting down. A step that raises an outage then continues on another node."""
+        ...
+
+    async def write_output(self, step: RunningStep, output: str, value: bytes) -> None:
+        """Append a value to one of the run's outputs."""
+        ...
+
+    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
+        """Await the end of the child run that is the step at `position`."""
+        ...
+
+
+class RunningStep(msgspec.Struct, frozen=True):
+    """The step that the running code belongs to. `key` is unique to the step, or to its undo."""
+
+    key: str
+    run: RunOfStep
+    call: StepCall
+    attempt: int = 1
+    execution: Execution | None = None
+    """The execution of the current attempt, which knows whether the function has returned or failed."""
+
+    @property
+    def run_info(self) -> RunInfo:
+        """The run and the attempt, as user code sees them."""
+        return self.run.record.info(self.attempt)
+
+    @property
+    def step_key(self) -> str:
+        """The idempotency key of the step. The step's undo gets the same key."""
+        return salted(self.key, self.run.record)
+
+
+def salted(key: str, run: RunRecord) -> str:
+    """Return an id that a step shares with its undo. A later run with the same run id gets another id."""
+    salt = run.request.salt or 0  # Storing a record turns 0 into 0.0, which must not change the id.
+    identity = f"{key.removesuffix(UNDO)} {salt!r}"
+    return hashlib.blake2b(identity.encode(), digest_size=16).hexdigest()

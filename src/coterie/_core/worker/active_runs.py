@@ -1,0 +1,22 @@
+"""The runs that this node works on, or is about to."""
+
+from __future__ import annotations
+
+from .run_executor import RunExecutor
+
+__all__ = ["ActiveRuns"]
+
+
+class ActiveRuns:
+    """Only the `Claimer` changes this registry."""
+
+    def __init__(self) -> None:
+        self.executors: dict[str, RunExecutor] = {}
+        """The runs that this node works on, by path."""
+        self.claiming: set[str] = set()
+        """The paths of the runs that this node is claiming, while the commit is in flight."""
+        self.claimed_while_leaving: list[RunExecutor] = []
+        """The runs whose claim was in flight when the shutdown began. They execute no step."""
+
+    def __contains__(self, path: str) -> bool:
+        return path in self.executors or path in self.claiming

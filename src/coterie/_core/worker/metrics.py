@@ -1,0 +1,119 @@
+"""The metrics of runs: those that this node has worked on, and samples of the whole app's backlog."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NoReturn
+
+from ..effects import OUTAGES
+from ..errors import CoterieError, TimedOut
+from ..ports.usage import Usage
+from ..replay.definition import Definitions
+from ..runs.causes import Cause
+from ..runs.client import Runs
+from ..runs.queues import DEFAULT, Queue
+from ..runs.search import waiting_since
+from ..runs.state import RunRecord, Status
+from ..storage.reading import read_all
+from ..tasks.block import RUNS
+from ..telemetry import Counter, Family, Key, Meter, gauges
+
+__all__ = ["BacklogSampler", "RunMetrics"]
+
+_SAMPLE_S = 30.0
+_MAX_PARKED = 1000
+_MAX_QUEUED = 10_000
+
+
+class RunMetrics:
+    """Counts what happens to runs on this node."""
+
+    def __init__(self, runs: Runs) -> None:
+        self.events: Counter = Counter(
+            "coterie_workflow_events_total",
+            "Runs of workflows: started, adopted, and how they ended.",
+            ("workflow", "event"),
+        )
+        self.meters: dict[str, Meter] = {name: Meter(RUNS) for name in runs.runtime.bindings[Definitions]}
+        self._runs = runs
+
+    def count(self, run: RunRecord, event: str) -> None:
+        """Count an event, such as "started"."""
+        self.events.add((run.workflow, event))
+
+    def record_stop(self, run: RunRecord, last_step_error: Cause | None) -> None:
+        """Count a run that has left this node in its current state."""
+        self.count(run, str(run.status))
+        meter = self.meters[run.workflow]
+        if run.is_settled:
+            meter.count += 1
+        if run.status in {Status.FAILED, Status.PARKED}:
+            meter.errors += 1
+        cause = run.outcome.cause
+        if run.status is Status.FAILED and cause is not None and not self._runs.errors.declares(cause.code):
+            self._record_failure(RUNS.name, run, cause)
+        elif run.outcome.failed_inputs and last_step_error is not None:
+            self._record_failure("batch", run, last_step_error)
+        if run.has_ended:  # The duration may compare the wall clocks of two nodes.
+            meter.ended(max(0.0, run.outcome.ended - run.request.created))
+
+    def _record_failure(self, kind: str, run: RunRecord, cause: Cause) -> None:
+        outage = any(cause.code == error.code for error in (*OUTAGES, TimedOut))
+        self._runs.runtime.failures.add(
+            kind, run.workflow, self.meters[run.workflow], str(cause), outage=outage
+        )
+
+
+class BacklogSampler:
+    """Periodically counts the parked and queued runs in the engine."""
+
+    def __init__(self, runs: Runs) -> None:
+        self.slots: dict[str, Usage] = {}
+        self._runs = runs
+        self._parked: dict[Key, float] = {}
+        self._queued: dict[Key, float] = {}
+        self._lag_s: dict[Key, float] = {}
+
+    async def run(self) -> NoReturn:
+        """Take samples, forever."""
+        while True:
+            # Keep the last counts on failure, so that an outage does not resolve an alert.
+            with suppress(CoterieError):
+                await self._sample()
+            await asyncio.sleep(_SAMPLE_S)
+
+    async def _sample(self) -> None:
+        runs = self._runs
+        parked = await runs.store.scan(runs.keys.parked, limit=_MAX_PARKED)
+        self._parked[()] = len(parked.entries)
+        declared = runs.runtime.app.declared(Queue)
+        indexes = {name: [runs.keys.waiting_for_slot(name)] for name in declared}
+        indexes.setdefault(DEFAULT, []).extend(runs.keys.default_backlog)
+        for name, prefixes in indexes.items():
+            since = await waiting_since(runs, prefixes, _MAX_QUEUED)
+            now = runs.clock.time()
+            self._queued[name,] = min(len(since), _MAX_QUEUED)
+            self._lag_s[name,] = max(0.0, now - min(since, default=now))
+        for name, queue in declared.items():
+            taken = await read_all(runs.store, runs.keys.slots(name))
+            self.slots[name] = Usage("workflow_queue", name, len(taken), queue.concurrency)
+
+    def collect(self) -> Iterable[Family]:
+        """Yield the latest samples."""
+        yield gauges(
+            "coterie_workflows_parked", "Parked runs of the whole app, up to 1,000.", (), self._parked
+        )
+        yield gauges(
+            "coterie_workflows_queued",
+            "Runs of the whole app that wait in a queue, up to 10,000.",
+            ("queue",),
+            self._queued,
+        )
+        yield gauges(
+            "coterie_workflows_lag_seconds",
+            "How long the oldest queued run has waited.",
+            ("queue",),
+            self._lag_s,
+        )

@@ -1,0 +1,80 @@
+"""Which failed attempts are retried, how often, and where the run waits out the backoff.
+
+The `Supervisor` in `effects` counts the attempts and computes the backoff. For the `retry` that a person asks
+for after a run has failed, see `runs/control.py`.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from ..cluster.claims import Lost
+from ..effects import Again, Execution, RetryPolicy, is_outage
+from ..errors import CoterieError, Diverged, RemoteError
+from ..replay.commands import StepCall
+from ..runs import transitions
+from ..runs.exceptions import MustPark, RunSuspended
+from ..tasks.running_step import FinalError, StepKind
+from ..telemetry.logs import unexpected
+from .owned_run import OwnedRun
+from .reporting import format_error
+
+__all__ = ["back_off", "is_final", "retry_policy"]
+
+_log = logging.getLogger("coterie.workflows")
+
+_STEP_POLICY = RetryPolicy()
+_UNDO_POLICY = RetryPolicy(attempts=100, longest_s=60.0)
+"""An undo is retried for most of an hour, and then the run is parked."""
+_MANY_OUTAGES = 5
+"""After this many outages, the retries of a step are logged as warnings."""
+
+
+def retry_policy(call: StepCall, *, undoes: bool) -> RetryPolicy:
+    """Return the number of attempts and the backoff for a step, or for its undo."""
+    if undoes:
+        return _UNDO_POLICY
+    if call.retry is None:
+        return _STEP_POLICY
+    return call.retry.applied_to(_STEP_POLICY)
+
+
+def is_final(owned: OwnedRun, kind: StepKind, error: BaseException) -> bool:
+    """Return whether a retry would fail in the same way."""
+    if isinstance(error, Lost | RunSuspended | MustPark | FinalError) or owned.is_declared(error):
+        return True
+    if kind.is_a_run:  # A child run has had its own retries.
+        return True
+    if isinstance(error, RemoteError | Diverged):
+        return False
+    return isinstance(error, CoterieError) and not is_outage(error)
+
+
+async def back_off(owned: OwnedRun, call: StepCall, execution: Execution, verdict: Again) -> None:
+    """Wait before the next attempt.
+
+    The step of a workflow waits in memory. A task waits in the engine, so this raises `RunSuspended` for it.
+    """
+    error = verdict.error
+    if error is not None:
+        level = logging.WARNING
+        if 0 < verdict.tries.outages < _MANY_OUTAGES:
+            level = logging.INFO
+        text = "%s of %s failed and will be retried: %s"
+        _log.log(level, text, call.name, owned.writer.path, format_error(error), exc_info=unexpected(error))
+    if owned.definition.has_body:
+        await owned.pause(verdict.pause_s)
+    elif error is not None:  # Without an error, the task's timer has fired, whatever this node's clock says.
+        await _store_backoff(owned, execution, verdict, format_error(error))
+        raise RunSuspended
+    await owned.writer.check_owned()  # Otherwise the retry could run after another node has undone the step.
+
+
+async def _store_backoff(owned: OwnedRun, execution: Execution, verdict: Again, error: str) -> None:
+    await owned.runs.runtime.supervisor.postpone(execution, verdict)
+    until = await owned.runs.clock.after(verdict.pause_s)
+    next_attempt = verdict.tries.failures + 1
+    await owned.writer.apply(
+        partial(transitions.back_off, until=until, next_attempt=next_attempt, error=error)
+    )

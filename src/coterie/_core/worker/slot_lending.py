@@ -1,0 +1,104 @@
+"""Lets a run use the room and the slot of a step that waits for it. Otherwise the two could deadlock."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
+from weakref import WeakValueDictionary
+
+from ..concurrency.background import Background
+from ..errors import Conflict
+from ..ports.context import current
+from ..runs import transitions
+from ..runs.client import Runs
+from ..runs.queues import Queue
+from ..runs.ready_queues import Need, ReadyQueue
+from ..runs.state import Status, StoredRun
+from ..storage.commits import joined
+from ..tasks.running_step import RunningStep
+from .capacity import Capacity
+from .queue_limits import Slots
+
+__all__ = ["SlotLender"]
+
+_RETRY_S = 1.0
+"""The interval at which a run retries lending its slot while the loan is not possible."""
+
+
+class SlotLender:
+    """Lends what the calling code holds, for as long as that code waits for another run."""
+
+    def __init__(self, runs: Runs, capacity: Capacity, background: Background) -> None:
+        self._runs = runs
+        self._capacity = capacity
+        self._background = background
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By lender path, the lock that lets one run at a time borrow the lender's slot."""
+
+    def lenders(self) -> Mapping[str, str]:
+        """Return, by queue name, the runs whose slots are unused while the calling step waits."""
+        step = current().work
+        if not isinstance(step, RunningStep):
+            return {}
+        run = step.run.record
+        if run.ownership.has_slot:
+            return {**run.routing.lenders, run.routing.queue: run.path}
+        return run.routing.lenders
+
+    def lending(self, borrower: str) -> AbstractContextManager[object]:
+        """Let other runs use the caller's room on this node, and the run `borrower` its slot in a queue."""
+        step = current().work
+        if isinstance(step, RunningStep):
+            return self._lending_as_step(step, borrower)
+        if self._runs.runtime.threads.serving:
+            return self._runs.runtime.threads.lending()
+        return nullcontext()
+
+    @contextmanager
+    def _lending_as_step(self, step: RunningStep, borrower: str) -> Generator[None, None, None]:
+        with (
+            self._runs.runtime.threads.lending(),
+            self._capacity.lending(step.run.record),
+            ExitStack() as stack,
+        ):
+            lenders = self.lenders()
+            if borrower and lenders:
+                task = self._background.run(
+                    "lending a slot in a queue", partial(self._lend, borrower, lenders)
+                )
+                stack.callback(task.cancel)
+            yield
+
+    async def _lend(self, path: str, lenders: Mapping[str, str]) -> None:
+        """Lend a slot to the run `path` if it waits in the queue of a lender. Runs until cancelled."""
+        run = await self._runs.read(path)
+        queue = self._runs.queues.get(run.routing.queue)
+        if queue is None or queue.name not in lenders:
+            return
+        lender = lenders[queue.name]
+        lock = self._locks.setdefault(lender, asyncio.Lock())
+        while True:
+            with suppress(Conflict):
+                async with lock:
+                    stored = await self._runs.find(path)
+                    if stored.run.outcome.cause is not None or stored.run.ownership.lender:
+                        return
+                    if await self._try_to_lend(queue, lender, stored):
+                        await asyncio.Event().wait()  # Hold the lock until the borrower ends.
+            # Keep checking even if the run has its own slot, because it may release that slot for a backoff.
+            await asyncio.sleep(_RETRY_S)
+
+    async def _try_to_lend(self, queue: Queue, lender: str, stored: StoredRun) -> bool:
+        runs = self._runs
+        if stored.run.status is not Status.QUEUED or ReadyQueue.of(stored.run).need is not Need.SLOT:
+            return False
+        slots = Slots(runs.store, runs.keys, queue)
+        if not await slots.may_lend(runs.clock.time(), lender, stored.run):
+            return False
+        borrower = transitions.borrow_slot(stored.run, lender=lender)
+        change = runs.keys.change(stored.run, stored.version, borrower)
+        await runs.store.commit(joined(change, slots.grant_to([stored])))
+        runs.hints.announce(borrower)
+        return True

@@ -1,0 +1,66 @@
+"""Executes a run of a task. It has no body, and its outcome is the outcome of its only step."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from ..replay.commands import StepCall
+from ..runs import transitions
+from ..runs.causes import Cause
+from ..runs.ending import end_run
+from ..runs.journal import TASK_STEP, read_detail
+from ..tasks.task import Task
+from .owned_run import OwnedRun
+from .step_executor import StepExecutor
+
+__all__ = ["TaskExecutor"]
+
+
+class TaskExecutor:
+    """Executes one run of `task`."""
+
+    def __init__(self, owned: OwnedRun, task: Task[..., Any]) -> None:
+        self.steps: StepExecutor = StepExecutor(owned)
+        self._owned = owned
+        self._writer = owned.writer
+        self._task = task
+
+    async def execute(self) -> None:
+        """Call the task's function, and end the run. Raises `RunSuspended` if it has to be retried."""
+        runs = self._owned.runs
+        cancellation = self._writer.run.outcome.cause
+        if cancellation is not None:
+            await self._end_cancelled(cancellation)
+            return
+        call = await self._only_step()
+        with runs.operations.begin("play", self._task.name) as operation:
+            record = self._writer.records.get(TASK_STEP)
+            if record is None:
+                record = await self.steps.execute(call, may_have_started=self._owned.is_recovered)
+            detail = read_detail(record.detail)
+            if detail.cause is not None:
+                operation.result = runs.errors.from_failure(detail.cause.failure)
+        if detail.cause is not None:
+            await self._owned.fail(detail.cause, journal=b"", attempts=detail.attempts)
+            return
+        success = partial(
+            transitions.succeed,
+            now=runs.clock.time(),
+            result=record.result,
+            journal=b"",
+            attempts=detail.attempts,
+        )
+        await end_run(self._writer, success)
+
+    async def _end_cancelled(self, cause: Cause) -> None:
+        progress = self._writer.run.progress
+        if progress.began:
+            call = await self._only_step()
+            with self._owned.runs.operations.begin("play", self._task.name):
+                await self.steps.interrupt(call, may_have_started=True)
+        await self._owned.fail(cause, journal=self._writer.final_journal(), attempts=progress.attempts)
+
+    async def _only_step(self) -> StepCall:
+        arguments = await self._writer.read_payload(self._writer.run.request.arguments)
+        return self._task.step_of(arguments)

@@ -1,0 +1,50 @@
+"""Helpers for index entries that several nodes find at once, and of which only one node can handle each."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from ..errors import Conflict, CorruptData, NotFound
+from ..ports.store import Entry
+
+__all__ = ["PAGE", "for_each", "shares"]
+
+_log = logging.getLogger("coterie.workflows")
+T = TypeVar("T")
+
+PAGE = 500
+"""The maximum number of runs that a node handles in one batch."""
+
+
+def shares(entries: Sequence[Entry], nodes: Sequence[str], me: str) -> list[list[str]]:
+    """Divide the keys of `entries` among `nodes`, so that they rarely conflict. `me` gets the first share."""
+    ids = sorted({me, *nodes})
+    rank = ids.index(me)
+    divided: list[list[str]] = [[] for _ in ids]
+    for entry in entries:
+        share = (zlib.crc32(entry.key.encode()) - rank) % len(ids)
+        divided[share].append(entry.key)
+    return divided
+
+
+async def for_each(work: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T | None]:
+    """Call `work` for all keys concurrently, and return the results.
+
+    A result is None if the call hit a conflict, or if the run is missing or corrupt.
+    """
+    outcomes = await asyncio.gather(*(work(key) for key in keys), return_exceptions=True)
+    results: list[T | None] = []
+    for key, outcome in zip(keys, outcomes, strict=True):
+        if isinstance(outcome, CorruptData):
+            _log.error("skipping %s: %s", key, outcome)
+        if isinstance(outcome, CorruptData | Conflict | NotFound):
+            results.append(None)
+        elif isinstance(outcome, BaseException):
+            raise outcome
+        else:
+            results.append(outcome)
+    return results
